@@ -153,7 +153,7 @@ class Segments:
 
 
 @dataclass
-class Comparison:
+class ReplayResult:
     """The result of a replay. `difference` describes the first mismatch, if any."""
 
     difference: str | None = None

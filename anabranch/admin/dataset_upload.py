@@ -17,7 +17,14 @@ from anabranch.queue.client.runs import remove_shared_data
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.records import no_such_run, read_run
-from anabranch.queue.protocol.shared_data import CHUNK_BYTES, DATA_OPTIONS, MANIFEST, MOST_BYTES, Archive, digest_of
+from anabranch.queue.protocol.shared_data import (
+    CHUNK_BYTES,
+    DATA_OPTIONS,
+    MANIFEST,
+    MOST_BYTES,
+    SharedArchive,
+    digest_of,
+)
 from anabranch.spec import TaskSpec
 from anabranch.workers.data.repositories import is_on_hub, is_repository
 from anabranch.workers.data.text_files import record_files, text_files
@@ -33,7 +40,7 @@ async def share(url: RunUrl, data: Path | None = None, task: TaskSpec | None = N
     """Upload the data, replacing any earlier copy, and describe the result. `data` is its path on this machine.
     `up` passes its `task`, because the server may not have the run's definition yet."""
     keys = Keys(url.run)
-    manifest = dict[str, Archive]()
+    manifest = dict[str, SharedArchive]()
     lines = []
     async with operator(url) as redis:
         task = task or await _task(redis, url)
@@ -114,7 +121,7 @@ def _select(task: TaskSpec, key: str, place: Path) -> list[Path]:
     return files
 
 
-async def _upload(redis: Redis, keys: Keys, source: str, place: Path, files: list[Path]) -> Archive:
+async def _upload(redis: Redis, keys: Keys, source: str, place: Path, files: list[Path]) -> SharedArchive:
     is_folder = files != [place]
     chunks = []
     with tempfile.TemporaryFile() as packed:
@@ -123,7 +130,7 @@ async def _upload(redis: Redis, keys: Keys, source: str, place: Path, files: lis
         while chunk := packed.read(CHUNK_BYTES):
             chunks.append(digest_of(chunk))
             await redis.set(keys.data_chunk(chunks[-1]), chunk)
-        return Archive(source=source, is_folder=is_folder, size_bytes=packed.tell(), chunks=chunks)
+        return SharedArchive(source=source, is_folder=is_folder, size_bytes=packed.tell(), chunks=chunks)
 
 
 def _pack(root: Path, files: list[Path], packed: IO[bytes]) -> None:

@@ -27,7 +27,7 @@ from anabranch.errors import (
 )
 from anabranch.orchestrator.core.status import findings
 from anabranch.orchestrator.core.status.view import ledger_rows
-from anabranch.orchestrator.reporting.history import History
+from anabranch.orchestrator.reporting.history import RunHistory
 from anabranch.orchestrator.reporting.tape import ROUTINE
 from anabranch.orchestrator.storage.checkpoint_schedule import NO_MODEL, NO_PLACE
 from anabranch.queue.client.connection import connect, plainly, url_of, whole_cluster
@@ -226,11 +226,11 @@ async def posted_jobs(url: RunUrl) -> list[dict[str, Any]]:
     return listed
 
 
-async def curves(url: RunUrl) -> History:
+async def curves(url: RunUrl) -> RunHistory:
     """Read the run's metric history."""
     async with operator(url) as redis:
         stored: Any = await redis.hgetall(Keys(url.run).history)
-    return History(stored)
+    return RunHistory(stored)
 
 
 async def happened(url: RunUrl, most: int) -> list[dict[str, Any]]:

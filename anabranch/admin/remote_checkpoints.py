@@ -21,7 +21,7 @@ from anabranch.checkpoints.reading import MOMENTUM, STATE, THETA, is_readable, t
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.queue.client.connection import OUTAGE
 from anabranch.queue.client.url import RunUrl
-from anabranch.queue.protocol.checkpoint_transfer import DATA, END, Request
+from anabranch.queue.protocol.checkpoint_transfer import DATA, END, CheckpointRequest
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.records import no_such_run, read_run
 from anabranch.workers.member.log_lines import Waiting, part_of
@@ -143,7 +143,7 @@ class _Client:
         """Return the reply, or None if nobody listens."""
         pubsub = await self._subscribed()
         parts = list[bytes]()
-        request = Request(client=self._name, **details)
+        request = CheckpointRequest(client=self._name, **details)
         if not await self._redis.publish(self._keys.checkpoint_requests, request.model_dump_json()):
             return None
         while (message := await _next_message(pubsub, "message"))[:1] == DATA:

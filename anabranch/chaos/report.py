@@ -10,23 +10,23 @@ from typing import Any
 
 from anabranch.chaos import barriers
 from anabranch.chaos.faults import plan
-from anabranch.chaos.storm import Options, Storm
+from anabranch.chaos.storm import Storm, StormOptions
 from anabranch.orchestrator.reporting.tape import events_in
 
 
-async def chaos(options: Options, log_line: Callable[[str], None]) -> dict[str, Any]:
+async def chaos(options: StormOptions, log_line: Callable[[str], None]) -> dict[str, Any]:
     """Run the same fleet without and with faults, and summarize both."""
     return summary(await left_alone(options, log_line), await under_faults(options, log_line))
 
 
-async def left_alone(options: Options, log_line: Callable[[str], None]) -> Storm:
+async def left_alone(options: StormOptions, log_line: Callable[[str], None]) -> Storm:
     log_line(f"{options.minutes:g} minutes without faults")
     fleet = Storm(replace(options, directory=options.directory / "calm"), (), log_line)
     await fleet.run()
     return fleet
 
 
-async def under_faults(options: Options, log_line: Callable[[str], None]) -> Storm:
+async def under_faults(options: StormOptions, log_line: Callable[[str], None]) -> Storm:
     faults = plan(options.faults, options.workers, 60 * options.minutes, options.faults_per_hour, options.seed)
     log_line(f"{options.minutes:g} minutes with {len(faults)} faults, seed {options.seed}")
     fleet = Storm(replace(options, directory=options.directory / "storm"), faults, log_line)

@@ -31,7 +31,7 @@ REACH_S = 60.0  # for the last ones to be merged again after the end of the stor
 
 
 @dataclass(frozen=True)
-class Options:
+class StormOptions:
     """`faults_per_hour`: in real time, over the whole fleet."""
 
     directory: Path
@@ -54,7 +54,7 @@ class Death:
 
 
 @dataclass
-class Sample:
+class StatusSample:
     """The run's status at one moment."""
 
     at: float
@@ -69,12 +69,12 @@ class Sample:
 class Storm:
     """One fleet, from its first merge on."""
 
-    options: Options
+    options: StormOptions
     faults: Sequence[Fault]
     log_line: Callable[[str], None]
     children: dict[str, Child] = field(default_factory=dict)
     deaths: list[Death] = field(default_factory=list)
-    samples: list[Sample] = field(default_factory=list)
+    samples: list[StatusSample] = field(default_factory=list)
     shown: dict[str, Any] = field(default_factory=dict)
     lines: dict[int, tuple[Relay, int]] = field(default_factory=dict)  # by worker, with the port to connect to
     url: RunUrl = field(default_factory=lambda: RunUrl.parse("redis://127.0.0.1/0"))
@@ -234,7 +234,7 @@ class Storm:
         if keep:
             rounds = shown["rounds"]["all arrived"] + shown["rounds"]["grace expired"]
             self.samples.append(
-                Sample(self.now, shown["tokens"], rounds, shown["live"], shown["participating"], _loss(shown))
+                StatusSample(self.now, shown["tokens"], rounds, shown["live"], shown["participating"], _loss(shown))
             )
 
     def _incarnation(self, worker: int) -> int:

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 from anabranch._version import VERSION
 from anabranch.checkpoints.location import MANIFEST, Place, above, log, number_of, open_place
 from anabranch.checkpoints.lookup import left_behind, location_of
-from anabranch.checkpoints.tensors import HashedSource, Source, drain, read_all, read_tensors
+from anabranch.checkpoints.tensors import ByteSource, HashedSource, drain, read_all, read_tensors
 from anabranch.errors import CheckpointError, MalformedMessage
 from anabranch.merge.fragments import Layout
 from anabranch.model import Float32
@@ -254,7 +254,7 @@ def _read(place: Place, name: str, manifest: dict[str, Any], momenta: bool) -> R
     return Restored(place.location(name), manifest, layout, thetas, kept, state)
 
 
-def _verified(place: Place, name: str, file: str, manifest: dict[str, Any], read: Callable[[Source], T]) -> T:
+def _verified(place: Place, name: str, file: str, manifest: dict[str, Any], read: Callable[[ByteSource], T]) -> T:
     """Return the result of `read`, after verifying the file's size and digest."""
     _check_size(place, name, file, manifest)
     try:

@@ -28,16 +28,16 @@ _HEADER_LIMIT_BYTES = 100_000_000  # safetensors' own
 _DTYPES = {("f", 4): "F32", ("i", 8): "I64"}
 
 
-class Sink(Protocol):
+class ByteSink(Protocol):
     def write(self, data: bytes | memoryview, /) -> object: ...
 
 
-class Source(Protocol):
+class ByteSource(Protocol):
     def readinto(self, target: Any, /) -> int | None: ...
 
 
 class HashedSink:
-    def __init__(self, sink: Sink) -> None:
+    def __init__(self, sink: ByteSink) -> None:
         self._sink = sink
         self._sha256 = hashlib.sha256()
         self.bytes = 0
@@ -65,7 +65,7 @@ class HashedSink:
 
 
 class HashedSource:
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: ByteSource) -> None:
         self._source = source
         self._sha256 = hashlib.sha256()
 
@@ -78,7 +78,9 @@ class HashedSource:
         return self._sha256.hexdigest()
 
 
-def write_tensors(sink: Sink, tensors: Mapping[str, NDArray[Any]], metadata: Mapping[str, str] | None = None) -> None:
+def write_tensors(
+    sink: ByteSink, tensors: Mapping[str, NDArray[Any]], metadata: Mapping[str, str] | None = None
+) -> None:
     """Write `tensors`, float32 or int64, as one safetensors file, in their order."""
     kinds = {name: _DTYPES[array.dtype.kind, array.itemsize] for name, array in tensors.items()}
     _write_header(sink, [(name, kinds[name], a.shape, a.nbytes) for name, a in tensors.items()], metadata)
@@ -86,14 +88,14 @@ def write_tensors(sink: Sink, tensors: Mapping[str, NDArray[Any]], metadata: Map
         write_array(sink, array)
 
 
-def begin_fragments(sink: Sink, layout: Layout) -> None:
+def begin_fragments(sink: ByteSink, layout: Layout) -> None:
     """Write the header for a layout. The caller then writes each fragment in order with `write_array`."""
     tensors = [tensor for fragment in layout.fragments for tensor in fragment.tensors]
     _write_header(sink, [(t.name, "F32", t.shape, BYTES_PER_ELEMENT * t.size) for t in tensors])
 
 
 def _write_header(
-    sink: Sink, rows: Sequence[tuple[str, str, tuple[int, ...], int]], metadata: Mapping[str, str] | None = None
+    sink: ByteSink, rows: Sequence[tuple[str, str, tuple[int, ...], int]], metadata: Mapping[str, str] | None = None
 ) -> None:
     """`rows`: name, type, shape and bytes of each tensor, in the order in which they follow."""
     header: dict[str, Any] = {"__metadata__": dict(metadata)} if metadata else {}
@@ -106,13 +108,13 @@ def _write_header(
     sink.write(len(text).to_bytes(8, "little") + text)
 
 
-def write_array(sink: Sink, array: NDArray[Any]) -> None:
+def write_array(sink: ByteSink, array: NDArray[Any]) -> None:
     data = np.ascontiguousarray(array, dtype=array.dtype.newbyteorder("<")).reshape(-1).data.cast("B")
     for piece in range(0, data.nbytes, PIECE_BYTES):
         sink.write(data[piece : piece + PIECE_BYTES])
 
 
-def read_tensors(source: Source, layout: Layout) -> list[Float32]:
+def read_tensors(source: ByteSource, layout: Layout) -> list[Float32]:
     """The flat fragments, each [size], of a file that holds exactly the tensors of `layout`.
 
     CheckpointError naming the first thing that is wrong; digests are the caller's business.
@@ -138,21 +140,21 @@ def read_tensors(source: Source, layout: Layout) -> list[Float32]:
     return flats
 
 
-def read_all(source: Source, size: int) -> bytes:
+def read_all(source: ByteSource, size: int) -> bytes:
     """The next `size` bytes; CheckpointError if the file ends before."""
     data = bytearray(size)
     _fill(source, memoryview(data))
     return bytes(data)
 
 
-def drain(source: Source) -> None:
+def drain(source: ByteSource) -> None:
     """Read to the end, keeping nothing."""
     piece = memoryview(bytearray(PIECE_BYTES))
     while source.readinto(piece):
         pass
 
 
-def _read_header(source: Source) -> list[tuple[str, Any]]:
+def _read_header(source: ByteSource) -> list[tuple[str, Any]]:
     """(name, row) in the order of their bytes."""
     length = int.from_bytes(read_all(source, 8), "little")
     if length > _HEADER_LIMIT_BYTES:
@@ -165,7 +167,7 @@ def _read_header(source: Source) -> list[tuple[str, Any]]:
         raise CheckpointError(f"is not a safetensors file: its header cannot be read: {error!r}") from None
 
 
-def _fill(source: Source, target: memoryview) -> None:
+def _fill(source: ByteSource, target: memoryview) -> None:
     filled = 0
     while filled < target.nbytes:
         count = source.readinto(target[filled : filled + PIECE_BYTES])

@@ -18,7 +18,7 @@ from anabranch.cli.common import app, running_url
 from anabranch.errors import UsageError
 
 if TYPE_CHECKING:
-    from anabranch.launch.ssh.launch_folder import Record
+    from anabranch.launch.ssh.launch_folder import LaunchFolder
 
 ANSWER_S = 10.0  # for a running launcher to take a request
 
@@ -97,7 +97,7 @@ Detach = Annotated[
 
 
 @dataclass(frozen=True)
-class Options:
+class MachineOptions:
     on: list[str] = field(default_factory=list)
     per_gpu: bool = False
     per_machine: bool = False
@@ -117,7 +117,7 @@ class Options:
     at_end: str = ""
 
     @classmethod
-    def given(cls, parameters: Mapping[str, Any]) -> Options:
+    def given(cls, parameters: Mapping[str, Any]) -> MachineOptions:
         """Take these options from all of the command's."""
         values = {one.name: parameters[one.name] for one in fields(cls) if parameters[one.name]}
         lists: dict[str, Any] = {name: list(value) for name, value in values.items() if isinstance(value, tuple)}
@@ -138,7 +138,7 @@ def flag(name: str) -> str:
 
 
 def launch(
-    options: Options,
+    options: MachineOptions,
     where: str,
     command: list[str],
     alone: Mapping[str, object],
@@ -151,13 +151,13 @@ def launch(
     _check(options, where, alone, passed)
     from anabranch.launch.ssh import controller
     from anabranch.launch.ssh.display.screen import Screen
-    from anabranch.launch.ssh.launch_folder import Plan
+    from anabranch.launch.ssh.launch_folder import LaunchPlan
     from anabranch.launch.ssh.machines.machine import LOCAL
     from anabranch.launch.ssh.plan import planning, variables
     from anabranch.launch.ssh.plan.packages import Wishes
 
     words = [name if value is True else f"{name}={value}" for name, value in passed.items() if value]
-    plan = Plan(command=command, options=[*words, *(f"--ignore={name}" for name in ignore)], again=again)
+    plan = LaunchPlan(command=command, options=[*words, *(f"--ignore={name}" for name in ignore)], again=again)
     plan.machines = planning.machines_in(options.on or [LOCAL])
     plan.variables = variables.named(options.env)
     for name in ("per_gpu", "per_machine", "python", "conda", "setup", "at_end"):
@@ -193,7 +193,7 @@ def _hide_outages() -> None:
     logging.getLogger("anabranch.server").setLevel(logging.WARNING)
 
 
-def _check(options: Options, where: str, alone: Mapping[str, object], passed: Mapping[str, object]) -> None:
+def _check(options: MachineOptions, where: str, alone: Mapping[str, object], passed: Mapping[str, object]) -> None:
     if os.name != "posix":
         raise UsageError("--on needs Linux or macOS: run this command in WSL (`wsl --install`)")
     if not (options.on or options.per_gpu):
@@ -216,7 +216,7 @@ def _check(options: Options, where: str, alone: Mapping[str, object], passed: Ma
         raise UsageError("--job chooses among the jobs of a run: give that run, or leave --job out")
 
 
-def _names(options: Options) -> list[str]:
+def _names(options: MachineOptions) -> list[str]:
     return [name.strip() for listed in options.on for name in listed.split(",") if name.strip()]
 
 
@@ -241,14 +241,14 @@ def attach(
     """Return to a job of `launch --on` from its project folder: show it, and fetch its files when it ends."""
     from anabranch.launch.ssh import controller, release
     from anabranch.launch.ssh.display.screen import Screen
-    from anabranch.launch.ssh.launch_folder import Record
+    from anabranch.launch.ssh.launch_folder import LaunchFolder
     from anabranch.launch.ssh.plan import planning
 
     if add and stop:
         raise UsageError("--add and --stop cannot be combined: choose one")
     if add:
         planning.machines_in([add])
-    chosen = (one for one in Record.all_in(Path.cwd()) if number is None or one.path.name == str(number))
+    chosen = (one for one in LaunchFolder.all_in(Path.cwd()) if number is None or one.path.name == str(number))
     record = next((one for one in chosen if one.is_active(one.plan())), None)
     if record is None:
         which = "no launch" if number is None else f"no launch {number}"
@@ -273,7 +273,7 @@ def attach(
     typer.echo(f"the launcher of {record} has ended" if stop else f"the launcher of {record} now checks {add}")
 
 
-def _ask(record: Record, request: str) -> None:
+def _ask(record: LaunchFolder, request: str) -> None:
     file = record.ask(request)
     give_up_at = time.monotonic() + ANSWER_S
     while file.exists():

@@ -157,10 +157,10 @@ def launch(
         raise UsageError(f"--duty {duty}: expected a fraction above 0 and at most 1")
     if again and job:
         raise UsageError(f"--again starts a new job, and --job {job} chooses an existing one: pass only one of them")
-    machines = fleet.Options.given(context.params)
+    machines = fleet.MachineOptions.given(context.params)
     if not (own_folder or dry_run or name or group) and (machines.on or machines.per_gpu or not where):
         machines = with_saved_options(machines, Path.cwd(), has_run=bool(where))
-    if machines != fleet.Options():
+    if machines != fleet.MachineOptions():
         alone = {"--name": name, "--group": group, "--dry-run": dry_run}
         passed = {
             "--label": label,

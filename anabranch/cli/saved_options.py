@@ -10,7 +10,7 @@ from typing import Any
 import typer
 
 from anabranch._util.toml_files import TomlFile
-from anabranch.cli.fleet import EXCLUSIVE, Options
+from anabranch.cli.fleet import EXCLUSIVE, MachineOptions
 from anabranch.errors import UsageError
 
 OWN_FILE = "anabranch.toml"
@@ -19,7 +19,7 @@ _EXPECTED = {list: "a list of strings", str: "a string", bool: "true or false"}
 _OF_OWN_HOST = ("host_on",)
 
 
-def with_saved_options(given: Options, root: Path, *, has_run: bool) -> Options:
+def with_saved_options(given: MachineOptions, root: Path, *, has_run: bool) -> MachineOptions:
     """An option on the command line replaces the saved one, and those that would contradict it."""
     found = _find(root)
     if found is None:
@@ -72,8 +72,8 @@ def _read(path: Path) -> TomlFile:
 
 def _name(file: TomlFile, prefix: tuple[str, ...], key: str) -> str:
     name = key.replace("-", "_")
-    if name not in vars(Options()):
-        known = [one.replace("_", "-") for one in vars(Options())]
+    if name not in vars(MachineOptions()):
+        known = [one.replace("_", "-") for one in vars(MachineOptions())]
         close = difflib.get_close_matches(key, known, 1)
         if close:
             remedy = f"did you mean {close[0]}?"
@@ -84,7 +84,7 @@ def _name(file: TomlFile, prefix: tuple[str, ...], key: str) -> str:
 
 
 def _value(file: TomlFile, prefix: tuple[str, ...], key: str, value: object) -> Any:
-    kind = type(getattr(Options(), key.replace("-", "_")))
+    kind = type(getattr(MachineOptions(), key.replace("-", "_")))
     if kind is list and isinstance(value, str):
         value = [value]
     if type(value) is not kind or (isinstance(value, list) and not all(isinstance(one, str) for one in value)):

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal
 import typer
 
 from anabranch._util.loops import run_async
-from anabranch._util.recordings import Comparison
+from anabranch._util.recordings import ReplayResult
 from anabranch.cli.common import AsJson, Overrides, SpecPath, UrlOrLaunch, app, folder_of, running_url
 from anabranch.cli.reading import Commands
 from anabranch.errors import UsageError
@@ -94,11 +94,11 @@ def chaos(
     """Inject faults into a local run and measure their cost."""
     from anabranch.chaos.faults import parse_kinds
     from anabranch.chaos.report import chaos, describe
-    from anabranch.chaos.storm import Options
+    from anabranch.chaos.storm import StormOptions
 
     logging.getLogger("anabranch").setLevel(logging.WARNING)
     where = directory or Path("runs") / time.strftime("chaos-%Y%m%d-%H%M%S")
-    options = Options(where, workers, minutes, faults_per_hour, parse_kinds(faults), seed)
+    options = StormOptions(where, workers, minutes, faults_per_hour, parse_kinds(faults), seed)
     found = run_async(chaos(options, lambda text: typer.echo(text, err=True)))
     typer.echo(json.dumps(found) if as_json else describe(found))
 
@@ -288,7 +288,7 @@ def merges(
     _print_comparison(done, as_json=as_json)
 
 
-def _print_comparison(done: Comparison, *, as_json: bool) -> None:
+def _print_comparison(done: ReplayResult, *, as_json: bool) -> None:
     """Print the result, and exit with status 1 if the replay differs."""
     typer.echo(json.dumps(vars(done)) if as_json else done.summary)
     if done.difference is not None:

@@ -19,7 +19,7 @@ from anabranch.host.up import at_rest
 from anabranch.orchestrator.core.timelines import number_of
 from anabranch.orchestrator.model.version import Version
 from anabranch.orchestrator.reporting.tape import FILE_NAME
-from anabranch.orchestrator.storage.checkpoints import Checkpoints, Snapshot
+from anabranch.orchestrator.storage.checkpoints import Checkpoints, RunSnapshot
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.records import no_such_run, read_run, read_view
@@ -157,4 +157,4 @@ async def _from_server(url: RunUrl, scratch: Path) -> Path:
         "description": dict(record.description),
         "spec": record.spec.model_dump(mode="json"),
     }
-    return Path(await Checkpoints(scratch, 1).write(Snapshot(manifest, layout, tuple(versions), b"")))
+    return Path(await Checkpoints(scratch, 1).write(RunSnapshot(manifest, layout, tuple(versions), b"")))

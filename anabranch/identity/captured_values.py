@@ -62,7 +62,7 @@ _DESCRIBED_ELSEWHERE = (
 _CHOICE = re.compile(r"[A-Za-z_-]*\d?")  # unlike a generated name, which has a date or random digits
 
 
-class Place(NamedTuple):
+class ValueLocation(NamedTuple):
     """Where a value was found."""
 
     key: str
@@ -91,11 +91,11 @@ class _Callers:
 
 
 def project_code() -> object:
-    """Return a root for the rest of every function of the project that is running when `Held` is created."""
+    """Return a root for the rest of every function of the project that runs while the values are captured."""
     return _Callers()
 
 
-class Held:
+class CapturedValues:
     """Attributes:
     mutable: The containers, cells, classes, tensors and generators in which the script keeps its state.
     arrays: The tensors and arrays in the script's own variables and attributes.
@@ -111,13 +111,13 @@ class Held:
         self.is_complete = True
         self._without = {id(one) for one in without}
         self._seen: dict[int, Any] = {}
-        self._values: dict[Place, list[str]] = defaultdict(list)
-        self._tensors: dict[Place, list[float]] = defaultdict(list)
+        self._values: dict[ValueLocation, list[str]] = defaultdict(list)
+        self._tensors: dict[ValueLocation, list[float]] = defaultdict(list)
         self._names: set[str] = set()  # that the project's code uses
-        self._unnamed: list[tuple[Place, Any]] = []  # attributes that count only if the code names them
+        self._unnamed: list[tuple[ValueLocation, Any]] = []  # attributes that count only if the code names them
         self._skipped = (*_PLUMBING, *library_types(*_DESCRIBED_ELSEWHERE))
         self._tables = library_types("datasets.arrow_dataset.Dataset")
-        self._waiting = deque((Place(key, depth=-1), value) for key, value in roots.items())
+        self._waiting = deque((ValueLocation(key, depth=-1), value) for key, value in roots.items())
         for _ in range(MOST_OBJECTS):
             if not self._waiting and not self._take_named():
                 break
@@ -129,7 +129,7 @@ class Held:
                 self.is_complete = False
         self.is_complete &= not self._waiting
 
-    def including(self, other: Held) -> Held:
+    def including(self, other: CapturedValues) -> CapturedValues:
         """Add the state that `other` has found."""
         self.mutable += other.mutable
         self.has_iterator |= other.has_iterator
@@ -162,7 +162,7 @@ class Held:
             (self._waiting if is_read else self._unnamed).append((place, value))
         return bool(self._waiting)
 
-    def _visit(self, place: Place, value: Any) -> None:
+    def _visit(self, place: ValueLocation, value: Any) -> None:
         kind = type(value)  # A proxy would compute its `__class__` for `isinstance`.
         if place.name in NAMES or issubclass(kind, self._skipped):
             return
@@ -177,7 +177,7 @@ class Held:
         elif issubclass(kind, (FunctionType, type)):
             self._values[place].append(value.__name__)
 
-    def _visit_compound(self, place: Place, value: Any, kind: type) -> None:
+    def _visit_compound(self, place: ValueLocation, value: Any, kind: type) -> None:
         if issubclass(kind, GENERATORS):
             self.mutable.append(value)
         elif issubclass(kind, _CONTAINERS):
@@ -211,7 +211,7 @@ class Held:
         elif not str(kind.__module__).startswith("anabranch."):
             self._visit_object(place, value, kind)
 
-    def _visit_tensor(self, place: Place, value: Any) -> None:
+    def _visit_tensor(self, place: ValueLocation, value: Any) -> None:
         self.mutable.append(value)
         if id(value) not in self._without and len(self._tensors[place]) < MOST_TENSORS:
             self._tensors[place].append(_weight(value))
@@ -219,10 +219,10 @@ class Held:
             self.arrays.setdefault(place.key, value)
         for hooks in ("_backward_hooks", "_post_accumulate_grad_hooks"):
             self._waiting.extend(
-                (Place("a gradient hook"), one) for one in (getattr(value, hooks, None) or {}).values()
+                (ValueLocation("a gradient hook"), one) for one in (getattr(value, hooks, None) or {}).values()
             )
 
-    def _visit_container(self, place: Place, value: Any) -> None:
+    def _visit_container(self, place: ValueLocation, value: Any) -> None:
         if place.depth <= 0:
             self.mutable.append(value)
         every = -(-len(value) // MOST_ENTRIES) or 1
@@ -245,7 +245,7 @@ class Held:
         else:
             self._waiting.extend([(place, part) for part in list(islice(value, 0, None, every))])
 
-    def _visit_object(self, place: Place, value: Any, kind: type) -> None:
+    def _visit_object(self, place: ValueLocation, value: Any, kind: type) -> None:
         is_own = is_own_class(kind)
         found = attributes(value)
         self.has_iterator |= place.depth <= 0 and not is_own and hasattr(kind, "__next__")
@@ -259,11 +259,13 @@ class Held:
             depth = place.depth + 1
         if depth <= 1:
             self.mutable.append(found)
-        of_library = Place(f"a setting of {kind.__name__}", depth=depth)
+        of_library = ValueLocation(f"a setting of {kind.__name__}", depth=depth)
         for name, part in [*found.items(), *slots(value, kind)]:
             if name.lstrip("_") in NAMES or (name == "state" and issubclass(kind, torch.optim.Optimizer)):
                 continue
-            own = Place(f"{place.key if is_bundle else kind.__name__}.{name}", name.replace("_hparams", "hparams"))
+            own = ValueLocation(
+                f"{place.key if is_bundle else kind.__name__}.{name}", name.replace("_hparams", "hparams")
+            )
             if type(part) in _CONTAINERS and not part:
                 self.mutable += [part] * (depth <= 0)
             elif "hooks" in name and isinstance(part, dict):  # Their keys count all hooks of the process.
@@ -276,26 +278,30 @@ class Held:
             else:
                 self._waiting.append((own if is_own or is_bundle else of_library, part))
 
-    def _visit_class(self, place: Place, kind: type) -> None:
+    def _visit_class(self, place: ValueLocation, kind: type) -> None:
         self._values[place].append(kind.__name__)
         for base in filter(is_own_class, kind.__mro__):
             self.mutable.append(base)
             for name, part in vars(base).items():
                 if isinstance(part, FunctionType):
                     if name not in ("__init__", "__post_init__"):  # They have run, and left attributes.
-                        self._visit(Place(f"the class {base.__name__}"), part)
+                        self._visit(ValueLocation(f"the class {base.__name__}"), part)
                 elif not name.startswith(("__", "_abc")):
-                    self._waiting.append((Place(f"{base.__name__}.{name}", name), part))
+                    self._waiting.append((ValueLocation(f"{base.__name__}.{name}", name), part))
 
     def _visit_module(self, module: ModuleType) -> None:
         if module is sys:
-            self._unnamed.append((Place("sys.argv", "argv"), " ".join(["argv:", *map(portable, sys.argv[1:])])))
+            self._unnamed.append(
+                (ValueLocation("sys.argv", "argv"), " ".join(["argv:", *map(portable, sys.argv[1:])]))
+            )
         elif (file := file_of(module)) and is_project(file):
             variables = attributes(module)
             self.mutable.append(variables)
-            self._unnamed += [(Place(name, name), part) for name, part in variables.items() if name[:2] != "__"]
+            self._unnamed += [
+                (ValueLocation(name, name), part) for name, part in variables.items() if name[:2] != "__"
+            ]
 
-    def _visit_function(self, place: Place, function: FunctionType) -> None:
+    def _visit_function(self, place: ValueLocation, function: FunctionType) -> None:
         code = function.__code__
         if str(function.__globals__.get("__name__")).startswith("anabranch."):
             return
@@ -304,7 +310,7 @@ class Held:
         inside = place._replace(name="", depth=0 if is_own else 2)
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             with suppress(ValueError):  # The variable has no value yet.
-                self._waiting.append((Place(name, name) if is_own else inside, cell.cell_contents))
+                self._waiting.append((ValueLocation(name, name) if is_own else inside, cell.cell_contents))
                 self.mutable += [cell] * is_own
         if is_own:
             self._waiting.extend(
@@ -333,11 +339,11 @@ class Held:
                         scope = {}
                 if name in scope and name[:2] != "__" and (mark := hash((id(scope), name))) not in self._seen:
                     self._seen[mark] = scope
-                    self._waiting.append((Place(name, name), scope[name]))
+                    self._waiting.append((ValueLocation(name, name), scope[name]))
         if not os.path.isfile(code.co_filename):  # `source.py` cannot read a notebook's cells.
             words = [(one.opname, one.argrepr) for one in _instructions(code, 0) if isinstance(one.argval, SCALARS)]
             self._names.add(code.co_name)
-            self._values[Place(f"the code of {code.co_name}", code.co_name)].append(
+            self._values[ValueLocation(f"the code of {code.co_name}", code.co_name)].append(
                 str(int(short_digest(str(words)), 16))
             )
 

@@ -46,23 +46,25 @@ _OF_DATA = {
 
 
 @dataclass(frozen=True)
-class Difference:
+class ScriptDifference:
     kind: Kind
     aspect: Aspect
     text: str
 
 
-def differences(ours: Outline, theirs: Outline, job: str) -> list[Difference]:
+def differences(ours: Outline, theirs: Outline, job: str) -> list[ScriptDifference]:
     """Compare a script with a script of `job`, such as "job 3". The decisive differences come first."""
     found = sorted(_Comparison(ours, theirs).found, key=lambda one: one.kind != "experiment")
-    return list(dict.fromkeys(Difference(one.kind, one.aspect, job.join(one.text.rsplit("JOB", 1))) for one in found))
+    return list(
+        dict.fromkeys(ScriptDifference(one.kind, one.aspect, job.join(one.text.rsplit("JOB", 1))) for one in found)
+    )
 
 
-def decisive(found: Sequence[Difference]) -> list[Difference]:
+def decisive(found: Sequence[ScriptDifference]) -> list[ScriptDifference]:
     return [one for one in found if one.kind == "experiment"]
 
 
-def named(found: Sequence[Difference]) -> str:
+def named(found: Sequence[ScriptDifference]) -> str:
     found = decisive(found) or found
     if len(found) > NAMED:
         more = f"; and {len(found) - NAMED} more"
@@ -71,11 +73,11 @@ def named(found: Sequence[Difference]) -> str:
     return "; ".join(one.text for one in found[:NAMED]) + more
 
 
-def is_reordering(difference: Difference) -> bool:
+def is_reordering(difference: ScriptDifference) -> bool:
     return difference.text.startswith(_REORDERED.removesuffix("JOB"))
 
 
-def remedy(found: Sequence[Difference]) -> str:
+def remedy(found: Sequence[ScriptDifference]) -> str:
     """Say how a script that was meant to be a worker of the job becomes one, but never by ignoring its data."""
     aspects = {one.aspect for one in decisive(found)}
     if any(map(is_reordering, found)):
@@ -142,9 +144,11 @@ class _Comparison:
             self.found += [*self._of_inputs(), *of_loss]
         self.found[:0] = self._of_stage()
         for what in dict.fromkeys([*ours.unchecked, *theirs.unchecked] * self._is_current):
-            self.found.append(Difference("unchecked", "data", f"it was not possible to compare {what} with JOB"))
+            self.found.append(
+                ScriptDifference("unchecked", "data", f"it was not possible to compare {what} with JOB")
+            )
 
-    def _of_stage(self) -> Iterator[Difference]:
+    def _of_stage(self) -> Iterator[ScriptDifference]:
         """A machine that skips the folds whose results exist comes to the same training as another stage."""
         after = self._ours.after
         if after != self._theirs.after:
@@ -153,35 +157,37 @@ class _Comparison:
             else:
                 text = "first stage, unlike JOB"
             is_same = self._has_same_values and not (self.found or self._resumes or (after and self._is_unseeded))
-            yield Difference("doubt" if is_same else "experiment", "stage", f"it is the script's {text}")
+            yield ScriptDifference("doubt" if is_same else "experiment", "stage", f"it is the script's {text}")
 
-    def _of_model(self) -> Iterator[Difference]:
+    def _of_model(self) -> Iterator[ScriptDifference]:
         ours = self._ours
         theirs = self._theirs
         if ours.layout != theirs.layout:  # A checkpoint may have unfrozen layers.
             counts = f"{ours.parameters:,} trained parameters here and {theirs.parameters:,} in JOB"
-            yield Difference(
+            yield ScriptDifference(
                 "doubt" if self._resumes else "experiment", "model", f"the model has other tensors: {counts}"
             )
             return
         is_quantized = ours.quantized != theirs.quantized
         if is_quantized:
-            yield Difference("doubt", "model", "the base model is quantized either here or in JOB")
+            yield ScriptDifference("doubt", "model", "the base model is quantized either here or in JOB")
         frozen = {name: is_quantized or are_two_draws(a, b) for name, a, b in unequal(ours.frozen, theirs.frozen)}
         for name in sorted(frozen, key=frozen.__getitem__)[:1]:  # Joining shares a small random layer, or refuses it.
             is_renamed = "model" in _changed(ours.details, theirs.details) and 2 * len(frozen) > len(ours.frozen)
             kind: Kind = "doubt" if frozen[name] and (is_quantized or not is_renamed) else "experiment"
-            yield Difference(kind, "model", f"the frozen weights are not those of JOB, as in {name}")
+            yield ScriptDifference(kind, "model", f"the frozen weights are not those of JOB, as in {name}")
         trained = {name: are_two_draws(a, b) for name, a, b in unequal(ours.trained, theirs.trained)}
         is_redrawn = "" != ours.weights != theirs.weights != "" and not self._is_other_platform  # beyond the samples
         self._is_unseeded = bool(trained or frozen or is_redrawn) and not self._resumes
         if self._resumes:
             if trained and (not ours.resumes or ours.arguments != theirs.arguments):
-                yield Difference("unchecked", "model", "it does not begin with the weights with which JOB began")
+                yield ScriptDifference(
+                    "unchecked", "model", "it does not begin with the weights with which JOB began"
+                )
         elif name := next((name for name, is_draw in trained.items() if not is_draw), ""):
-            yield Difference("experiment", "model", f"the initial weights are not those of JOB, as in {name}")
+            yield ScriptDifference("experiment", "model", f"the initial weights are not those of JOB, as in {name}")
 
-    def _of_data(self) -> Iterator[Difference]:
+    def _of_data(self) -> Iterator[ScriptDifference]:
         ours = self._ours
         theirs = self._theirs
         common = ours.sketches.keys() & theirs.sketches.keys()
@@ -204,9 +210,9 @@ class _Comparison:
             self._is_site = (ours.own_data or theirs.own_data) and bool(ours.unchecked or theirs.unchecked)
             return
         self._is_site = ours.own_data or theirs.own_data
-        yield Difference("doubt" if self._is_site else kind, "data", text)
+        yield ScriptDifference("doubt" if self._is_site else kind, "data", text)
 
-    def _of_size(self) -> Iterator[Difference]:
+    def _of_size(self) -> Iterator[ScriptDifference]:
         ours = self._ours
         theirs = self._theirs
         has_adapted = ours.adapts_batch and ours.batch != theirs.batch
@@ -222,18 +228,20 @@ class _Comparison:
         else:
             tolerance = max(LENGTH_TOLERANCE, min(rounding, 0.2))
         if ours.steps != theirs.steps and not math.isclose(*examples, rel_tol=tolerance):
-            yield Difference(kind, "size", _contrast("the length", f"{ours.steps:,} steps", f"{theirs.steps:,}"))
+            yield ScriptDifference(
+                kind, "size", _contrast("the length", f"{ours.steps:,} steps", f"{theirs.steps:,}")
+            )
         if ours.batch != theirs.batch and ours.batch * theirs.devices != theirs.batch * ours.devices:
-            yield Difference(kind, "size", _contrast("the batch", f"{ours.batch:,}", f"{theirs.batch:,}"))
+            yield ScriptDifference(kind, "size", _contrast("the batch", f"{ours.batch:,}", f"{theirs.batch:,}"))
         here, there = (one.micro_batch * one.devices for one in (ours, theirs))
         if (
             ours.examples is None and theirs.examples is None and 0 != here != there != 0
         ):  # A job deals them out whole.
-            yield Difference(
+            yield ScriptDifference(
                 kind, "size", _contrast("the stream's micro-batch on all devices", f"{here:,}", f"{there:,}")
             )
 
-    def _of_settings(self) -> Iterator[Difference]:
+    def _of_settings(self) -> Iterator[ScriptDifference]:
         ours, theirs = (
             (one.configuration if self._is_current else {}) | one.settings for one in (self._ours, self._theirs)
         )
@@ -242,7 +250,7 @@ class _Comparison:
                 is_scaled = name.startswith(("learning rate", "learning_rate", "lr")) and self._scales_its_rate()
                 is_excused = is_scaled or (name == "seed" and self._is_site)
                 text = _contrast(name, ours[name], theirs[name])
-                yield Difference("doubt" if is_excused else "experiment", "setting", text)
+                yield ScriptDifference("doubt" if is_excused else "experiment", "setting", text)
 
     def _scales_its_rate(self) -> bool:
         """Whether the learning rate follows the number of GPUs, or its square root."""
@@ -254,30 +262,30 @@ class _Comparison:
             return False
         return devices != 1 and any(math.isclose(rates, devices**power, rel_tol=0.01) for power in (0.5, 1))
 
-    def _of_older_outlines(self) -> Iterator[Difference]:
+    def _of_older_outlines(self) -> Iterator[ScriptDifference]:
         if "source" in _changed(self._ours.details, self._theirs.details):
-            yield Difference("experiment", "code", "the script's text is not that of JOB")
+            yield ScriptDifference("experiment", "code", "the script's text is not that of JOB")
         if self._ours.arguments != self._theirs.arguments:
-            yield Difference("doubt", "input", "the script's arguments are not those of JOB")
+            yield ScriptDifference("doubt", "input", "the script's arguments are not those of JOB")
         # Release 0.7 has recorded the script, its arguments and a sample of the data, and nothing else.
         has_more = len(self._ours.code) > 1 or not all("an argument" in name for name in self._ours.inputs)
         has_sample = any(name.startswith("content") for name in self._ours.data)
         if has_more or (self._ours.revision != self._theirs.revision and not has_sample):
-            yield Difference("unchecked", "code", "an earlier release has recorded too little about JOB")
+            yield ScriptDifference("unchecked", "code", "an earlier release has recorded too little about JOB")
 
-    def _of_code(self) -> Iterator[Difference]:
+    def _of_code(self) -> Iterator[ScriptDifference]:
         ours = self._ours
         theirs = self._theirs
         if ours.key != theirs.key:  # Nothing that is keyed can be compared.
             what = "the code of the script" + " or ANABRANCH_KEY" * (ours.has_users_key or theirs.has_users_key)
-            yield Difference(
+            yield ScriptDifference(
                 "doubt" if SCRIPT in self._ignored else "experiment", "code", f"{what} is not that of JOB"
             )
         for name in _changed(ours.code, theirs.code):
             if name != SCRIPT and short_name(name) not in self._ignored:
-                yield Difference("experiment", "code", f"the code of {name} is not that of JOB")
+                yield ScriptDifference("experiment", "code", f"the code of {name} is not that of JOB")
 
-    def _of_loss(self) -> Iterator[Difference]:
+    def _of_loss(self) -> Iterator[ScriptDifference]:
         ours = self._ours
         theirs = self._theirs
         if self._resumes or self._is_site or ours.quantized != theirs.quantized:
@@ -290,7 +298,7 @@ class _Comparison:
                 text = _contrast("the loss on the same examples", f"{here:.5g}", f"{there:.5g}")
                 # Another device draws other noise, as for diffusion, and a later stage begins with a worker's state.
                 is_excused = self._is_other_platform or bool(ours.after)
-                yield Difference("doubt" if is_excused else "experiment", "value", text)
+                yield ScriptDifference("doubt" if is_excused else "experiment", "value", text)
 
     # --- what the script was given ------------------------------------------------------------------------
 
@@ -322,7 +330,7 @@ class _Comparison:
             return "place"
         return "value"
 
-    def _of_inputs(self) -> Iterator[Difference]:
+    def _of_inputs(self) -> Iterator[ScriptDifference]:
         ours = self._ours
         theirs = self._theirs
         inputs = other_inputs(ours, theirs)
@@ -353,13 +361,13 @@ class _Comparison:
                 text = _contrast(name, "", "")
             is_open = {"value": held or (is_unproven and not self._is_site), "place": telling}.get(roles[name])
             if is_open:
-                yield Difference("experiment", "input", text)
+                yield ScriptDifference("experiment", "input", text)
             elif roles[name] == "label" or (is_one_launch and roles[name] == "value" and "an argument" in name):
-                yield Difference("doubt", "input", text)
+                yield ScriptDifference("doubt", "input", text)
         if {"value", "place", "ignored"}.isdisjoint(roles.values()) and not self._resumes:
             yield from self._of_unexplained(telling, set(roles.values()))
 
-    def _of_unexplained(self, held: Mapping[str, str], causes: set[_Cause]) -> Iterator[Difference]:
+    def _of_unexplained(self, held: Mapping[str, str], causes: set[_Cause]) -> Iterator[ScriptDifference]:
         """Judge values that differ although no input could be blamed, such as a random draw."""
         ours = self._ours
         theirs = self._theirs
@@ -369,7 +377,7 @@ class _Comparison:
             is_named = grade == "!" and name in ours.held and name in theirs.held
             is_certain = (is_named or causes & {"path", "file"}) and not is_other_machine and not ours.after
             text = f"the value of {name} differs from that in JOB"
-            yield Difference("experiment" if is_certain else "doubt", "value", text)
+            yield ScriptDifference("experiment" if is_certain else "doubt", "value", text)
 
     def _other_values(self, excused: set[tuple[str, str]]) -> dict[str, str]:
         """Return the grade of each held value that differs, unless it only repeats an `excused` pair of inputs."""

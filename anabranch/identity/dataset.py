@@ -23,7 +23,7 @@ from blake3 import blake3
 from numpy.typing import NDArray
 from torch.utils.data import Subset, TensorDataset
 
-from anabranch.identity.captured_values import Held, attributes
+from anabranch.identity.captured_values import CapturedValues, attributes
 from anabranch.identity.machine import is_path, short_digest
 from anabranch.identity.trials.state_restore import can_be_undone, same_draws, undone
 from anabranch.workers.common.library_types import is_a
@@ -162,7 +162,7 @@ class Content:
             self.add(column.to_numpy(zero_copy_only=False), name)
 
 
-def summary_of(dataset: Any, held: Held, arrays: Mapping[str, Any], *, is_drawn: bool) -> Summary:
+def summary_of(dataset: Any, held: CapturedValues, arrays: Mapping[str, Any], *, is_drawn: bool) -> Summary:
     """`held` is the dataset's state, and `arrays` are those of the rest of the script. The examples of a dataset
     that `is_drawn` are random batches."""
     summary = Summary()
@@ -247,7 +247,7 @@ def _table(dataset: Any, until: float) -> Content | None:
     return content
 
 
-def _read_examples(dataset: Any, held: Held, summary: Summary, most: int, until: float) -> bool:
+def _read_examples(dataset: Any, held: CapturedValues, summary: Summary, most: int, until: float) -> bool:
     """Read ever larger samples, and return whether they have covered the dataset."""
     size = len(dataset)
     start = 0

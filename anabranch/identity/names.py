@@ -18,24 +18,24 @@ _MONOTONIC = frozenset({"monotonic", "perf_counter", "default_timer"})
 _DAY_S = 86_400
 
 
-class Names(NamedTuple):
+class SourceNames(NamedTuple):
     literals: set[str]
     assigned: set[str]  # variables and attributes
     clocks: set[str]  # those that are assigned a reading of a monotonic clock
 
 
-def project_names(also: str = "") -> Names:
+def project_names(also: str = "") -> SourceNames:
     """`also` is a file that may not be imported, such as a notebook's cell."""
     return _joined(also, len(sys.modules))
 
 
 @lru_cache(maxsize=8)
-def _joined(also: str, _modules: int) -> Names:
-    return Names(*(set().union(*each) for each in zip(*map(names_in, {also, *parsed_files()}), strict=True)))
+def _joined(also: str, _modules: int) -> SourceNames:
+    return SourceNames(*(set().union(*each) for each in zip(*map(names_in, {also, *parsed_files()}), strict=True)))
 
 
 @cache
-def names_in(file: str) -> Names:
+def names_in(file: str) -> SourceNames:
     nodes = []
     with suppress(SyntaxError, ValueError), warnings.catch_warnings(action="ignore"):
         nodes = list(ast.walk(ast.parse("".join(linecache.getlines(file)))))
@@ -44,7 +44,7 @@ def names_in(file: str) -> Names:
     clocks = set(_MONOTONIC)
     for _ in range(2):  # A reading may be copied, or come from a function of the script.
         clocks |= {_name(part) for node in nodes for one in _receivers(node, clocks) for part in ast.walk(one)} - {""}
-    return Names(literals, assigned, clocks)
+    return SourceNames(literals, assigned, clocks)
 
 
 def _name(node: ast.AST) -> str:

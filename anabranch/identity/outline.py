@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch.utils.data import Subset
 
-from anabranch.identity.captured_values import Held
+from anabranch.identity.captured_values import CapturedValues
 from anabranch.identity.configuration import (
     configuration_of,
     group_settings,
@@ -27,7 +27,7 @@ from anabranch.identity.dataset import Content, Summary, summary_of
 from anabranch.identity.inputs import inputs_of
 from anabranch.identity.machine import short_digest
 from anabranch.identity.script import Script
-from anabranch.identity.source_code import Source
+from anabranch.identity.source_code import SourceCode
 from anabranch.identity.trials.probe import probed_loss
 from anabranch.launch.hook.options import LaunchOptions, launched
 from anabranch.queue.protocol.host import OUTLINE_REVISION, Input, Outline
@@ -52,7 +52,7 @@ def outline_of(
     """Rank 0 calls this alone. `batches` are the first ones of a stream, if they were read."""
     loader = plain_loader(script.loader)
     ranks = rank_and_size()[1]
-    source = Source()
+    source = SourceCode()
     micro = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None) or 1
     local = {"micro-batch": micro, "accumulation": script.accumulation, "loader processes": loader.num_workers}
     inputs = inputs_of(sys.argv[1:], source.texts, local | {"devices": ranks * script.devices} | dict(script.local))
@@ -137,8 +137,8 @@ def _behavior(
     loader = plain_loader(script.loader)
     dataset: Any = loader.dataset
     roots = {"the model": model, "the optimizer": list(optimizers), "the loader": loader, **script.holds}
-    held = Held(roots, without=[dataset, *model.parameters()])
-    of_data = Held({"content": script.draws or dataset}, without=model.parameters())
+    held = CapturedValues(roots, without=[dataset, *model.parameters()])
+    of_data = CapturedValues({"content": script.draws or dataset}, without=model.parameters())
     digests = held.digests() | {f"the dataset's {key}": one for key, one in of_data.digests().items()}
     layers = [type(one).__name__ for one in model.modules() if type(one).__module__.startswith("torch.nn.modules")]
     digests["the model's layers"] = f"!{short_digest(str(layers))}"

@@ -38,7 +38,7 @@ def file_of(module: Any) -> str:
     return ""
 
 
-class Source:
+class SourceCode:
     """Attributes:
     digests: One for each module. Comments, docstrings, layout and a machine's paths do not change it.
     texts: The string constants, among which are the names of the environment variables that the code reads.
@@ -99,7 +99,7 @@ def script_file() -> str:
 
 @cache
 def digest_of(script: str) -> str:
-    return script and Source({SCRIPT: script}).digests[SCRIPT]
+    return script and SourceCode({SCRIPT: script}).digests[SCRIPT]
 
 
 def parsed_files() -> list[str]:

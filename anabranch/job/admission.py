@@ -22,20 +22,20 @@ from anabranch.job.selection import choice_of
 from anabranch.job.splitting import Splitting, by_groups, choose
 from anabranch.job.verification import check_joined, check_order
 from anabranch.launch.hook.options import launched
-from anabranch.queue.protocol.messages import JobStatus, Recipe
+from anabranch.queue.protocol.messages import JobRecipe, JobStatus
 from anabranch.spec import RunSpec
 from anabranch.workers.common.notes import rank_and_size, show
 from anabranch.workers.model.optimizer_copies import inner
 from anabranch.workers.sampling.groups import Groups
 from anabranch.workers.sampling.order import BatchOrder, is_stream, plain_loader
-from anabranch.workers.sampling.sources import DatasetSource, Source
+from anabranch.workers.sampling.sources import BatchSource, DatasetSource
 from anabranch.workers.sampling.streams import StreamSource
 from anabranch.workers.session.controls import Controls
 from anabranch.workers.session.participation import Participation
 
 log = logging.getLogger("anabranch.worker")
 
-AVERAGING_SCHEMA = 8  # the first message schema with `Recipe.averaged`
+AVERAGING_SCHEMA = 8  # the first message schema with `JobRecipe.averaged`
 GROUPS_SCHEMA = 9  # and the first whose workers know jobs of prompts
 AHEAD_STEPS = 2  # by which any checkpoint may be ahead of the job
 
@@ -61,7 +61,7 @@ class Admission:
         self.groups = groups = self._groups(existing, setting)
         self.reuse = reuse = groups.reuse if groups else 1
         self.source = source = self._source(existing)
-        self._own = Recipe(
+        self._own = JobRecipe(
             steps=-(-script.steps // reuse),
             batch=groups.batch if groups else source.micro * script.accumulation,
             epoch_steps=script.epoch_steps // reuse,
@@ -120,7 +120,7 @@ class Admission:
             )
         return groups if counts_prompts else None
 
-    def _source(self, existing: JobStatus | None) -> Source:
+    def _source(self, existing: JobStatus | None) -> BatchSource:
         script = self._script
         plain = plain_loader(self._script.loader)
         rank, ranks = rank_and_size()

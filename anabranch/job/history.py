@@ -13,7 +13,7 @@ NO_HOST = 0  # the number of the one job of a run without a host
 
 
 @dataclass
-class History:
+class JobHistory:
     name: str = ""  # of this process in the run, unless the script chooses one
     joined: int | None = None  # the job that this process has joined last
     finished: int = 0  # the last one whose result it has received, so that its next job is a later stage

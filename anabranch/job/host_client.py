@@ -14,7 +14,7 @@ from anabranch.job.optimizer.scaling import Factors, Scaling, noise_of
 from anabranch.job.spares import SpareNotice
 from anabranch.job.step_clock import StepClock
 from anabranch.queue.protocol import messages
-from anabranch.queue.protocol.messages import JobStatus, Recipe
+from anabranch.queue.protocol.messages import JobRecipe, JobStatus
 from anabranch.workers.member.steps.data_ranges import DataFeed, Items, JobRequest
 from anabranch.workers.member.steps.planner import StepPlanner
 from anabranch.workers.member.steps.step_sizes import StepSizes
@@ -44,7 +44,7 @@ class Turn:
 
 class JobLink:
     def __init__(
-        self, controls: Controls, recipe: Recipe, sizes: StepSizes, items: int, fingerprint: str, *, own_data: bool
+        self, controls: Controls, recipe: JobRecipe, sizes: StepSizes, items: int, fingerprint: str, *, own_data: bool
     ) -> None:
         client = controls.client
         background = controls.background

@@ -24,9 +24,9 @@ import torch
 
 from anabranch.identity.trials.independence import (
     QUANTILES,
-    Comparison,
     Examples,
     FailsOnOneExample,
+    LossComparison,
     MustStayWhole,
     Trial,
 )
@@ -45,7 +45,7 @@ MOST_ELEMENTS = 4096  # of a tensor that is taken for labels or a mask
 SIGHTINGS = 2  # checks that must have had a label
 
 
-class Refusal(NamedTuple):
+class WholeBatchReason(NamedTuple):
     """Why micro-batches must stay whole. The `reason` is empty if they need not."""
 
     reason: str
@@ -82,7 +82,7 @@ class LossChecks:
         self._first_step: int | None = None
         self._next_step = 0
 
-    def first_checks(self, least: int) -> Refusal:
+    def first_checks(self, least: int) -> WholeBatchReason:
         """Find out whether micro-batches can be divided into parts of `least` examples or more."""
         refusal = self._on_all_ranks(partial(self._check_first, least))
         self.smallest_part = self._on_rank_0(lambda: self.smallest_part)
@@ -91,7 +91,7 @@ class LossChecks:
     def _check_first(self, least: int) -> None:
         micro = self._order.micro
         with self._timed():
-            comparison = Comparison(self._trial)
+            comparison = LossComparison(self._trial)
             try:
                 self._try_few(comparison)
             except FailsOnOneExample:
@@ -112,7 +112,7 @@ class LossChecks:
         self._first_loss = comparison.confirmed_loss
         self._has_noise = comparison.has_noise
 
-    def _try_few(self, comparison: Comparison) -> None:
+    def _try_few(self, comparison: LossComparison) -> None:
         """The smallest parts show an interaction most clearly."""
         items = self._order.first(ORDERED * self._order.micro)
         size = self.smallest_part
@@ -128,14 +128,14 @@ class LossChecks:
         """The job's time is still unknown, so it counts as a short one. Several ranks would not agree on the time."""
         return rank_and_size()[1] == 1 and self._spent_s + self._last_s <= SHARE * LEAST_JOB_S / 2
 
-    def _on_all_ranks(self, check: Callable[[], None]) -> Refusal:
+    def _on_all_ranks(self, check: Callable[[], None]) -> WholeBatchReason:
         """A sharded model needs every rank for its loss, but only the result of rank 0 counts."""
         found = ("", False)
         try:
             check()
         except MustStayWhole as refusal:
             found = (str(refusal), refusal.is_proven)
-        return Refusal(*self._on_rank_0(lambda: found))
+        return WholeBatchReason(*self._on_rank_0(lambda: found))
 
     def begin_epoch(self) -> None:
         self._next_step = 0
@@ -164,7 +164,7 @@ class LossChecks:
             allowed_s *= (1 + progress) / 2
         return self._spent_s + self._last_s <= allowed_s
 
-    def check(self, items: Sequence[Any], size: int) -> Refusal:
+    def check(self, items: Sequence[Any], size: int) -> WholeBatchReason:
         """Fill the `items` up to a micro-batch, and compare that with parts of this size."""
         count, rest = divmod(self._order.micro, size)
         sizes = [size] * count
@@ -175,9 +175,9 @@ class LossChecks:
             return self._on_all_ranks(partial(self._check_again, items, sizes))
 
     def _check_again(self, items: Sequence[Any], sizes: list[int]) -> None:
-        self._compare(Comparison(self._trial, self._first_loss, has_noise=self._has_noise), items, sizes)
+        self._compare(LossComparison(self._trial, self._first_loss, has_noise=self._has_noise), items, sizes)
 
-    def _compare(self, comparison: Comparison, items: Sequence[Any], sizes: list[int]) -> None:
+    def _compare(self, comparison: LossComparison, items: Sequence[Any], sizes: list[int]) -> None:
         count = sum(sizes)
         chosen = list(items[:count])
         chosen += islice(self._fillers, count - len(chosen))

@@ -27,7 +27,7 @@ FACT = "worker that carries the state"
 TRACES = 3  # for each tensor, since a step may begin a sequence and so not read its memory
 
 
-class Worker(Protocol):
+class GuardedWorker(Protocol):
     """The part of `JobWorker` that a guard needs."""
 
     script: Script
@@ -40,7 +40,7 @@ class Worker(Protocol):
     def on_rank_0(self, work: Callable[[], T]) -> T: ...
 
 
-def may_carry_state(worker: Worker) -> bool:
+def may_carry_state(worker: GuardedWorker) -> bool:
     """Shuffled batches have no order to keep, and a site trains all of its own."""
     script = worker.script
     if worker.complete or script.own_data or script.draws is not None or script.groups is not None:
@@ -54,7 +54,7 @@ def may_carry_state(worker: Worker) -> bool:
     return not isinstance(sampler, RandomSampler | SubsetRandomSampler | WeightedRandomSampler)
 
 
-def claim_job(worker: Worker, name: str, where: str = "") -> None:
+def claim_job(worker: GuardedWorker, name: str, where: str = "") -> None:
     """Stop this worker, unless it is the first to call this or the only one. `where` names the state."""
     if worker.agree(FACT, name) != name and worker.has_company():
         refuse(
@@ -71,7 +71,7 @@ class MemoryGuard:
     next step.
     """
 
-    def __init__(self, worker: Worker, model: torch.nn.Module, name: str, stack: ExitStack) -> None:
+    def __init__(self, worker: GuardedWorker, model: torch.nn.Module, name: str, stack: ExitStack) -> None:
         self._worker = worker
         self._name = name
         self._model = worker.script.holds.get("the module", model)

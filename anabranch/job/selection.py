@@ -27,14 +27,14 @@ from anabranch.identity.outline import outline_of
 from anabranch.identity.script import Script
 from anabranch.identity.source_code import script_file
 from anabranch.job.departure import UNFINISHED
-from anabranch.job.history import NO_HOST, History
+from anabranch.job.history import NO_HOST, JobHistory
 from anabranch.launch.hook.options import LaunchOptions, launched, member_name, note_start
 from anabranch.queue.client.connection import connect, plainly
 from anabranch.queue.client.retries import REPLY_S, STALL
 from anabranch.queue.client.server_errors import NO_ANSWER, out_of_reach, words
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 from anabranch.queue.client.visits import Visitor, read_notice
-from anabranch.queue.protocol.host import REPEAT_S, Answer, Outline, Request, Visit
+from anabranch.queue.protocol.host import REPEAT_S, Answer, AssignmentRequest, Outline, Visit
 from anabranch.queue.protocol.keys import Keys
 from anabranch.workers.common.notes import is_rank_0, keep_warnings_apart, rank_and_size, show
 from anabranch.workers.distributed.ranks import Ranks
@@ -66,8 +66,8 @@ class Choice:
     stream: StreamSource | None = None  # whose first batches were read for the outline
 
 
-_histories: dict[tuple[str, str], History] = {}  # by server and run
-_latest = [History()]
+_histories: dict[tuple[str, str], JobHistory] = {}  # by server and run
+_latest = [JobHistory()]
 _choices: WeakKeyDictionary[Participation, Choice] = WeakKeyDictionary()
 
 
@@ -146,7 +146,7 @@ class _Asking:
         self._launch = launched() or LaunchOptions("")
         self._choice = choice
         self._ending = threading.Event()
-        self._history = history = _latest[0] = _histories.setdefault((url.server, url.run), History())
+        self._history = history = _latest[0] = _histories.setdefault((url.server, url.run), JobHistory())
         history.name = history.name or name_for(url, member_name(None))
         self._name = name_for(url, member_name(name)) if name else history.name
         self._said = ""
@@ -177,7 +177,7 @@ class _Asking:
             self._ending.set()
             thread.join(REPEAT_S)
 
-    def _request(self, outline: Outline) -> Request:
+    def _request(self, outline: Outline) -> AssignmentRequest:
         choice = self._choice
         joined, finished = self._history.of_launch()
         job = 0 if finished or self._history.joined else self._launch.job
@@ -186,7 +186,7 @@ class _Asking:
         stage = {"after": self._history.finished, "follows": joined[-1] if joined else 0}
         choice.sealer = Sealer(outline.model_copy(update=stage), users_key())
         choice.sealer.learn(text for text in names_in(script_file()).literals if text.startswith("--"))
-        return Request(
+        return AssignmentRequest(
             outline=choice.sealer.outline,
             member=self._name,
             first_job=self._launch.first_job,
@@ -198,7 +198,7 @@ class _Asking:
             allows_differences=allows,
         )
 
-    async def _choose(self, request: Request) -> tuple[RunUrl, str]:
+    async def _choose(self, request: AssignmentRequest) -> tuple[RunUrl, str]:
         visit = Visit(launch=self._launch.id, machine=socket.gethostname(), request=request)
         async with aclosing(connect(self._url, name="anabranch-script", retries=0)) as redis:
             visitor = Visitor(redis, Keys(self._url.run), self._name, visit)

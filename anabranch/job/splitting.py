@@ -9,11 +9,11 @@ import torch
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from anabranch.job.loss_checks import LossChecks
-from anabranch.queue.protocol.messages import Recipe
+from anabranch.queue.protocol.messages import JobRecipe
 from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.member.steps.step_sizes import StepSizes
 from anabranch.workers.sampling.groups import Groups
-from anabranch.workers.sampling.sources import Source
+from anabranch.workers.sampling.sources import BatchSource
 
 BATCH_NORM_LEAST = 16  # examples per rank. Statistics of fewer are too noisy (Wu and He 2018, Group Normalization).
 
@@ -32,7 +32,7 @@ class Splitting:
     def sizes(self) -> StepSizes:
         return StepSizes(self.least, self.most, self.grain, max(self.micro, self.least))
 
-    def describe(self, recipe: Recipe, unit: str, others: int) -> str:
+    def describe(self, recipe: JobRecipe, unit: str, others: int) -> str:
         """Return the start-up message: the job, and how much further machines would help."""
         if recipe.batch == 1:
             count = f"one {unit}"
@@ -71,7 +71,7 @@ def by_groups(groups: Groups, setting: str) -> Splitting:
 
 
 def choose(
-    source: Source,
+    source: BatchSource,
     batch: int,
     model: torch.nn.Module,
     setting: str,

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from anabranch.job.host_client import JobLink
-from anabranch.queue.protocol.messages import Recipe
+from anabranch.queue.protocol.messages import JobRecipe
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.member.steps.step_sizes import StepSizes
 from anabranch.workers.session.participation import Participation
@@ -23,7 +23,7 @@ class TaskJob:
         else:
             sizes = StepSizes(fixed, fixed, fixed, fixed)
         link = partial(JobLink, items=len(shards), fingerprint=shards.fingerprint, own_data=False)
-        self._link = session._on_rank_0(lambda controls: link(controls, Recipe(steps=0, batch=batch), sizes))
+        self._link = session._on_rank_0(lambda controls: link(controls, JobRecipe(steps=0, batch=batch), sizes))
 
     @property
     def epochs(self) -> float:

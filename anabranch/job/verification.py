@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Any
 
 from anabranch.errors import DatasetMismatch, MalformedMessage, UsageError
-from anabranch.identity.comparison import Difference, decisive, differences, named, remedy
+from anabranch.identity.comparison import ScriptDifference, decisive, differences, named, remedy
 from anabranch.identity.configuration import optimizer_settings
 from anabranch.identity.disclosure.keys import script_key, users_key
 from anabranch.identity.disclosure.outlines import Sealer, sealed, sealed_description
@@ -24,7 +24,7 @@ from anabranch.job.facts import JobFacts
 from anabranch.job.selection import Choice
 from anabranch.launch.hook.options import launched
 from anabranch.queue.protocol.host import VISIT_BYTES, Outline
-from anabranch.queue.protocol.messages import FACT_LIMIT, JobStatus, Recipe
+from anabranch.queue.protocol.messages import FACT_LIMIT, JobRecipe, JobStatus
 from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.sampling.order import BatchOrder
 from anabranch.workers.session.participation import Participation
@@ -39,7 +39,7 @@ def check_joined(
     script: Script,
     choice: Choice,
     facts: JobFacts,
-    own: Recipe,
+    own: JobRecipe,
     job: JobStatus,
     data: Mapping[str, Any],
 ) -> None:
@@ -96,7 +96,7 @@ def _descriptions(facts: JobFacts, data: Mapping[str, Any]) -> tuple[Mapping[str
     return ours, facts.agree(f"data {key.id}{ranks}", ours)
 
 
-def brief_outline(recipe: Recipe, settings: Mapping[str, str], data: Mapping[str, Any]) -> Outline:
+def brief_outline(recipe: JobRecipe, settings: Mapping[str, str], data: Mapping[str, Any]) -> Outline:
     """Outline what every release stores about its job. A larger batch counts as more devices."""
     return Outline(
         steps=max(1, recipe.steps),
@@ -108,7 +108,7 @@ def brief_outline(recipe: Recipe, settings: Mapping[str, str], data: Mapping[str
     )
 
 
-def judge(found: list[Difference], *, strict: bool, forced: bool, finished: bool) -> None:
+def judge(found: list[ScriptDifference], *, strict: bool, forced: bool, finished: bool) -> None:
     """A loop over `anabranch.Job` is not `strict`: it cannot start another job, and its workers may differ."""
     problem = f"this script differs from the job's: {named(found)}"
     aspects = {one.aspect for one in found}

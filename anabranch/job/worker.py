@@ -26,7 +26,7 @@ from anabranch.job.facts import JobFacts
 from anabranch.job.host_client import RESULT_S, JobLink, Turn
 from anabranch.job.memory_guard import MemoryGuard
 from anabranch.job.optimizer.scaling import Factors
-from anabranch.job.optimizer.step import WHOLE, OptimizerStep, Part
+from anabranch.job.optimizer.step import WHOLE, BatchPart, OptimizerStep
 from anabranch.job.result import Result
 from anabranch.job.selection import note_finish
 from anabranch.workers.common.notes import is_rank_0, rank_and_size, show
@@ -44,7 +44,7 @@ WHOLE_BATCHES = "whole micro-batches"  # the fact by which a worker tells the ot
 
 
 @dataclass(frozen=True)
-class Place:
+class EpochPosition:
     """Where a step lies in the script's epochs."""
 
     epoch: int
@@ -156,7 +156,7 @@ class JobWorker:
     def _own_step(self, point: int) -> int:
         return round(point * self._turns / self._recipe.steps)
 
-    def place(self, step: int) -> Place:
+    def place(self, step: int) -> EpochPosition:
         """Locate the step that follows `step` completed ones. A stream is read up to there."""
         accumulation = self.script.accumulation
         source = self._source
@@ -171,7 +171,7 @@ class JobWorker:
             number, index = divmod(step, self.epoch_steps)
             is_last = index == self.epoch_steps - 1
             batches = self.script.epoch_batches
-        return Place(number, index, (batches - 1) % accumulation + 1 if is_last else accumulation, is_last)
+        return EpochPosition(number, index, (batches - 1) % accumulation + 1 if is_last else accumulation, is_last)
 
     def _read_progress(self) -> None:
         def read(controls: Controls) -> float:
@@ -297,7 +297,7 @@ class JobWorker:
         self._reserved = False
         self.has_trained = True
         rate = self._session.warmup_factor * self._boost
-        self.optimizer_step.begin(Part(self._size, self._recipe.batch, rate, self._factors))
+        self.optimizer_step.begin(BatchPart(self._size, self._recipe.batch, rate, self._factors))
         batches = self._loaded
         self._loaded = []
         batches = batches or self._load()

@@ -21,7 +21,7 @@ from anabranch.queue.client.connection import OUTAGE
 from anabranch.queue.client.preflight import crowded, look, unfit
 from anabranch.queue.client.retries import LONGEST_S, REPLY_S, STALL
 from anabranch.queue.client.server_errors import is_passing, refused
-from anabranch.queue.client.streams import Entry, StreamReader
+from anabranch.queue.client.streams import StreamEntry, StreamReader
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.keys import SYNCHRONIZER, Keys
 from anabranch.spec import ID_PATTERN
@@ -50,7 +50,7 @@ ALLOWED: dict[str, tuple[type[messages.Message], ...]] = {
 }
 
 
-def read_entry(entry: Entry, stream: str, sender: str, run: str) -> Received | Unreadable:
+def read_entry(entry: StreamEntry, stream: str, sender: str, run: str) -> Received | Unreadable:
     """Decode a stream entry. A malformed or disallowed one becomes `Unreadable`."""
     data = entry.fields.get(b"m", b"")
     number = entry.id if stream != "progress stream" else b""
@@ -108,10 +108,10 @@ class InboxReader:
     def count(self) -> int:
         return len(self._senders)
 
-    async def read(self, redis: Redis, block_ms: int | None) -> list[Entry]:
+    async def read(self, redis: Redis, block_ms: int | None) -> list[StreamEntry]:
         return await self._reader.read(redis, block_ms)
 
-    def events(self, entries: list[Entry]) -> list[Event]:
+    def events(self, entries: list[StreamEntry]) -> list[Event]:
         return [
             read_entry(entry, *self._senders[entry.stream], self._keys.run)
             for entry in entries
@@ -162,7 +162,7 @@ class Inbox:
             async with asyncio.timeout(REPLY_S):
                 self._take(await self.inboxes.read(self._reading, None))
 
-    def _take(self, entries: list[Entry]) -> None:
+    def _take(self, entries: list[StreamEntry]) -> None:
         for event in self.inboxes.events(entries):
             self.events.put_nowait(event)
 

@@ -38,13 +38,13 @@ from anabranch.orchestrator.replay.journal import Journal
 from anabranch.orchestrator.reporting.metrics import Metrics
 from anabranch.orchestrator.reporting.replicas import Replicas
 from anabranch.orchestrator.reporting.tape import Tape
-from anabranch.orchestrator.storage.checkpoints import Checkpoints, Restored, Snapshot
+from anabranch.orchestrator.storage.checkpoints import Checkpoints, Restored, RunSnapshot
 from anabranch.orchestrator.storage.loading import load_run
 from anabranch.orchestrator.term import Term
 from anabranch.queue.client.connection import ServerInstance, connect
 from anabranch.queue.client.preflight import check_server, look, unfit
 from anabranch.queue.client.retries import REPLY_S, STALL, Outages, persist
-from anabranch.queue.client.scripts import FencedWriter, Holder
+from anabranch.queue.client.scripts import FencedWriter, LeaseHolder
 from anabranch.queue.client.server_errors import NO_ANSWER
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.keys import Keys, fragment_field
@@ -279,10 +279,10 @@ class Synchronizer:
         if drain_s <= 0:
             self._hurried.set()
 
-    def last_copy(self) -> Snapshot | None:
+    def last_copy(self) -> RunSnapshot | None:
         """Return the run as it was when this process last led it, unless mergers held some of its tensors."""
         if self._memory is not None and not any(self._memory.claims):
-            return Snapshot.of(self._memory)
+            return RunSnapshot.of(self._memory)
         return None
 
     async def _one_term(self) -> None:
@@ -404,7 +404,7 @@ class Synchronizer:
     async def _stand_by(self, redis: Redis, writer: FencedWriter, lease_s: float) -> None:
         """Wait until we hold the lease. Its holder's renewals are awaited, not polled for."""
 
-        async def acquire() -> Holder | None:
+        async def acquire() -> LeaseHolder | None:
             return await writer.acquire(lease_s)
 
         await self._wait_until_fit(redis)

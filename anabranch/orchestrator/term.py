@@ -47,7 +47,7 @@ from anabranch.orchestrator.reporting.tape import Event as TapeEvent
 from anabranch.orchestrator.storage.batch_writer import BatchWriter
 from anabranch.orchestrator.storage.checkpoint_schedule import CheckpointSchedule, interval_s
 from anabranch.orchestrator.storage.checkpoint_service import CheckpointService
-from anabranch.orchestrator.storage.checkpoints import Restored, Snapshot, take_snapshot
+from anabranch.orchestrator.storage.checkpoints import Restored, RunSnapshot, take_snapshot
 from anabranch.orchestrator.storage.loading import MEMORY, Loaded, pack_stored
 from anabranch.queue.client.retries import STALL
 from anabranch.queue.client.scripts import PayloadMissing, Transaction, WriteRefused, Written
@@ -145,7 +145,7 @@ class Term:
                 await self._context.writer.write(self._batch_writer.parting())
                 await self._slots.part()
 
-    def snapshot(self) -> Snapshot | None:
+    def snapshot(self) -> RunSnapshot | None:
         """Capture the run if it has a model. Unstored decisions are included, because they are never undone."""
         state = self.core.state
         global_model = self.global_model
@@ -157,7 +157,7 @@ class Term:
         stored = pack_stored(state, self._broadcast, self._clock.now, self.history)
         return take_snapshot(state, global_model.layout, versions, stored, global_model.description, self._bring())
 
-    def _single_use_snapshot(self) -> Snapshot | None:
+    def _single_use_snapshot(self) -> RunSnapshot | None:
         if self.core.state.initialized:
             self._events.put_nowait(Snapshotted(self.core.state.tokens))
         snapshot = self.snapshot()

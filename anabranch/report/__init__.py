@@ -15,7 +15,7 @@ from anabranch.checkpoints.reading import read_checkpoint
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.orchestrator.core.status.view import ledger_rows, view
 from anabranch.orchestrator.core.stored_state import saved_at
-from anabranch.orchestrator.reporting.history import RUN, History
+from anabranch.orchestrator.reporting.history import RUN, RunHistory
 from anabranch.orchestrator.reporting.tape import ROUTINE, events_in
 from anabranch.orchestrator.storage.loading import state_of
 from anabranch.orchestrator.web.answers import to_json
@@ -57,7 +57,7 @@ def _recorded(folder: Path, title: str) -> dict[str, Any]:
     return _section(title, shown, history, events)
 
 
-def _section(title: str, shown: dict[str, Any], history: History, events: list[dict[str, Any]]) -> dict[str, Any]:
+def _section(title: str, shown: dict[str, Any], history: RunHistory, events: list[dict[str, Any]]) -> dict[str, Any]:
     rare = [event for event in events if event["kind"] not in ROUTINE][-EVENTS_SHOWN:]
     entries = [{key: event.get(key) for key in ("time", "kind", "reason")} for event in rare]
     return {"title": title, "shown": shown, "curves": history.run.columns(RUN), "events": entries}

@@ -40,7 +40,7 @@ class Disks:
         return 0.0
 
 
-class Lines:
+class LinkUtilization:
     """The utilization of the busiest network link, or 0 if its speed is unknown."""
 
     def __init__(self, interfaces: Path = _INTERFACES) -> None:
@@ -116,7 +116,7 @@ class _Scraper:
         self._names = names
         self._objective_s = objective_s
         self._pressure = Pressure(names.slots)
-        self._lines = Lines()
+        self._lines = LinkUtilization()
         self._disks = Disks()
 
     async def __call__(self) -> Load:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from anabranch.merge.names import Codec
-from anabranch.simulate.failures import Failures, Shares, elastic, rigid, together
+from anabranch.simulate.failures import Failures, TimeShares, elastic, rigid, together
 from anabranch.simulate.published import bandwidth_gbit
 
 LEARNERS = (2, 4, 8, 16, 32)
@@ -51,11 +51,11 @@ def _rows(fleet: Fleet, seed: int) -> Iterator[dict[str, Any]]:
             yield _row("elastic" if learners == 1 else "decoupled", learners, together(alone, learners), fleet)
 
 
-def _alone(fleet: Fleet, base: Failures, chips: float, slices: int, seed: int) -> Shares:
+def _alone(fleet: Fleet, base: Failures, chips: float, slices: int, seed: int) -> TimeShares:
     between_s = base.mtbf_s / chips
     if between_s > RARE * base.return_s:
         blocked = (base.down_s + base.up_s) / between_s
-        return Shares(1 - blocked - base.return_s / slices / between_s, 1 - blocked)
+        return TimeShares(1 - blocked - base.return_s / slices / between_s, 1 - blocked)
     failures = replace(
         base, slices=slices, step_s=max(fleet.step_s, min(between_s / STEPS_PER_FAILURE, base.return_s))
     )
@@ -63,7 +63,7 @@ def _alone(fleet: Fleet, base: Failures, chips: float, slices: int, seed: int) -
     return alone
 
 
-def _row(way: str, learners: int, shares: Shares, fleet: Fleet) -> dict[str, Any]:
+def _row(way: str, learners: int, shares: TimeShares, fleet: Fleet) -> dict[str, Any]:
     means = "decoupled" if learners > 1 else "data-parallel"
     needed = bandwidth_gbit(means, UTILIZATION, fleet.step_s, max(2, learners), fleet.parameters)
     return {

@@ -53,18 +53,18 @@ class Failures:
         return float(self.return_s / self._standard(evenly).mean())
 
 
-class Shares(NamedTuple):
+class TimeShares(NamedTuple):
     """Shares of the time that a fleet is paid for."""
 
     goodput: float  # spent in steps, each counted by the slices in it
     uptime: float  # in which any worker steps
 
 
-def rigid(chips: float, failures: Failures) -> Shares:
+def rigid(chips: float, failures: Failures) -> TimeShares:
     """Data-parallel training that starts again after every failure. Expected value, in closed form."""
     lost = failures.restart_s * -np.expm1(-chips / failures.mtbf_s * failures.step_s)
     share = float(1 / (1 + lost / failures.step_s))
-    return Shares(share, share)
+    return TimeShares(share, share)
 
 
 class FleetStep(NamedTuple):
@@ -98,7 +98,7 @@ def steps(chips: Sequence[float], failures: Failures, rng: np.random.Generator) 
         yield FleetStep(began, now - began, present / slices)
 
 
-def elastic(chips: Sequence[float], failures: Failures, *, hours: float = 16.0, seed: int = 0) -> list[Shares]:
+def elastic(chips: Sequence[float], failures: Failures, *, hours: float = 16.0, seed: int = 0) -> list[TimeShares]:
     """Simulate each worker size `_REPEATS` times for `hours`."""
     count = len(chips) * _REPEATS
     step_s = failures.step_s
@@ -112,9 +112,9 @@ def elastic(chips: Sequence[float], failures: Failures, *, hours: float = 16.0, 
         useful += measured * step_s * step.present
     shares = np.stack([useful, stepped], axis=1).reshape(-1, _REPEATS, 2).sum(axis=1)
     whole = took.reshape(-1, _REPEATS).sum(axis=1)
-    return [Shares(float(good), float(up)) for good, up in shares / whole[:, None]]
+    return [TimeShares(float(good), float(up)) for good, up in shares / whole[:, None]]
 
 
-def together(learner: Shares, learners: int) -> Shares:
+def together(learner: TimeShares, learners: int) -> TimeShares:
     """Combine independently failing workers. The fleet is up unless all are blocked."""
-    return Shares(learner.goodput, 1 - (1 - learner.uptime) ** learners)
+    return TimeShares(learner.goodput, 1 - (1 - learner.uptime) ** learners)

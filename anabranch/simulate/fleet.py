@@ -11,8 +11,8 @@ from functools import partial
 from anabranch.merge.fragments import Layout, TensorSpec, plan_layout
 from anabranch.queue.protocol.messages import Load
 from anabranch.serving.pressure import Pressure
-from anabranch.simulate.inference_server import Request, Server, Speed
-from anabranch.simulate.world import LATENCY, Worker, World
+from anabranch.simulate.inference_server import InferenceRequest, Server, Speed
+from anabranch.simulate.world import LATENCY, SimulatedWorker, World
 from anabranch.spec import RunSpec
 from anabranch.workers.member.synthetic import NumpyStore
 
@@ -24,7 +24,7 @@ MERGE = 0.05  # duration of a merge in fleets that name no model
 class Serves:
     """A machine's inference load and the capacity left for it."""
 
-    requests: Sequence[Request]
+    requests: Sequence[InferenceRequest]
     speed: Speed
     objective_s: float = math.inf  # until the first token
     training: float = 1.0  # share of its speed while the worker trains
@@ -32,7 +32,7 @@ class Serves:
 
 
 @dataclass(frozen=True)
-class Machine:
+class SimulatedMachine:
     """Times are in one unit, whichever: seconds, or steps of the fastest."""
 
     name: str
@@ -64,7 +64,7 @@ def tiny_layout(fragments: int) -> Layout:
 
 def play(
     spec: RunSpec,
-    machines: Sequence[Machine],
+    machines: Sequence[SimulatedMachine],
     end: float,
     seed: int = 0,
     on_merged: Callable[[World], object] = lambda world: None,
@@ -87,7 +87,7 @@ def play(
     return world
 
 
-def _join(world: World, machine: Machine, layout: Layout, chance: random.Random) -> None:
+def _join(world: World, machine: SimulatedMachine, layout: Layout, chance: random.Random) -> None:
     def next_step() -> float:
         return machine.step_s * max(0.1, chance.gauss(1.0, machine.spread))
 
@@ -99,7 +99,7 @@ def _join(world: World, machine: Machine, layout: Layout, chance: random.Random)
         world.engine.at(machine.leaves_at, lambda: world.leave(worker))
 
 
-def _serve(world: World, worker: Worker, serves: Serves) -> None:
+def _serve(world: World, worker: SimulatedWorker, serves: Serves) -> None:
     server = worker.server = Server(serves.speed, serves.requests, serves.objective_s, serves.training)
     pressure = Pressure(serves.speed.slots)
 

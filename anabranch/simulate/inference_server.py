@@ -17,7 +17,7 @@ from typing import NamedTuple
 from anabranch.serving.readings import Reading
 
 
-class Request(NamedTuple):
+class InferenceRequest(NamedTuple):
     at: float  # seconds
     prompt: int  # tokens
     output: int  # tokens
@@ -35,20 +35,22 @@ class Speed:
 
 class _Running(NamedTuple):
     until: float  # iterations
-    request: Request
+    request: InferenceRequest
 
 
 class Server:
     """Answers requests using `share` of the machine's capacity."""
 
-    def __init__(self, speed: Speed, requests: Sequence[Request], objective_s: float = math.inf, share: float = 1.0):
+    def __init__(
+        self, speed: Speed, requests: Sequence[InferenceRequest], objective_s: float = math.inf, share: float = 1.0
+    ):
         """An answer is late if its first token takes longer than `objective_s`."""
         self.first_token_s: list[tuple[float, float]] = []  # arrival, and how long that took
         self._speed = speed
         self._objective_s = objective_s
         self._share = share
         self._coming = deque(requests)
-        self._waiting: deque[Request] = deque()
+        self._waiting: deque[InferenceRequest] = deque()
         self._reading: list[_Running] = []  # heap: prompts
         self._running: list[_Running] = []  # heap: everything in the batch
         self._iterations = 0.0

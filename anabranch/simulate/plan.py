@@ -31,7 +31,7 @@ from anabranch.model import merger_for
 from anabranch.orchestrator.core.rounds import inner_steps
 from anabranch.orchestrator.core.status.goodput import goodput
 from anabranch.queue.client.url import bytes_per_s
-from anabranch.simulate.fleet import Machine, play
+from anabranch.simulate.fleet import SimulatedMachine, play
 from anabranch.simulate.merge_time import merge_seconds, typical_fragment
 from anabranch.simulate.world import MERGE_THREADS, World
 from anabranch.spec import RunSpec, Section, explain
@@ -149,7 +149,7 @@ class Worth:
         return statistics.fmean(self._seen[name])
 
 
-def _machines(plan: Plan, spec: RunSpec, fastest: float, steps: int) -> Iterator[Machine]:
+def _machines(plan: Plan, spec: RunSpec, fastest: float, steps: int) -> Iterator[SimulatedMachine]:
     """Yield the machines with staggered starts, each present for its share of the day."""
     unit_s = plan.step_tokens / fastest
     size = round(plan.parameters / spec.rounds.fragments)
@@ -158,7 +158,7 @@ def _machines(plan: Plan, spec: RunSpec, fastest: float, steps: int) -> Iterator
     for place, kind in enumerate(plan.workers):
         for index in range(kind.count):
             begins = number * JOIN_STEPS
-            yield Machine(
+            yield SimulatedMachine(
                 _name(place, index), fastest / kind.tokens_per_s, spread=0.05, tokens=plan.step_tokens,
                 up_s=_seconds(sent, kind.upload) / unit_s, down_s=_seconds(received, kind.download) / unit_s,
                 joins_at=begins, leaves_at=begins + steps * kind.hours_per_day / 24,
@@ -192,7 +192,7 @@ def _row(place: int, kind: Kind, world: World, scale: float) -> dict[str, Any]:
     }
 
 
-def _inner_steps_needed(spec: RunSpec, machines: Sequence[Machine]) -> int:
+def _inner_steps_needed(spec: RunSpec, machines: Sequence[SimulatedMachine]) -> int:
     """Return the smallest H at which every link carries each fragment once per sync period."""
     return math.ceil(SPARE * spec.rounds.fragments * max(max(m.up_s, m.down_s) for m in machines))
 

@@ -12,8 +12,8 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from anabranch.orchestrator.core.status.goodput import goodput
-from anabranch.simulate.failures import Failures, Shares, elastic, rigid, together
-from anabranch.simulate.fleet import TOKENS, Machine, play
+from anabranch.simulate.failures import Failures, TimeShares, elastic, rigid, together
+from anabranch.simulate.fleet import TOKENS, SimulatedMachine, play
 from anabranch.simulate.world import World
 from anabranch.spec import RunSpec, parse_spec
 
@@ -49,7 +49,7 @@ def goodput_table(failures: Failures | None = None, seed: int = 0) -> dict[str, 
     sizes = sorted({chips / learners for chips in CHIPS for learners in GOODPUT if learners})
     alone = dict(zip(sizes, elastic(sizes, failures, seed=seed), strict=True))
 
-    def of(learners: int, chips: int) -> Shares:
+    def of(learners: int, chips: int) -> TimeShares:
         if learners:
             return together(alone[chips / learners], learners)
         return rigid(chips, failures)
@@ -185,13 +185,13 @@ def _spec(steps: int, **rounds: Any) -> RunSpec:
 def uneven_speeds(seed: int = 0) -> dict[str, Any]:
     """The slowest 18 % behind, steps that scatter by a tenth: rounds per step of the fastest, as a share of H/P."""
     slowness = [1 + (1 / SLOWEST - 1) * number / (LEARNERS - 1) for number in range(LEARNERS)]
-    machines = [Machine(f"w{number}", step_s, SPREAD) for number, step_s in enumerate(slowness)]
+    machines = [SimulatedMachine(f"w{number}", step_s, SPREAD) for number, step_s in enumerate(slowness)]
     cells = [_cell(way, rounds, published, machines, seed) for way, (rounds, published) in QUORUMS.items()]
     return {"table": "heterogeneous", "seed": seed, "learners": LEARNERS, "cells": cells}
 
 
 def _cell(
-    way: str, rounds: Mapping[str, Any], published: int, machines: Sequence[Machine], seed: int
+    way: str, rounds: Mapping[str, Any], published: int, machines: Sequence[SimulatedMachine], seed: int
 ) -> dict[str, Any]:
     merges: list[float] = []
     world = play(_spec(24, **rounds), machines, STEPS, seed, lambda world: merges.append(world.now))
@@ -216,8 +216,8 @@ def _time_to(steps: float, more: float, seed: int) -> float:
     wanted = steps * LEARNERS * TOKENS
     until = steps / 2 / (1 + more)
     extra = range(LEARNERS, round((1 + more) * LEARNERS))
-    machines = [Machine(f"w{number}", 1.0, SPREAD, joins_at=JOIN * number) for number in range(LEARNERS)]
-    machines += [Machine(f"w{n}", 1.0, SPREAD, joins_at=JOIN * n, leaves_at=until) for n in extra]
+    machines = [SimulatedMachine(f"w{number}", 1.0, SPREAD, joins_at=JOIN * number) for number in range(LEARNERS)]
+    machines += [SimulatedMachine(f"w{n}", 1.0, SPREAD, joins_at=JOIN * n, leaves_at=until) for n in extra]
     reached: list[float] = []
 
     def look(world: World) -> None:

@@ -21,7 +21,7 @@ from anabranch.orchestrator.core.state import Member, State
 from anabranch.orchestrator.core.status.goodput import goodput
 from anabranch.orchestrator.replay.decisions import replay_decisions
 from anabranch.queue.protocol import messages
-from anabranch.simulate.fleet import Machine, play
+from anabranch.simulate.fleet import SimulatedMachine, play
 from anabranch.spec import RunSpec
 
 LEAST_S = 5.0  # minimum useful recording
@@ -114,10 +114,10 @@ class Recording:
         """The one-way message latency, assuming that the fastest answer was immediate."""
         return min((answer for seen in self.incarnations.values() for answer in seen.answers_s), default=0.0) / 2
 
-    def machines(self) -> list[Machine]:
+    def machines(self) -> list[SimulatedMachine]:
         """Model the recorded workers. Without a reported transfer time (schema 1), use the fastest answer's."""
         return [
-            Machine(
+            SimulatedMachine(
                 f"{seen.name}.{incarnation}", seen.step_s, SPREAD, seen.tokens,
                 up_s=seen.transfer_s or min(seen.answers_s, default=2 * self.latency_s) - 2 * self.latency_s,
                 joins_at=seen.since - self.first, leaves_at=seen.until - self.first,

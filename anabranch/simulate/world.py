@@ -52,7 +52,7 @@ class Trainer(Protocol):
 
 
 @dataclass
-class Worker:
+class SimulatedWorker:
     """A simulated worker: a real learner around a real model, at its own speed."""
 
     name: str
@@ -90,7 +90,7 @@ class World:
     latency_s: float = LATENCY
     merge_s: Sequence[float] = ()  # from closing to the commit, by fragment; empty: as measured for the layout
     description: Mapping[str, Any] = field(default_factory=dict)  # model metadata, as a first worker would send it
-    workers: list[Worker] = field(default_factory=list)
+    workers: list[SimulatedWorker] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)  # ledger mismatches and refusals: there must be none
 
     def __post_init__(self) -> None:
@@ -128,13 +128,15 @@ class World:
         next_step: Callable[[], float] | None = None,
         up_s: float = 0.0,
         down_s: float = 0.0,
-    ) -> Worker:
+    ) -> SimulatedWorker:
         """Add a worker. `next_step` varies its step time; `up_s` and `down_s` are its transfer times."""
         ledger = Ledger(len(self.theta))
         settings = self.spec.workers
         exact = [fragment.exact for fragment in self.layout.fragments]
         learner = Learner(trainer.store, adoption_of(settings), ledger, settings.codec, lambda: self.now, exact)
-        worker = Worker(name, step_s, trainer, learner, next_step or (lambda: step_s), up_s, down_s, began=self.now)
+        worker = SimulatedWorker(
+            name, step_s, trainer, learner, next_step or (lambda: step_s), up_s, down_s, began=self.now
+        )
         learner.upload_s = up_s
         self.workers.append(worker)
         nonce = hashlib.sha256(name.encode()).digest()[:16]
@@ -149,14 +151,14 @@ class World:
         self._begin_step(worker)
         return worker
 
-    def share_data(self, worker: Worker) -> None:
+    def share_data(self, worker: SimulatedWorker) -> None:
         """Tell the core that the worker draws from the run's shared dataset. Its trainer still picks the batches."""
         asked = messages.RangeRequest(
             incarnation=worker.incarnation, items=2**30, fingerprint="0" * 16, wanted=1, after=0
         )
         self._post(worker, asked)
 
-    def leave(self, worker: Worker) -> None:
+    def leave(self, worker: SimulatedWorker) -> None:
         """Let a worker send its last contributions and leave gracefully."""
         worker.over = True
         for item in worker.learner.farewell():
@@ -188,19 +190,19 @@ class World:
     def _entry(self) -> bytes:
         return b"%d-0" % next(self._entries)
 
-    def _arrival(self, worker: Worker, message: messages.Message, entry: bytes | None = None) -> Received:
+    def _arrival(self, worker: SimulatedWorker, message: messages.Message, entry: bytes | None = None) -> Received:
         return Received(worker.name, self._entry() if entry is None else entry, message)
 
-    def _post(self, worker: Worker, message: messages.Message) -> None:
+    def _post(self, worker: SimulatedWorker, message: messages.Message) -> None:
         self.engine.later(self.latency_s, self._arrival(worker, message))
 
     # --- workers ------------------------------------------------------------------------------------------
 
-    def _begin_step(self, worker: Worker) -> None:
+    def _begin_step(self, worker: SimulatedWorker) -> None:
         took = worker.next_step()
         self.engine.at(self.now + took, lambda: self._step(worker, took))
 
-    def _step(self, worker: Worker, took: float) -> None:
+    def _step(self, worker: SimulatedWorker, took: float) -> None:
         if self._over or worker.over:
             return
         worker.train_s += took
@@ -210,15 +212,15 @@ class World:
         self._report(worker)
         self._begin_step(worker)
 
-    def _vitals(self, worker: Worker) -> Vitals:
+    def _vitals(self, worker: SimulatedWorker) -> Vitals:
         return Vitals(worker.step_s, worker.loss, worker.train_s, life_s=self.now - worker.began, load=worker.load())
 
-    def _report(self, worker: Worker) -> None:
+    def _report(self, worker: SimulatedWorker) -> None:
         transfer_s = self.latency_s + max(worker.up_s, worker.down_s)
         message = self._vitals(worker).message(worker.incarnation, worker.learner, transfer_s=transfer_s)
         self.engine.later(self.latency_s, self._arrival(worker, message, b""))
 
-    def _send(self, worker: Worker, item: Outgoing | DeclinedCall) -> None:
+    def _send(self, worker: SimulatedWorker, item: Outgoing | DeclinedCall) -> None:
         if isinstance(item, DeclinedCall):
             self._post(worker, item.message(worker.incarnation))
             return
@@ -230,7 +232,7 @@ class World:
         self.engine.later(worker.up_free - self.now + self.latency_s, self._arrival(worker, contribution, entry))
         self.engine.at(worker.up_free, partial(self._sent, worker))
 
-    def _sent(self, worker: Worker) -> None:
+    def _sent(self, worker: SimulatedWorker) -> None:
         if worker.up_free <= self.now:
             worker.learner.network_free(worker.fetching)
 
@@ -348,11 +350,11 @@ class World:
 
         self.engine.at(self.now + self.latency_s, arrive)
 
-    def _defer(self, worker: Worker, deferred: bool) -> None:
+    def _defer(self, worker: SimulatedWorker, deferred: bool) -> None:
         worker.deferred = deferred
         self._fetch(worker)
 
-    def _fetch(self, worker: Worker) -> None:
+    def _fetch(self, worker: SimulatedWorker) -> None:
         """Fetch one version after the other, of each fragment only the newest."""
         while worker.wanted and worker.fetching is None and not worker.deferred:
             version = worker.wanted.pop(next(iter(worker.wanted)))
@@ -363,7 +365,7 @@ class World:
                 return
             worker.learner.offer(version)
 
-    def _fetched(self, worker: Worker, version: NewVersion) -> None:
+    def _fetched(self, worker: SimulatedWorker, version: NewVersion) -> None:
         worker.fetching = None
         worker.learner.offer(version)
         self._fetch(worker)
@@ -391,10 +393,10 @@ class World:
         """The parameter-weighted share of trained tokens that was merged."""
         return sum(map(self.merged_of, self.workers)) / max(1, self.processed)
 
-    def share_of(self, worker: Worker) -> float:
+    def share_of(self, worker: SimulatedWorker) -> float:
         return self.merged_of(worker) / max(1, worker.ledger.processed)
 
-    def merged_of(self, worker: Worker) -> float:
+    def merged_of(self, worker: SimulatedWorker) -> float:
         """Tokens of one worker that were merged, parameter-weighted."""
         member = self.state.members.get(worker.incarnation)
         if member is not None:

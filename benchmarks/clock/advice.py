@@ -60,7 +60,7 @@ def estimate(job: Job, mbit: float, drift: float, workers: int = 4) -> tuple[int
     needed_s = short_interval.cycle_s(rounds, link_s / rounds.fragments, merge_s)
     factor = larger_parts.FACTOR if larger_parts.BEGIN.is_reached(workers, _h(step_s, needed_s), job.steps) else 1
     if link_s >= links.SLOW_S and workers > 1:
-        fleet = larger_parts.Fleet(workers, max(1.0, needed_s / step_s), job.steps)
+        fleet = larger_parts.EqualFleet(workers, max(1.0, needed_s / step_s), job.steps)
         if fleet.drifts(factor := max(factor, fleet.factor())):
             return estimate(job, mbit, drift, workers // 2)
     # Four workers with half of the batch each drift as two do.

@@ -9,8 +9,8 @@ from typing import Any
 
 from anabranch._util.shuffle import Indices
 from anabranch.queue.protocol import messages
-from anabranch.queue.protocol.messages import JobStatus, Recipe
-from anabranch.simulate.world import Worker, World
+from anabranch.queue.protocol.messages import JobRecipe, JobStatus
+from anabranch.simulate.world import SimulatedWorker, World
 from anabranch.workers.member.heartbeat import EARLY, Vitals
 from anabranch.workers.member.steps.data_ranges import DataFeed, Items, JobRequest
 from anabranch.workers.member.steps.planner import StepPlanner
@@ -44,8 +44,8 @@ class JobWorld(World):
         super().__post_init__()
 
     def join(
-        self, name: str, trainer: Any, recipe: Recipe, sizes: StepSizes, seconds: Callable[[int], float]
-    ) -> Worker:
+        self, name: str, trainer: Any, recipe: JobRecipe, sizes: StepSizes, seconds: Callable[[int], float]
+    ) -> SimulatedWorker:
         """Add a worker. `trainer` has a `store`, a `train` method and `can_boost`, and gets its `planner`."""
         worker = self.add(name, seconds(recipe.batch), trainer)
         request, ask = JobRequest(recipe, sizes.capacity), partial(self._ask, worker)
@@ -64,18 +64,18 @@ class JobWorld(World):
             if not self.engine.advance(self.end):
                 raise AssertionError(f"the job did not end: {self.state.job}")
 
-    def _ask(self, worker: Worker) -> None:
+    def _ask(self, worker: SimulatedWorker) -> None:
         own = self.sharing[worker.name]
         if not own.asking and (wanted := own.planner.feed.wanted):
             own.asking = True
             self._post(worker, own.planner.feed.request(worker.incarnation, wanted))
 
-    def _beat(self, worker: Worker) -> None:
+    def _beat(self, worker: SimulatedWorker) -> None:
         if not worker.over:
             self._report(worker)
             self.engine.at(self.now + EARLY * self.spec.workers.heartbeat_s, partial(self._beat, worker))
 
-    def _begin_step(self, worker: Worker) -> None:
+    def _begin_step(self, worker: SimulatedWorker) -> None:
         if (own := self.sharing.get(worker.name)) is None or worker.over:
             return
         items = own.planner.reserve(0)
@@ -90,7 +90,7 @@ class JobWorld(World):
         done = own.planner.done / (recipe.steps * recipe.batch)
         self.engine.at(self.now + worker.step_s, partial(self._train, worker, items, done, boost))
 
-    def _train(self, worker: Worker, items: Items, done: float, boost: float) -> None:
+    def _train(self, worker: SimulatedWorker, items: Items, done: float, boost: float) -> None:
         if worker.over:
             return
         own = self.sharing[worker.name]
@@ -103,17 +103,17 @@ class JobWorld(World):
         self._end_of_step(worker)
         self._begin_step(worker)
 
-    def _end_of_step(self, worker: Worker) -> None:
+    def _end_of_step(self, worker: SimulatedWorker) -> None:
         worker.learner.boundary(worker.loss, partial(self._send, worker), worker.step_s)
         self._report(worker)
 
-    def _vitals(self, worker: Worker) -> Vitals:
+    def _vitals(self, worker: SimulatedWorker) -> Vitals:
         vitals = super()._vitals(worker)
         if (own := self.sharing.get(worker.name)) is not None:
             vitals.idle, vitals.capacity = own.idle, own.planner.sizes.capacity
         return vitals
 
-    def _send(self, worker: Worker, item: Any) -> None:
+    def _send(self, worker: SimulatedWorker, item: Any) -> None:
         if not worker.over:  # A killed worker answers no call.
             super()._send(worker, item)
 

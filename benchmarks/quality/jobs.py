@@ -20,11 +20,11 @@ from anabranch._util.shuffle import Indices
 from anabranch.job.optimizer.fixed_scaling import can_boost
 from anabranch.job.optimizer.response import response_of
 from anabranch.job.optimizer.scaling import Scaling, noise_of
-from anabranch.job.optimizer.step import OptimizerStep, Part
+from anabranch.job.optimizer.step import BatchPart, OptimizerStep
 from anabranch.job.splitting import choose
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.model import merger_for
-from anabranch.queue.protocol.messages import Recipe
+from anabranch.queue.protocol.messages import JobRecipe
 from anabranch.simulate.merge_time import merge_seconds, typical_fragment
 from anabranch.workers.member.steps.planner import StepPlanner
 from anabranch.workers.model.description import described
@@ -58,7 +58,7 @@ class Script:
         self._step.install(stack, scales_clipping=spec.job.scale_clipping, noises=[self._scaling.noise])
         loader = DataLoader(range(len(examples)), workload.batch, shuffle=True)
         self.source = DatasetSource(loader, BatchOrder(loader, 1), 0, 1, None)
-        self.recipe = Recipe(
+        self.recipe = JobRecipe(
             steps=steps, batch=workload.batch, epoch_steps=len(loader), seed=trial.seed, averaged=spec.measures_rates
         )
 
@@ -74,7 +74,7 @@ class Script:
         if self.planner is not None:
             size, warmup = positions.size, min(1.0, self._steps / REWARM_STEPS) if self.cold else 1.0
             factors = [self._scaling.next(size, *self.planner.stride)] if self.recipe.averaged else []
-            self._step.begin(Part(size, self.recipe.batch, boost * warmup, factors))
+            self._step.begin(BatchPart(size, self.recipe.batch, boost * warmup, factors))
         for group in self._optimizer.param_groups:
             group["lr"] = self._rate * max(0.0, min(done / WARMUP, (1 - done) / (1 - WARMUP)))
         loss, tokens = self._workload.loss(self.model, chosen)

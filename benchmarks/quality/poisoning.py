@@ -10,7 +10,7 @@ from anabranch.merge._blocks import F32_MAX
 from anabranch.model import Float32
 from anabranch.orchestrator.core.events import Received
 from anabranch.queue.protocol import messages
-from anabranch.simulate.world import Worker, World
+from anabranch.simulate.world import SimulatedWorker, World
 
 BEGINS = 0.1  # of the run
 MILLION = 10**6
@@ -27,7 +27,7 @@ class PoisonedWorld(World):
         self._kept: dict[tuple[str, int], Float32] = {}
         super().__init__(*given, **named)
 
-    def _arrival(self, worker: Worker, message: messages.Message, entry: bytes | None = None) -> Received:
+    def _arrival(self, worker: SimulatedWorker, message: messages.Message, entry: bytes | None = None) -> Received:
         if worker.name in self.attackers:
             if isinstance(message, messages.Contribution) and entry and self.now > BEGINS * self.end:
                 self._payloads[entry] = self._poison(worker.name, message.fragment, self._payloads[entry])

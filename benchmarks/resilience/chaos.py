@@ -15,7 +15,7 @@ from anabranch._util.loops import run_async
 from anabranch.chaos import barriers
 from anabranch.chaos.faults import Kind
 from anabranch.chaos.report import left_alone, summary, under_faults
-from anabranch.chaos.storm import Options
+from anabranch.chaos.storm import StormOptions
 from benchmarks.common import machine
 from benchmarks.common.plots import drawing, svg
 from benchmarks.common.tables import rewrite
@@ -100,7 +100,7 @@ def draw(found: dict[str, Any]) -> str:
 
 async def _all(folder: Path, workers: int, minutes: float, seed: int) -> list[dict[str, Any]]:
     """Each storm beside one and the same calm."""
-    options = Options(folder, workers, minutes, seed=seed)
+    options = StormOptions(folder, workers, minutes, seed=seed)
     calm, results = await left_alone(options, _say), []
     for number, (kinds, rate) in enumerate(STORMS):
         here = replace(options, directory=folder / str(number), faults=kinds, faults_per_hour=rate)

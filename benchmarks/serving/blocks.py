@@ -7,30 +7,30 @@ import sys
 import time
 from collections.abc import Sequence
 
-from anabranch.simulate.inference_server import Request
+from anabranch.simulate.inference_server import InferenceRequest
 from benchmarks.serving.colocated import EVERY_S, LASTS_S, SETTLE_S, Beside, Seen
 
 BLOCK_2_S = 40.0  # the length of a block in tier 2
 
 
-def cut(trace: Sequence[Request], begins_s: float, block_s: float) -> list[Request]:
+def cut(trace: Sequence[InferenceRequest], begins_s: float, block_s: float) -> list[InferenceRequest]:
     """Return the requests of one block, with arrival times that count from its start."""
     return [each._replace(at=each.at - begins_s) for each in trace if begins_s <= each.at < begins_s + block_s]
 
 
-def play_without_synchronizing(beside: Beside, requests: Sequence[Request], block_s: float) -> Seen:
+def play_without_synchronizing(beside: Beside, requests: Sequence[InferenceRequest], block_s: float) -> Seen:
     beside.rest()
     return _play(beside, "no sync", requests, block_s)
 
 
-def play_workload_aware(beside: Beside, requests: Sequence[Request], block_s: float) -> Seen:
+def play_workload_aware(beside: Beside, requests: Sequence[InferenceRequest], block_s: float) -> Seen:
     beside.rest()
     beside.set(every_s=EVERY_S, policy="workload-aware")
     return _play(beside, "workload-aware", requests, block_s)
 
 
 def play_at_random(
-    beside: Beside, requests: Sequence[Request], block_s: float, count: int, rng: random.Random
+    beside: Beside, requests: Sequence[InferenceRequest], block_s: float, count: int, rng: random.Random
 ) -> Seen:
     """Schedule `count` synchronizations at random times.
 
@@ -51,7 +51,7 @@ def random_times(count: int, block_s: float, rng: random.Random) -> list[float]:
     return [start + number * lasts_s for number, start in enumerate(starts)]
 
 
-def _play(beside: Beside, policy: str, requests: Sequence[Request], block_s: float) -> Seen:
+def _play(beside: Beside, policy: str, requests: Sequence[InferenceRequest], block_s: float) -> Seen:
     time.sleep(SETTLE_S)
     sys.stderr.write(f"playing policy={policy} requests={len(requests)} seconds={block_s:g}\n")
     return beside.play(requests, block_s)

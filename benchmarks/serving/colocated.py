@@ -22,7 +22,7 @@ import aiohttp
 from anabranch._util.loops import run_async
 from anabranch.admin import operate
 from anabranch.queue.client.url import RunUrl
-from anabranch.simulate.inference_server import Request
+from anabranch.simulate.inference_server import InferenceRequest
 from benchmarks.common.live import PATIENCE_S, Live, end, run_with, start, until
 
 SERVED, OTHERS = 0, 1  # cores
@@ -152,7 +152,7 @@ class Beside:
         assert box is not None
         return float(box["serving"]["watched_s"])
 
-    def play(self, requests: Sequence[Request], seconds: float) -> Seen:
+    def play(self, requests: Sequence[InferenceRequest], seconds: float) -> Seen:
         """All requests of a block, which lasts `seconds`."""
         began = time.monotonic()
         if self._live is None:
@@ -184,12 +184,12 @@ class Beside:
                 began = math.inf
         return [(a - since, b - since) for a, b in [*found, (began, math.inf)] if b > since and a < until]
 
-    async def _send(self, requests: Sequence[Request], seconds: float) -> list[float]:
+    async def _send(self, requests: Sequence[InferenceRequest], seconds: float) -> list[float]:
         prompts, outputs = SCALES[self._trace]
         start_at = time.monotonic() + 0.1
         async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as http:
 
-            async def one(request: Request) -> float:
+            async def one(request: InferenceRequest) -> float:
                 at = start_at + request.at
                 await asyncio.sleep(at - time.monotonic())
                 prompt, output = (max(1, int(part)) for part in (request.prompt * prompts, request.output * outputs))

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from anabranch.simulate.inference_server import Request
+from anabranch.simulate.inference_server import InferenceRequest
 from benchmarks.common import machine
 from benchmarks.common.tables import rewrite
 from benchmarks.serving.blocks import BLOCK_2_S, cut, play_at_random, play_workload_aware
@@ -41,13 +41,13 @@ DRAWS = 100_000
 Block = dict[str, Any]
 
 
-def busiest_starts(trace: Sequence[Request], count: int) -> list[float]:
+def busiest_starts(trace: Sequence[InferenceRequest], count: int) -> list[float]:
     """Return the start times of the `count` slices with the most requests, in the order of the trace."""
     requests = Counter(int(each.at // BLOCK_2_S) for each in trace)
     return sorted(number * BLOCK_2_S for number, _ in requests.most_common(count))
 
 
-def measure(beside: Beside, trace: Sequence[Request], recorded: Sequence[Block]) -> Iterator[Block]:
+def measure(beside: Beside, trace: Sequence[InferenceRequest], recorded: Sequence[Block]) -> Iterator[Block]:
     """Play the planned blocks that follow the recorded ones."""
     starts = busiest_starts(trace, BLOCKS)[len(recorded) :]
     owed = total(recorded, "workload-aware", "synchronizations") - total(recorded, "random", "synchronizations")

@@ -25,8 +25,8 @@ from anabranch.orchestrator.core.members.deferral import observe
 from anabranch.orchestrator.core.state import Serving
 from anabranch.serving.pressure import Pressure
 from anabranch.simulate.calibrate import best_times
-from anabranch.simulate.fleet import Machine, Serves, play
-from anabranch.simulate.inference_server import Request, Server, Speed
+from anabranch.simulate.fleet import Serves, SimulatedMachine, play
+from anabranch.simulate.inference_server import InferenceRequest, Server, Speed
 from anabranch.spec import ServingSpec, parse_spec
 from benchmarks.common import machine
 from benchmarks.common.plots import drawing, svg
@@ -60,17 +60,17 @@ FIRST_2_S = 300.0  # where the first block begins: the trace has begun by then
 Row = dict[str, Any]
 
 
-def read_trace(path: Path) -> list[Request]:
+def read_trace(path: Path) -> list[InferenceRequest]:
     """Requests in the format of the Azure LLM inference traces; the first comes at 0."""
     with path.open(encoding="utf-8", newline="") as file:
         rows = [
             (datetime.fromisoformat(row["TIMESTAMP"][:26]), int(row["ContextTokens"]), int(row["GeneratedTokens"]))
             for row in csv.DictReader(file)
         ]
-    return [Request((at - rows[0][0]).total_seconds(), prompt, output) for at, prompt, output in rows]
+    return [InferenceRequest((at - rows[0][0]).total_seconds(), prompt, output) for at, prompt, output in rows]
 
 
-def load(trace: str) -> list[Request]:
+def load(trace: str) -> list[InferenceRequest]:
     return read_trace(TRACES / f"azure_llm_{trace}_2023.csv")
 
 
@@ -100,13 +100,13 @@ def row(
 # --- tier 1 -----------------------------------------------------------------------------------------------
 
 
-def _alone(requests: Sequence[Request], speed: Speed, share: float) -> Server:
+def _alone(requests: Sequence[InferenceRequest], speed: Speed, share: float) -> Server:
     server = Server(speed, requests, share=share)
     server.advance(HOUR_S + LAST_S)
     return server
 
 
-def known_load(requests: Sequence[Request], speed: Speed) -> list[float]:
+def known_load(requests: Sequence[InferenceRequest], speed: Speed) -> list[float]:
     """When a synchronization would meet the fewest requests, if all were known."""
     server, running = Server(speed, requests, share=TRAINING), []
     for second in range(int(HOUR_S)):
@@ -164,7 +164,7 @@ def simulated(trace: str, policy: str, seed: int, schedule: Sequence[float], obj
     spec = parse_spec({"seed": seed, "rounds": {"fragments": FRAGMENTS}, "serving": serving})
     serves = Serves(load(trace), SPEEDS[trace], objective_s, TRAINING, MOVING)
     joins_at = 0.0 if policy == "schedule" else random.Random(seed).uniform(0.0, EVERY)
-    box = Machine("box", 1.0, 0.05, up_s=MOVE_S, down_s=MOVE_S, joins_at=joins_at, serves=serves)
+    box = SimulatedMachine("box", 1.0, 0.05, up_s=MOVE_S, down_s=MOVE_S, joins_at=joins_at, serves=serves)
     merges: list[float] = []
     world = play(spec, [box], HOUR_S, seed, on_merged=lambda world: merges.append(world.now))
     server = world.workers[0].server
@@ -209,7 +209,7 @@ def tier_1(trace: str, seeds: Sequence[int], policies: Sequence[str], done: Call
 # --- tier 2 -----------------------------------------------------------------------------------------------
 
 
-def block_of(hour: Sequence[Request], block_s: float, block: int) -> list[Request]:
+def block_of(hour: Sequence[InferenceRequest], block_s: float, block: int) -> list[InferenceRequest]:
     later, place = divmod(block, BLOCKS_2)
     begins = FIRST_2_S + place * APART_S + later * block_s
     # The bursty trace has minutes without a request.
@@ -242,7 +242,9 @@ def tier_2(
                 ]
 
 
-def _play_all(beside: Beside, requests: Sequence[Request], block_s: float, rng: random.Random) -> dict[str, Seen]:
+def _play_all(
+    beside: Beside, requests: Sequence[InferenceRequest], block_s: float, rng: random.Random
+) -> dict[str, Seen]:
     """Play one block with each policy. `random` follows `workload-aware`, and synchronizes as often as that did."""
     order, played = ["workload-aware", "random"], dict[str, Seen]()
     order.insert(rng.randrange(3), "no sync")
@@ -258,7 +260,13 @@ def _play_all(beside: Beside, requests: Sequence[Request], block_s: float, rng: 
 
 
 def _row_of(
-    trace: str, policy: str, block: int, seen: Seen, calm: Seen, objective_s: float, requests: Sequence[Request]
+    trace: str,
+    policy: str,
+    block: int,
+    seen: Seen,
+    calm: Seen,
+    objective_s: float,
+    requests: Sequence[InferenceRequest],
 ) -> Row:
     felt = [any(begun <= r.at <= over + FELT_S for begun, over in seen.windows) for r in requests]
     return row(

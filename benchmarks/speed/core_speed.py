@@ -20,7 +20,7 @@ from anabranch.orchestrator.core.port import Core
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.stored_state import core_record
 from anabranch.orchestrator.inbox import read_entry
-from anabranch.queue.client.streams import Entry
+from anabranch.queue.client.streams import StreamEntry
 from anabranch.queue.protocol import messages
 from anabranch.simulate.engine import Engine
 from anabranch.spec import RunSpec, parse_spec
@@ -139,7 +139,11 @@ def _claim(owner: str) -> messages.Claim:
 def read_again(script: list[tuple[float, Event]]) -> float:
     """Seconds to make events of the bytes."""
     entries = [
-        (Entry("s", event.entry, {b"m": event.data}), event.sender, "inbox" if event.entry else "progress stream")
+        (
+            StreamEntry("s", event.entry, {b"m": event.data}),
+            event.sender,
+            "inbox" if event.entry else "progress stream",
+        )
         for _, event in script
         if isinstance(event, Received)
     ]

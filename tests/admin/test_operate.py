@@ -16,7 +16,7 @@ from anabranch.admin import operate
 from anabranch.admin.operate import LEFT_OVER, command, curves, obeyed, operator, remove, runs, status, tape
 from anabranch.errors import CheckpointError, MemberRefused, ServerUnreachable, SpecError, UsageError
 from anabranch.orchestrator.core.status import findings as troubles
-from anabranch.orchestrator.reporting.history import RUN, History
+from anabranch.orchestrator.reporting.history import RUN, RunHistory
 from anabranch.orchestrator.storage import restore as restoring
 from anabranch.orchestrator.storage.checkpoint_schedule import NO_PLACE
 from anabranch.orchestrator.storage.restore import restore
@@ -147,7 +147,7 @@ async def test_status_is_what_the_leader_stored(run_url: str, run_name: str) -> 
 
 
 async def test_the_curves_of_a_run_are_those_that_are_stored(run_url: str, run_name: str) -> None:
-    url, history = RunUrl.parse(run_url), History()
+    url, history = RunUrl.parse(run_url), RunHistory()
     history.run.offer([float(number) for number in range(len(RUN))])
     async with operator(url) as redis:
         await redis.hset(Keys(run_name).history, mapping=history.pack())

@@ -21,7 +21,7 @@ from anabranch.chaos import storm as storms
 from anabranch.chaos.barriers import JOINS_S, NOTICED_S, Away, elastic, rigid
 from anabranch.chaos.faults import KINDS, LASTS_S, Fault, parse_kinds, plan
 from anabranch.chaos.report import chaos, describe, left_alone, summary, under_faults
-from anabranch.chaos.storm import Death, Options, Sample, Storm
+from anabranch.chaos.storm import Death, StatusSample, Storm, StormOptions
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.queue.client.url import RunUrl
 from anabranch.simulate.fleet import tiny_layout
@@ -73,16 +73,16 @@ def test_an_elastic_barrier_stops_for_each_change_only() -> None:
 
 def fleet(directory: Path, *, goodput: float, loss: float) -> Storm:
     """Three workers for a minute, of which it merged something at 10, 15 and 40 s."""
-    storm = Storm(Options(directory, workers=3, minutes=1.0, faults_per_hour=60.0, seed=5), (), print)
+    storm = Storm(StormOptions(directory, workers=3, minutes=1.0, faults_per_hour=60.0, seed=5), (), print)
     (directory / "run").mkdir(parents=True)
     events = [{"id": at, "time": at, "kind": "merged", "reason": "x"} for at in (10.0, 15.0, 40.0)]
     other = {"id": 90, "time": 90.0, "kind": "joined", "reason": "x"}
     (directory / "run" / "tape.jsonl").write_text("".join(f"{json.dumps(event)}\n" for event in [*events, other]))
     storm.shown = {"goodput": goodput, "refused": {}}
     storm.samples = [
-        Sample(0.0, 100, 2, 2, 1, 5.0),
-        Sample(30.0, 900, 5, 4, 3, 4.0),
-        Sample(60.0, 4100, 12, 3, 3, loss),
+        StatusSample(0.0, 100, 2, 2, 1, 5.0),
+        StatusSample(30.0, 900, 5, 4, 3, 4.0),
+        StatusSample(60.0, 4100, 12, 3, 3, loss),
     ]
     return storm
 
@@ -126,7 +126,7 @@ def test_a_storm_is_summed_up(tmp_path: Path) -> None:
 async def test_a_killed_worker_is_back_when_work_of_its_successor_is_merged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    storm = Storm(Options(tmp_path), (), print)
+    storm = Storm(StormOptions(tmp_path), (), print)
     before = {"name": "w1", "incarnation": 5, "applied": 70.0, "steps": 7, "loss": 3.0}
     other = {"name": "w0", "incarnation": 4, "applied": 70.0, "steps": 7, "loss": 2.0}
     after = {**before, "incarnation": 6, "applied": 0.0, "steps": 0, "loss": None}
@@ -142,14 +142,14 @@ async def test_a_killed_worker_is_back_when_work_of_its_successor_is_merged(
         await storm._sample()
     assert storm.deaths == [Death(1, 0.5, 5, there_at=2.0, back_at=3.0)]
     assert [sample.loss for sample in storm.samples] == [2.5, 2.0, 2.0]
-    assert storm.samples[0] == Sample(1.0, 900, 6, 2, 1, 2.5)
+    assert storm.samples[0] == StatusSample(1.0, 900, 6, 2, 1, 2.5)
 
 
 @pytest.mark.release
 @pytest.mark.processes
 async def test_a_short_storm_is_survived_by_everybody(tmp_path: Path) -> None:
     said: list[str] = []
-    options = Options(tmp_path, workers=3, minutes=0.25, faults_per_hour=1000.0, seed=4)
+    options = StormOptions(tmp_path, workers=3, minutes=0.25, faults_per_hour=1000.0, seed=4)
     found = await chaos(options, said.append)
     assert found["kills"] >= 1, "choose another seed"
     assert found["kills_recovered"] == found["kills"]
@@ -164,7 +164,7 @@ async def test_a_short_storm_is_survived_by_everybody(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("warm")
 async def test_lines_that_are_cut_and_slow_and_bad_numbers_are_survived(tmp_path: Path) -> None:
     said: list[str] = []
-    options = Options(
+    options = StormOptions(
         tmp_path, workers=3, minutes=0.25, faults_per_hour=1500.0, faults=("partition", "slow", "nan"), seed=1
     )
     found = summary(await left_alone(options, said.append), await under_faults(options, said.append))
@@ -227,7 +227,7 @@ async def test_a_fault_strikes_whom_it_names_and_is_over(
     monkeypatch.setattr(storms, "end", lambda children: done.extend(f"{child.name} is ended" for child in children))
     monkeypatch.setattr(storms, "os", SimpleNamespace(kill=lambda pid, number: done.append((pid, int(number)))))
     monkeypatch.setattr(storms, "BACK_S", 0.0)
-    storm = Storm(Options(tmp_path), (), said.append, lines={1: (Line(done), 7001)})
+    storm = Storm(StormOptions(tmp_path), (), said.append, lines={1: (Line(done), 7001)})
     storm._start_synchronizer()
     for number in (0, 1):
         storm._start_worker(number)
@@ -245,7 +245,7 @@ async def test_a_storm_strikes_in_time_and_looks_meanwhile(tmp_path: Path, monke
     now, struck, looks = 0.0, list[tuple[float, str]](), list[float]()
     planned = ((1.2, "kill"), (1.3, "nan"), (2.5, "stop"), (9.0, "kill"))
     faults = [Fault(at, kind, 0, 0.0) for at, kind in planned]
-    storm = Storm(Options(tmp_path, minutes=3 / 60), faults, print)
+    storm = Storm(StormOptions(tmp_path, minutes=3 / 60), faults, print)
 
     async def strike(fault: Fault, server: Any) -> None:
         struck.append((now, fault.kind))
@@ -297,7 +297,7 @@ async def test_a_storm_from_beginning_to_end(tmp_path: Path, monkeypatch: pytest
     for name in ("_everybody_takes_part", "_inject_faults", "_recover"):
         monkeypatch.setattr(Storm, name, step(name.strip("_")))
     faults = [Fault(1.0, "partition", 1, 2.0), Fault(2.0, "kill", 0), Fault(3.0, "slow", 1, 2.0)]
-    storm = Storm(Options(tmp_path / "storm", workers=3), faults, print)
+    storm = Storm(StormOptions(tmp_path / "storm", workers=3), faults, print)
     with pytest.raises(AnabranchError, match="over"):
         await storm.run()
     assert done == [
@@ -312,7 +312,7 @@ async def test_a_storm_begins_with_everybody_and_ends_once_all_are_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     said: list[str] = []
-    storm = Storm(Options(tmp_path, workers=2), (), said.append)
+    storm = Storm(StormOptions(tmp_path, workers=2), (), said.append)
     merged = {"name": "w0", "applied": 5.0}
     looks = iter([None, {"members": [merged, {**merged, "name": "w1", "applied": 0.0}]}, {"members": [merged] * 2}])
 
@@ -353,7 +353,7 @@ async def test_the_same_fleet_is_left_alone_and_then_put_under_the_faults_of_the
 
     monkeypatch.setattr(Storm, "run", run)
     monkeypatch.setattr(report, "summary", lambda calm, storm: {"of": [calm, storm]})
-    options = Options(tmp_path, workers=3, minutes=10.0, faults_per_hour=60.0, faults=("stop", "nan"), seed=5)
+    options = StormOptions(tmp_path, workers=3, minutes=10.0, faults_per_hour=60.0, faults=("stop", "nan"), seed=5)
     found = await chaos(options, said.append)
     calm, storm = ran
     assert found == {"of": [calm, storm]}

@@ -20,7 +20,7 @@ import typer.main
 from rich.console import Console
 
 from anabranch import cli
-from anabranch.chaos.storm import Options as StormOptions
+from anabranch.chaos.storm import StormOptions
 from anabranch.commands.demo.run import DemoOptions
 from anabranch.commands.doctor import Check
 from anabranch.commands.simulate import TABLES, Shown

@@ -14,7 +14,7 @@ from anabranch.identity import dataset, inputs
 from anabranch.identity.comparison import differences
 from anabranch.identity.configuration import configuration_of
 from anabranch.job.verification import brief_outline, judge
-from anabranch.queue.protocol.messages import Recipe
+from anabranch.queue.protocol.messages import JobRecipe
 from tests.identity.outlines import ROWS, changed, fine_tuned, kinds, network, outline
 
 
@@ -242,7 +242,7 @@ def test_an_unseeded_augmentation_is_no_difference(generator, found):
 
 def test_a_worker_that_has_joined_applies_the_same_comparison(caplog):
     def found(rate="0.1", **other):
-        recipe, first = Recipe(steps=10, batch=8, epoch_steps=5), {"order of 64": "a", "values": [[1.0, 1.0]]}
+        recipe, first = JobRecipe(steps=10, batch=8, epoch_steps=5), {"order of 64": "a", "values": [[1.0, 1.0]]}
         ours, theirs = (
             brief_outline(recipe, {"learning rate": r}, d) for r, d in ((rate, first | other), ("0.1", first))
         )

@@ -20,7 +20,7 @@ from anabranch.frontends import ATTACH
 from anabranch.host.jobs.assignment import Situation, decide
 from anabranch.host.jobs.records import JobRecord
 from anabranch.launch.hook.options import LaunchOptions
-from anabranch.queue.protocol.host import Outline, Request
+from anabranch.queue.protocol.host import AssignmentRequest, Outline
 from tests.support.zygote import ForkedTrainer
 
 pytestmark = pytest.mark.timeout(600)
@@ -120,7 +120,7 @@ def on_front_ends(changes):
 
 def decisions(ours, theirs):
     """Beside a running, an interrupted and a finished job."""
-    jobs, request = [JobRecord(number=1, outlines=[theirs])], Request(outline=ours, member="a")
+    jobs, request = [JobRecord(number=1, outlines=[theirs])], AssignmentRequest(outline=ours, member="a")
     states = ("running", True), ("running", False), ("finished", False)
     return [decide(request, jobs, Situation(phase, busy, has_trained=True, stays=True)) for phase, busy in states]
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from anabranch.queue.protocol.messages import Recipe
+from anabranch.queue.protocol.messages import JobRecipe
 from anabranch.workers.sampling.streams import StreamSource
 from tests.identity.outlines import ROWS, outline
 
@@ -90,7 +90,7 @@ def test_a_stream_that_can_be_read_once_loses_nothing_and_a_changed_one_begins_a
         def __iter__(self):
             return self.numbers
 
-    stream, recipe = Once(), Recipe(steps=9, batch=1, epoch_steps=0, seed=7)
+    stream, recipe = Once(), JobRecipe(steps=9, batch=1, epoch_steps=0, seed=7)
     stream.numbers = iter(range(9))
     source = StreamSource(DataLoader(stream), 1, own_seed=None, limit=None)
     source.open(7, 1)

@@ -17,7 +17,7 @@ from anabranch.orchestrator import inbox as module
 from anabranch.orchestrator.core.events import MemorySeen, Received, Troubled, Unreadable
 from anabranch.orchestrator.inbox import Inbox, InboxReader, read_entry
 from anabranch.orchestrator.reporting.event_lines import log_event
-from anabranch.queue.client.streams import Entry
+from anabranch.queue.client.streams import StreamEntry
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.messages import TYPES, encode
 from tests.support.samples import FIELDS
@@ -46,7 +46,7 @@ def said(kind: str) -> bytes:
 def test_each_message_is_heard_where_it_belongs_and_nowhere_else(kind: str) -> None:
     data = said(kind)
     for stream, heard in SAID.items():
-        event = read_entry(Entry("x", b"1-0", {b"m": data}), stream, "w", "run")
+        event = read_entry(StreamEntry("x", b"1-0", {b"m": data}), stream, "w", "run")
         number = b"" if stream == "progress stream" else b"1-0"  # which nobody consumes
         if kind in heard:
             assert isinstance(event, Received)
@@ -57,8 +57,8 @@ def test_each_message_is_heard_where_it_belongs_and_nowhere_else(kind: str) -> N
 
 def test_what_cannot_be_read_is_said_with_its_reason() -> None:
     for entry, why in (
-        (Entry("x", b"1-0", {}), "not valid msgpack"),
-        (Entry("x", b"1-0", {}, too_long=70_000), "an oversized entry of 70,000 bytes was skipped"),
+        (StreamEntry("x", b"1-0", {}), "not valid msgpack"),
+        (StreamEntry("x", b"1-0", {}, too_long=70_000), "an oversized entry of 70,000 bytes was skipped"),
     ):
         event = read_entry(entry, "inbox", "w", "run")
         assert isinstance(event, Unreadable)
@@ -107,7 +107,9 @@ def test_strangers_are_read_as_long_as_there_is_room_and_members_always() -> Non
     assert reader.count == 7
     reader.announced("d", lambda: members)
     assert reader._reader.streams == streams_of("a", "d"), "who never registered says again that it is there"
-    entries = [Entry(stream, b"1-0", {b"m": said("stop")}) for stream in (KEYS.progress("d"), KEYS.control, "gone")]
+    entries = [
+        StreamEntry(stream, b"1-0", {b"m": said("stop")}) for stream in (KEYS.progress("d"), KEYS.control, "gone")
+    ]
     reason = "a stop message is not allowed in the"
     assert reader.events(entries) == [
         Unreadable("d", b"", f"{reason} progress stream"), Unreadable("", b"1-0", f"{reason} control stream")

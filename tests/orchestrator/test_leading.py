@@ -20,12 +20,12 @@ from anabranch.orchestrator.core import events as ev
 from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.options import LeadOptions
-from anabranch.orchestrator.reporting.history import History
+from anabranch.orchestrator.reporting.history import RunHistory
 from anabranch.orchestrator.storage.loading import pack_stored, put_back
 from anabranch.orchestrator.storage.stored_run import Stored
 from anabranch.orchestrator.synchronizer import Synchronizer
 from anabranch.orchestrator.term import Term
-from anabranch.queue.client.scripts import Holder, PayloadMissing, WriteRefused, Written
+from anabranch.queue.client.scripts import LeaseHolder, PayloadMissing, WriteRefused, Written
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.records import RunRecord
@@ -86,7 +86,10 @@ async def test_who_stands_by_says_for_whom_and_takes_over(monkeypatch, caplog):
     caplog.set_level(logging.INFO, "anabranch.synchronizer")
     monkeypatch.setattr(module, "UNFIT_S", 0.0)
     evicts = {"redis_version": "7.4.0", "maxmemory_policy": "allkeys-lru"}
-    infos, holders = [evicts, evicts], [Holder("one", 0.0), Holder("one", 0.0), Holder("two", 0.0), None]
+    infos, holders = (
+        [evicts, evicts],
+        [LeaseHolder("one", 0.0), LeaseHolder("one", 0.0), LeaseHolder("two", 0.0), None],
+    )
     mine, born, states = Synchronizer(URL), [False, CommandRefused("no", "WRONGTYPE")], []
 
     async def look(redis):
@@ -390,7 +393,7 @@ async def test_a_copy_takes_the_place_of_what_the_server_holds():
     spec = make_core_spec().model_copy(update={"merge": MergeSpec(outer_momentum=0.9)})
     bench, claims = Bench(spec, sizes=(10, 10)), [claim("_", bytes(32)), claim("_", b"n" * 32)]
     bench.worker("a")
-    history = History()
+    history = RunHistory()
     held = pack_stored(bench.state, 12, bench.now, history)
     layout = SimpleNamespace(fragments=[SimpleNamespace(exact=0), SimpleNamespace(exact=2)])
     copy = Restored("there", {}, layout, ["t0", "t1"], ["m0", "m1"], held, [None, "g1"], [{}, {"theta": "c"}])

@@ -84,18 +84,18 @@ async def test_the_tape_from_the_server_and_from_files(run_url: str, run_name: s
 
 def test_of_a_long_run_a_report_has_the_newest_events() -> None:
     events = [{"id": number, "time": number, "kind": "joined", "reason": "x"} for number in range(EVENTS_SHOWN + 5)]
-    told = _section("run", {}, history.History(), events)["events"]
+    told = _section("run", {}, history.RunHistory(), events)["events"]
     assert [event["time"] for event in told] == list(range(5, EVENTS_SHOWN + 5))
     assert told[0] == {"time": 5, "kind": "joined", "reason": "x"}
     routine = [{**event, "kind": "merged"} for event in events]
-    assert _section("run", {}, history.History(), [*events[:2], *routine])["events"] == [
+    assert _section("run", {}, history.RunHistory(), [*events[:2], *routine])["events"] == [
         {"time": number, "kind": "joined", "reason": "x"} for number in (0, 1)
     ]
 
 
 def test_a_run_that_goes_on_is_told_of_by_its_url(monkeypatch):
     events = [{"time": float(number), "kind": "joined", "reason": "x"} for number in range(30)]
-    shown, curves = {"phase": "training", "members": [], "events": events[-12:]}, history.History()
+    shown, curves = {"phase": "training", "members": [], "events": events[-12:]}, history.RunHistory()
 
     async def answer(url, what):
         assert url == RunUrl.parse(WHERE)

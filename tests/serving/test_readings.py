@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from anabranch.errors import UsageError
-from anabranch.serving.observer import Disks, Lines
+from anabranch.serving.observer import Disks, LinkUtilization
 from anabranch.serving.pressure import RECENT_S, Pressure
 from anabranch.serving.readings import PRESETS, Reading, names_of, read
 from tests.support.samples import VLLM
@@ -144,7 +144,7 @@ def test_the_fullest_line_counts(tmp_path: Path) -> None:
         (statistics / "rx_bytes").write_text(str(received))
         (statistics / "tx_bytes").write_text(str(sent))
 
-    lines = Lines(tmp_path)
+    lines = LinkUtilization(tmp_path)
     for second, (received, sent) in enumerate(((0, 0), (25_000_000, 50_000_000))):
         moved("eth0", "1000", received, sent)
         moved("lo", "-1", 10**12 * second, 10**12 * second)

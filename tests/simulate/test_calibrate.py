@@ -17,7 +17,7 @@ from anabranch.queue.protocol.messages import Load, Progress
 from anabranch.simulate import calibrate as calibrating
 from anabranch.simulate import loads
 from anabranch.simulate.calibrate import calibrate
-from anabranch.simulate.fleet import Machine, Serves, play
+from anabranch.simulate.fleet import Serves, SimulatedMachine, play
 from anabranch.simulate.loads import Loads, Look, Watcher, by_hour
 from anabranch.spec import parse_spec
 from anabranch.terminal.spreadsheets import write_rows
@@ -33,7 +33,7 @@ def recorded() -> Loads:
     watcher = Watcher()
     spec = parse_spec({"rounds": {"fragments": 4}, "serving": {"policy": "random", "every_s": 75.0}})
     serves = Serves(requests_of("code"), SPEEDS["code"], 0.4, 0.9, 0.5)
-    box = Machine("-box", 1.0, 0.05, up_s=1.0, down_s=1.0, serves=serves)
+    box = SimulatedMachine("-box", 1.0, 0.05, up_s=1.0, down_s=1.0, serves=serves)
     with pytest.MonkeyPatch.context() as patch:
         from anabranch.orchestrator.core.port import Core
 

@@ -12,7 +12,7 @@ import pytest
 from anabranch.simulate import estimate as estimating
 from anabranch.simulate import published
 from anabranch.simulate.estimate import Fleet, estimate
-from anabranch.simulate.failures import Failures, Shares, elastic, rigid, steps, together
+from anabranch.simulate.failures import Failures, TimeShares, elastic, rigid, steps, together
 from anabranch.simulate.published import bandwidth_gbit, bandwidth_table, goodput_table
 
 
@@ -29,12 +29,12 @@ def test_the_published_goodput_comes_out() -> None:
 def test_every_figure_of_the_papers_table_stands_beside_the_published_one(monkeypatch: pytest.MonkeyPatch) -> None:
     seeds: list[int] = []
 
-    def elastic(sizes: list[float], failures: Failures, *, seed: int) -> list[Shares]:
+    def elastic(sizes: list[float], failures: Failures, *, seed: int) -> list[TimeShares]:
         seeds.append(seed)
-        return [Shares(0.9, 0.8) for _ in sizes]
+        return [TimeShares(0.9, 0.8) for _ in sizes]
 
     monkeypatch.setattr(published, "elastic", elastic)
-    monkeypatch.setattr(published, "rigid", lambda chips, failures: Shares(chips / 1e6, chips / 2e6))
+    monkeypatch.setattr(published, "rigid", lambda chips, failures: TimeShares(chips / 1e6, chips / 2e6))
     found = goodput_table(seed=5)
     assert (found["table"], found["seed"], seeds) == ("published", 5, [5])
     cells: dict[Any, Any] = {(cell["learners"], cell["elastic"], cell["chips"]): cell for cell in found["cells"]}
@@ -96,7 +96,7 @@ def test_slices_return_after_the_mean_time(shape: float, power: float) -> None:
 
 
 def test_somebody_steps_unless_all_are_blocked() -> None:
-    assert together(Shares(0.6, 0.9), 2) == pytest.approx((0.6, 0.99))
+    assert together(TimeShares(0.6, 0.9), 2) == pytest.approx((0.6, 0.99))
 
 
 def test_the_published_bandwidth_comes_out() -> None:
@@ -147,9 +147,9 @@ def test_where_failures_meet_each_learner_is_simulated(monkeypatch: pytest.Monke
     """A hundred thousand chips: one fails every 315 s, of half of them every 631 s."""
     played: list[tuple[float, int, float]] = []
 
-    def elastic(chips: list[float], failures: Failures, *, seed: int) -> list[Shares]:
+    def elastic(chips: list[float], failures: Failures, *, seed: int) -> list[TimeShares]:
         played.append((chips[0], failures.slices, round(failures.step_s, 1)))
-        return [Shares(0.5, 0.8)]
+        return [TimeShares(0.5, 0.8)]
 
     monkeypatch.setattr(estimating, "elastic", elastic)
     rows = estimate(Fleet(chips=100_000, mtbf_hours=365 * 24.0, step_s=5.0))["rows"]

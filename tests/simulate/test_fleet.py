@@ -14,7 +14,7 @@ from anabranch.errors import SpecError, UsageError
 from anabranch.orchestrator.core.state import DEPARTED_KEPT
 from anabranch.orchestrator.core.status.goodput import goodput
 from anabranch.simulate import plan
-from anabranch.simulate.fleet import Machine, play
+from anabranch.simulate.fleet import SimulatedMachine, play
 from anabranch.simulate.plan import Plan, play_day, read_plan
 from anabranch.spec import RunSpec, parse_spec
 from anabranch.terminal.console import plain_console
@@ -27,7 +27,7 @@ def spec_of(steps: int = 8, **rounds: Any) -> RunSpec:
     return parse_spec({"rounds": rounds, "workers": {"heartbeat_s": 1000.0}})
 
 
-def paced(spec: RunSpec, machines: list[Machine]) -> int:
+def paced(spec: RunSpec, machines: list[SimulatedMachine]) -> int:
     """Rounds until the end."""
     merges: list[float] = []
     play(spec, machines, STEPS, on_merged=lambda world: merges.append(world.now))
@@ -38,12 +38,12 @@ def paced(spec: RunSpec, machines: list[Machine]) -> int:
 @pytest.mark.parametrize(("quorum", "pace"), [(1, 1.0), (2, 0.8), (3, 0.5), ("all", 0.5)])
 def test_the_kth_fastest_sets_the_pace(quorum: int | str, pace: float) -> None:
     """Also where H/P is one step, and steps end at different times."""
-    machines = [Machine("a"), Machine("b", 1 / 0.8), Machine("c", 1 / 0.5)]
+    machines = [SimulatedMachine("a"), SimulatedMachine("b", 1 / 0.8), SimulatedMachine("c", 1 / 0.5)]
     assert paced(spec_of(quorum=quorum, grace_factor=0.0), machines) == pytest.approx(STEPS * pace, rel=0.1)
 
 
 def test_who_comes_late_and_leaves_early_is_merged_meanwhile() -> None:
-    machines = [Machine("a"), Machine("guest", joins_at=30.0, leaves_at=60.0)]
+    machines = [SimulatedMachine("a"), SimulatedMachine("guest", joins_at=30.0, leaves_at=60.0)]
     world = play(spec_of(), machines, STEPS)
     assert [worker.name for worker in world.workers] == ["a", "guest"]
     assert world.workers[1].ledger.processed == pytest.approx(30 * 64, abs=2 * 64)
@@ -54,7 +54,8 @@ def test_who_comes_late_and_leaves_early_is_merged_meanwhile() -> None:
 @pytest.mark.slow
 def test_work_from_a_slow_network_is_merged_and_counts_as_long_as_it_helps():
     quick, slow, useless = (
-        play(spec_of(), [Machine("a"), Machine("b", up_s=takes, down_s=takes)], 5 * STEPS) for takes in (0, 6, 16)
+        play(spec_of(), [SimulatedMachine("a"), SimulatedMachine("b", up_s=takes, down_s=takes)], 5 * STEPS)
+        for takes in (0, 6, 16)
     )
     assert quick.share_of(quick.workers[1]) > 0.9
     assert slow.share_of(slow.workers[1]) > 0.85, "a fragment takes three quarters of a version's life"
@@ -167,7 +168,10 @@ def test_a_table_has_a_row_for_each_value_of_the_first_setting(
 @pytest.mark.slow
 def test_of_a_large_fleet_everybody_is_counted() -> None:
     """Also those whose books the core added up with others' since they left."""
-    stays, leave = Machine("stays"), [Machine(f"w{n}", leaves_at=12.0) for n in range(DEPARTED_KEPT + 1)]
+    stays, leave = (
+        SimulatedMachine("stays"),
+        [SimulatedMachine(f"w{n}", leaves_at=12.0) for n in range(DEPARTED_KEPT + 1)],
+    )
     spec = parse_spec({"rounds": {"fragments": 8, "inner_steps": 8}, "workers": {"heartbeat_s": 4.0}})
     world = play(spec, [stays, *leave], 40.0)
     assert world.state.earlier

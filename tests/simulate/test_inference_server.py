@@ -12,7 +12,7 @@ import pytest
 from anabranch.serving.readings import Reading
 from anabranch.simulate.calibrate import best_times
 from anabranch.simulate.fleet import Serves, _serve
-from anabranch.simulate.inference_server import Request, Server, Speed
+from anabranch.simulate.inference_server import InferenceRequest, Server, Speed
 from benchmarks.serving.policies import SPEEDS, TRACES, read_trace
 
 SPEED = Speed(base_s=0.01, each_s=0.01, chunk=100, slots=2)
@@ -24,7 +24,7 @@ def firsts(server: Server) -> list[float]:
 
 def test_one_request_alone() -> None:
     """A prompt of three chunks at 20 ms each."""
-    server = Server(SPEED, [Request(1.0, 300, 5)])
+    server = Server(SPEED, [InferenceRequest(1.0, 300, 5)])
     server.advance(1.03)
     assert server.reading() == Reading(running=1)
     server.advance(9.0)
@@ -35,7 +35,7 @@ def test_one_request_alone() -> None:
 
 
 def test_those_that_come_together_share_and_the_third_waits() -> None:
-    server = Server(SPEED, [Request(0.0, 100, 9)] * 3)
+    server = Server(SPEED, [InferenceRequest(0.0, 100, 9)] * 3)
     server.advance(0.1)
     assert (server.reading().running, server.reading().waiting) == (2, 1)
     server.advance(9.0)
@@ -43,7 +43,7 @@ def test_those_that_come_together_share_and_the_third_waits() -> None:
 
 
 def test_what_else_the_machine_does_slows_it_for_so_long() -> None:
-    server = Server(SPEED, [Request(0.0, 1000, 1), Request(5.0, 1000, 1)], share=0.5)
+    server = Server(SPEED, [InferenceRequest(0.0, 1000, 1), InferenceRequest(5.0, 1000, 1)], share=0.5)
     server.shares(until=0.2, share=0.5)
     server.advance(9.0)
     assert firsts(server) == [0.5, 0.4]
@@ -53,7 +53,7 @@ def test_a_worker_takes_of_its_machine_from_the_moment_on_when_it_moves_a_payloa
     """Half of ten steps are done by then, and the others take twice as long."""
     world: Any = SimpleNamespace(now=0.0)
     worker: Any = SimpleNamespace()
-    _serve(world, worker, Serves([Request(0.0, 1000, 1)], SPEED, moving=0.5))
+    _serve(world, worker, Serves([InferenceRequest(0.0, 1000, 1)], SPEED, moving=0.5))
     world.now = 0.1
     worker.moves(9.0)
     world.now = 1.0
@@ -66,7 +66,7 @@ def test_a_trace_begins_with_its_first_request(tmp_path: Path) -> None:
         "TIMESTAMP,ContextTokens,GeneratedTokens\n"
         "2023-11-16 18:17:03.9799600,4808,10\n2023-11-16 18:18:04.4799600,110,27\n"
     )
-    assert read_trace(file) == [Request(0.0, 4808, 10), Request(60.5, 110, 27)]
+    assert read_trace(file) == [InferenceRequest(0.0, 4808, 10), InferenceRequest(60.5, 110, 27)]
 
 
 def test_looking_changes_nothing() -> None:

@@ -4,11 +4,11 @@ import pytest
 
 from anabranch.merge.average import MergeRules
 from anabranch.simulate import plan
-from anabranch.simulate.fleet import Machine, play
+from anabranch.simulate.fleet import SimulatedMachine, play
 from anabranch.simulate.merge_time import merge_seconds, typical_fragment
 from anabranch.spec import RunSpec, parse_spec
 
-PAIR = [Machine("a", up_s=1.0), Machine("b", up_s=1.5, joins_at=0.4)]
+PAIR = [SimulatedMachine("a", up_s=1.0), SimulatedMachine("b", up_s=1.5, joins_at=0.4)]
 
 
 def spec(**rounds):
@@ -30,7 +30,7 @@ def test_the_sync_interval_adapts_at_the_second_merge():
 
 @pytest.mark.parametrize(("steps", "workers"), [(4, 1), (6, 1), (12, 1), (8, 3), (16, 3)])
 def test_each_fragment_is_merged_once_in_h_steps(steps, workers):
-    machines = [Machine(f"w{index}", joins_at=index / workers) for index in range(workers)]
+    machines = [SimulatedMachine(f"w{index}", joins_at=index / workers) for index in range(workers)]
     ends = []
     play(spec(inner_steps=steps), machines, 60, on_merged=lambda world: ends.append(world.now))
     assert sum(end > 12 for end in ends) == pytest.approx(48 * 8 / steps, rel=0.05)

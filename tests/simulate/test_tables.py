@@ -14,7 +14,7 @@ from anabranch.commands.simulate import Shown
 from anabranch.errors import UsageError
 from anabranch.simulate import published
 from anabranch.simulate.estimate import Fleet
-from anabranch.simulate.fleet import TOKENS, Machine
+from anabranch.simulate.fleet import TOKENS, SimulatedMachine
 from anabranch.spec import RunSpec, parse_spec
 
 
@@ -130,9 +130,9 @@ def test_what_if_and_what_serving_would_have_done(monkeypatch: pytest.MonkeyPatc
 
 def test_what_the_papers_fleets_are_and_what_is_counted_of_them(monkeypatch: pytest.MonkeyPatch) -> None:
     """Half a merge for each step; more than eight learners have all the work done in three quarters of the time."""
-    fleets: list[list[Machine]] = []
+    fleets: list[list[SimulatedMachine]] = []
 
-    def play(spec: RunSpec, machines: list[Machine], end: float, seed: int, on_merged: Any) -> Any:
+    def play(spec: RunSpec, machines: list[SimulatedMachine], end: float, seed: int, on_merged: Any) -> Any:
         fleets.append(machines)
         state = SimpleNamespace(tokens=600 * 8 * TOKENS - 1)
         for now in range(300):

@@ -16,11 +16,14 @@ from anabranch.settings import changed
 from anabranch.simulate import what_if as module
 from anabranch.simulate import world
 from anabranch.simulate.engine import Engine
-from anabranch.simulate.fleet import Machine, play
+from anabranch.simulate.fleet import SimulatedMachine, play
 from anabranch.simulate.what_if import SPREAD, Recording, Seen, read_recording, what_if
 from anabranch.spec import parse_spec
 
-MACHINES = [Machine("box", 0.25), Machine("laptop", 1.0, tokens=16, up_s=0.5, joins_at=10.0, leaves_at=50.0)]
+MACHINES = [
+    SimulatedMachine("box", 0.25),
+    SimulatedMachine("laptop", 1.0, tokens=16, up_s=0.5, joins_at=10.0, leaves_at=50.0),
+]
 SPEC = parse_spec({"rounds": {"fragments": 4, "inner_steps": 16}})
 
 
@@ -79,9 +82,9 @@ def test_who_takes_part_again_is_who_trained() -> None:
     }
     assert recording.latency_s == 0.25, "there and back in the quickest answer"
     assert recording.machines() == [
-        Machine("box.1", 0.25, SPREAD, 64, up_s=0.0, joins_at=0.0, leaves_at=60.0),
-        Machine("home.2", 1.0, SPREAD, 16, up_s=1.5, joins_at=10.0, leaves_at=50.0),
-        Machine("parcels.3", 1.0, SPREAD, 16, up_s=7.0, joins_at=10.0, leaves_at=50.0),
+        SimulatedMachine("box.1", 0.25, SPREAD, 64, up_s=0.0, joins_at=0.0, leaves_at=60.0),
+        SimulatedMachine("home.2", 1.0, SPREAD, 16, up_s=1.5, joins_at=10.0, leaves_at=50.0),
+        SimulatedMachine("parcels.3", 1.0, SPREAD, 16, up_s=7.0, joins_at=10.0, leaves_at=50.0),
     ]
 
 

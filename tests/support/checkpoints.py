@@ -19,7 +19,7 @@ from anabranch.merge.names import Kind
 from anabranch.model import Float32, flatten, layout_for
 from anabranch.orchestrator.core.state import FragmentState, State
 from anabranch.orchestrator.model.version import Version
-from anabranch.orchestrator.storage.checkpoints import Checkpoints, Snapshot, take_snapshot
+from anabranch.orchestrator.storage.checkpoints import Checkpoints, RunSnapshot, take_snapshot
 from anabranch.queue.payloads.blobs import make_claim
 from anabranch.spec import RunSpec
 from tests.support.harness import make_spec
@@ -49,7 +49,7 @@ def state(number: int, spec: RunSpec = SPEC, *, timeline: str = "0-abcd", layout
     return State(spec, "nonce", timeline=timeline, fragments=fragments, heldout=[(0, 3.0), (10, 2.5)])
 
 
-def snapshot(number: int, *, timeline: str = "0-abcd", merged: bool = True, stored: bytes = b"opaque") -> Snapshot:
+def snapshot(number: int, *, timeline: str = "0-abcd", merged: bool = True, stored: bytes = b"opaque") -> RunSnapshot:
     return take_snapshot(state(number, timeline=timeline), LAYOUT, versions(number, merged=merged), stored)
 
 

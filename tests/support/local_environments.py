@@ -1,6 +1,6 @@
 """Descriptions of a laptop's Python environment, for tests of `launch --on`."""
 
-from anabranch.launch.ssh.plan.local_environment import Environment
+from anabranch.launch.ssh.plan.local_environment import PythonEnvironment
 
 
 def environment(path=(), has_torch=True, **more):
@@ -8,6 +8,6 @@ def environment(path=(), has_torch=True, **more):
     found = {"torch": "2.13.0+cpu", "nvidia_cublas": "1", "Py_YAML": "6.0"} if has_torch else {}
     packages = {name: (one, {}) if isinstance(one, str) else one for name, one in (found | more).items()}
     markers = {"sys_platform": "darwin"}
-    return Environment(
+    return PythonEnvironment(
         python="/e/bin/python", version=(3, 12), prefix="/e", path=path, packages=packages, markers=markers
     )

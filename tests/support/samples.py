@@ -46,7 +46,7 @@ lease = st.builds(messages.Lease, number=count, epoch=count, range=count, first=
 load = st.fixed_dictionaries(
     {"pressure": st.none() | st.floats(0, 1), "requests": count, "late": count, "latency_s": seconds}
 )
-held = st.builds(messages.Held, number=count, delivered=count, settled=count)
+held = st.builds(messages.RangeProgress, number=count, delivered=count, settled=count)
 call = st.builds(
     messages.Call,
     round=count,
@@ -59,7 +59,12 @@ call = st.builds(
 )
 items = st.integers(1, 2**31)
 recipe = st.builds(
-    messages.Recipe, steps=st.integers(9, 2**12), batch=items, epoch_steps=count, start=st.integers(0, 9), seed=count
+    messages.JobRecipe,
+    steps=st.integers(9, 2**12),
+    batch=items,
+    epoch_steps=count,
+    start=st.integers(0, 9),
+    seed=count,
 )
 capacity = st.builds(
     messages.Capacity, least=items, most=items, grain=items, items_per_s=seconds, alone_per_s=seconds

@@ -110,7 +110,7 @@ def _complete(folder: Path) -> dict[int, int]:
     return found
 
 
-class Checkpoints:
+class TrainerCheckpoints:
     def __init__(self, trainer: Any, worker: JobWorker, step: Callable[[], int], stack: ExitStack) -> None:
         self._trainer = trainer
         self._worker = worker

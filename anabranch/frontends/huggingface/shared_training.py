@@ -24,7 +24,7 @@ from typing import Any
 import torch
 
 from anabranch.errors import UsageError
-from anabranch.frontends.huggingface.checkpoints import Checkpoints, resuming, save_in_turn
+from anabranch.frontends.huggingface.checkpoints import TrainerCheckpoints, resuming, save_in_turn
 from anabranch.frontends.huggingface.evaluation import Evaluations
 from anabranch.frontends.huggingface.script import script_of
 from anabranch.frontends.huggingface.totals import Totals
@@ -93,7 +93,7 @@ class _Early:
 class _SharedLoop:
     _worker: JobWorker
     _evaluations: Evaluations
-    _checkpoints: Checkpoints
+    _checkpoints: TrainerCheckpoints
     _totals: Totals
 
     def __init__(self, trainer: Any, callback: Any, stack: ExitStack, loaded: Callable[[], None]) -> None:
@@ -157,7 +157,7 @@ class _SharedLoop:
         self._worker = JobWorker(callback.session, script, stack)
         self._step = script.start  # the job's steps that the Trainer has passed
         self._evaluations = Evaluations(trainer, self._worker, lambda: self._step, self._stop_if_asked, stack)
-        self._checkpoints = Checkpoints(trainer, self._worker, lambda: self._step, stack)
+        self._checkpoints = TrainerCheckpoints(trainer, self._worker, lambda: self._step, stack)
         self._totals = Totals(trainer)
         self._batches: list[Any] = []  # this worker's own in the current step
         self._empty: _Padding | None = None

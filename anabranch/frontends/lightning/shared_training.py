@@ -28,7 +28,7 @@ from anabranch.frontends.lightning.checks import callbacks_of_kind
 from anabranch.frontends.lightning.monitors import Monitors
 from anabranch.frontends.lightning.script import optimizer_steps, steps_done
 from anabranch.identity.script import Script
-from anabranch.job.worker import JobWorker, Place
+from anabranch.job.worker import EpochPosition, JobWorker
 from anabranch.workers.common.patching import replace, wrap
 from anabranch.workers.session.generators import training_draws
 
@@ -127,7 +127,7 @@ class SharedLoop:
         tracker = self._loop.batch_progress.current
         tracker.ready = tracker.started = tracker.processed = tracker.completed = index
 
-    def _skip_rest_of_epoch(self, place: Place) -> None:
+    def _skip_rest_of_epoch(self, place: EpochPosition) -> None:
         worker = self.worker
         if self._trainer.max_steps > 0:
             raise UsageError(
@@ -166,7 +166,7 @@ class SharedLoop:
 
     # --- a step -------------------------------------------------------------------------------------------
 
-    def _pass_step(self, place: Place, fetcher: Any) -> None:
+    def _pass_step(self, place: EpochPosition, fetcher: Any) -> None:
         trainer = self._trainer
         loop = self._loop
         worker = self.worker
@@ -192,7 +192,7 @@ class SharedLoop:
             self._monitors.is_for_job = worker.finished or not stops
             loop.on_advance_end(fetcher)
 
-    def _batches_of(self, place: Place) -> tuple[list[Any], bool]:
+    def _batches_of(self, place: EpochPosition) -> tuple[list[Any], bool]:
         """Return this worker's batches of the step, and whether they are a rehearsal."""
         worker = self.worker
         cut = worker.known(f"end of epoch {place.epoch}")

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from anabranch.errors import UsageError
 from anabranch.frontends.loop.accumulation import accelerate_steps
-from anabranch.frontends.loop.plan import Plan
+from anabranch.frontends.loop.plan import LoopPlan
 from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.sampling.examples import leaves
 from anabranch.workers.sampling.generators import seeded
@@ -27,7 +27,7 @@ PROBES = 4  # seeds, not all of which may give the same batch
 class LoopData:
     """`loader` is the one that the job divides."""
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: LoopPlan) -> None:
         data = plan.data
         self._wrapper = self._draws = None
         if plan.draws:

@@ -9,7 +9,7 @@ from anabranch.identity.disclosure.values import storable
 from anabranch.job.worker import JobWorker
 
 
-class Decisions:
+class SharedDecisions:
     def __init__(self, worker: JobWorker) -> None:
         self._worker = worker
         self._point = "the start"

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
 from anabranch.errors import UsageError
-from anabranch.frontends.loop.plan import Plan
+from anabranch.frontends.loop.plan import LoopPlan
 from anabranch.workers.common.arguments import one_value
 from anabranch.workers.common.notes import show
 
@@ -27,7 +27,7 @@ class Loop(ABC):
         total_steps: The job's length in optimizer steps.
     """
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: LoopPlan) -> None:
         self._plan = plan
         self.step = plan.start
         self.total_steps = plan.steps

@@ -13,23 +13,23 @@ from typing import Any, NoReturn, TypeVar, cast
 from anabranch.errors import UsageError
 from anabranch.frontends.loop.accumulation import accelerate_steps, check_accelerate
 from anabranch.frontends.loop.data import LoopData
-from anabranch.frontends.loop.decisions import Decisions
+from anabranch.frontends.loop.decisions import SharedDecisions
 from anabranch.frontends.loop.exits import ForStatement, consumer, fatal_errors
 from anabranch.frontends.loop.guards.carried_state import CarriedState
 from anabranch.frontends.loop.guards.settings import Settings
 from anabranch.frontends.loop.guards.zipped import make_endless, partners
 from anabranch.frontends.loop.held_iterator import HeldIterator
 from anabranch.frontends.loop.interface import Loop
-from anabranch.frontends.loop.plan import Plan, length_of
+from anabranch.frontends.loop.plan import LoopPlan, length_of
 from anabranch.frontends.loop.samples import preserved
 from anabranch.frontends.loop.schedules import Schedules
 from anabranch.frontends.loop.script import script_of
-from anabranch.frontends.loop.state.averages import Averages
+from anabranch.frontends.loop.state.averages import WeightAverages
 from anabranch.frontends.loop.state.files import Files
 from anabranch.frontends.loop.state.inventory import Inventory
-from anabranch.frontends.loop.state.records import Records, plain_state
+from anabranch.frontends.loop.state.records import StepRecords, plain_state
 from anabranch.frontends.loop.state.variables import Variables
-from anabranch.frontends.loop.step import Step
+from anabranch.frontends.loop.step import LoopStep
 from anabranch.frontends.loop.step_monitor import StepMonitor
 from anabranch.frontends.loop.step_selector import StepSelector
 from anabranch.identity.disclosure.keys import script_key
@@ -57,7 +57,7 @@ def abandon_open_loops() -> None:
 
 
 class LaunchedLoop(Loop):
-    def __init__(self, plan: Plan, options: dict[str, Any], *, divisible: bool) -> None:
+    def __init__(self, plan: LoopPlan, options: dict[str, Any], *, divisible: bool) -> None:
         super().__init__(plan)
         check_accelerate(plan.optimizers, plan.accumulation)
         self._variables = Variables(plan, consumer(inspect.currentframe()))
@@ -97,7 +97,7 @@ class LaunchedLoop(Loop):
         stack.enter_context(training_draws(session.data_seed, own_data=script.own_data))
         self._data.begin()
         inventory = self._inventory
-        self._decisions = Decisions(worker)
+        self._decisions = SharedDecisions(worker)
         inventory.copies.synchronized = worker.synchronized()
         inventory.joined()
         self._settings = settings = Settings(plan, worker)
@@ -105,10 +105,10 @@ class LaunchedLoop(Loop):
         variables = self._variables
         references = References(script_key(), lambda: variables.names.literals, variables.dictionary_keys)
         files = Files(worker, references, lambda: self.step, self._is_in_skippable_step, stack)
-        self._records = Records(plan, worker, schedules, settings, variables, inventory, references, files)
+        self._records = StepRecords(plan, worker, schedules, settings, variables, inventory, references, files)
         self._carried = CarriedState(plan.model, worker, session.name, stack)
         self._handover = self._records.handover
-        self._averages = Averages(worker, inventory, references, self._handover.gap)
+        self._averages = WeightAverages(worker, inventory, references, self._handover.gap)
         self._selector = StepSelector(plan, worker, schedules, settings, self._records)
         self._monitor = StepMonitor(plan, session, worker, schedules, settings, inventory, self._stepped, stack)
 
@@ -327,18 +327,18 @@ class LaunchedLoop(Loop):
         self._handover.unify(moving=True)
         self._monitor.weights.note()
 
-    def _with_probes(self, step: Step, size: int) -> Iterator[Step]:
+    def _with_probes(self, step: LoopStep, size: int) -> Iterator[LoopStep]:
         yield from self._monitor.probes(step, size)
         yield step
         if self._settings.wants_probe and step.number < self.total_steps - 1 and not self._worker.finished:
             yield replace(step, advances=False, is_rehearsal=True, micro_batches=min(2, size), repeats=True)
 
-    def _next_step(self, stop: int, *, needed: bool) -> Step | None:
+    def _next_step(self, stop: int, *, needed: bool) -> LoopStep | None:
         if self._selector.passed >= stop:
             return None
         return self._selector.next_step(self._await_work(), stop, needed=needed)
 
-    def _begin_step(self, step: Step, size: int, index: int, *, ends_epoch: bool = False) -> None:
+    def _begin_step(self, step: LoopStep, size: int, index: int, *, ends_epoch: bool = False) -> None:
         self._move_to(f"step {self._worker.point(step.number)}", step.number)
         self._passes += 1
         worker = self._worker
@@ -361,7 +361,7 @@ class LaunchedLoop(Loop):
         step = self._schedules.step
         return step is not None and not step.is_marked and 0 < step.number < self.total_steps - 1
 
-    def _stepped(self, step: Step) -> None:
+    def _stepped(self, step: LoopStep) -> None:
         """Runs at the end of the script's `optimizer.step()`, after which its last step may save the model."""
         if step.number == self.total_steps - 1 and not step.is_rehearsal:
             self._monitor.count()
@@ -373,7 +373,7 @@ class LaunchedLoop(Loop):
         self._selector.pass_step(step)
         self.step = self._selector.passed
 
-    def _end_step(self, step: Step) -> None:
+    def _end_step(self, step: LoopStep) -> None:
         self._monitor.end()
         if not step.is_probe:
             self._carried.end_step()

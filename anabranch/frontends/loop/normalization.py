@@ -18,7 +18,7 @@ from typing import Any
 
 import torch
 
-from anabranch.frontends.loop.step import Step
+from anabranch.frontends.loop.step import LoopStep
 from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notes import show
 
@@ -43,7 +43,7 @@ class Normalization:
     def treatment(self) -> str:
         return self._answer or "fill"
 
-    def probes(self, step: Step, *, may_rehearse: bool) -> Iterator[Step]:
+    def probes(self, step: LoopStep, *, may_rehearse: bool) -> Iterator[LoopStep]:
         """Yield the rehearsals that should precede a step with fewer micro-batches."""
         self._answer = self._answer or self._worker.known(FACT)
         self._chances += may_rehearse
@@ -76,7 +76,7 @@ class Normalization:
         parameter.grad = torch.zeros_like(parameter)
         self._planted = parameter, parameter.grad
 
-    def measure(self, step: Step, optimizer: Any, *, has_set_rates: bool) -> None:
+    def measure(self, step: LoopStep, optimizer: Any, *, has_set_rates: bool) -> None:
         """Call this before each optimizer's step in one of the rehearsals."""
         assert self._planted is not None
         gradients = [one.grad for group in optimizer.param_groups for one in group["params"] if one.grad is not None]

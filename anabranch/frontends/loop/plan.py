@@ -9,7 +9,7 @@ import torch
 
 
 @dataclass(frozen=True)
-class Plan:
+class LoopPlan:
     """`anabranch.share` documents most fields."""
 
     model: torch.nn.Module

@@ -22,11 +22,11 @@ from typing import Any
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from anabranch.errors import UsageError
-from anabranch.frontends.loop.decisions import Decisions
+from anabranch.frontends.loop.decisions import SharedDecisions
 from anabranch.frontends.loop.guards.settings import Settings
-from anabranch.frontends.loop.plan import Plan
+from anabranch.frontends.loop.plan import LoopPlan
 from anabranch.frontends.loop.state.variables import Found
-from anabranch.frontends.loop.step import Step
+from anabranch.frontends.loop.step import LoopStep
 from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.common.patching import replace
@@ -69,7 +69,7 @@ class _Scheduler:
 
 class Schedules:
     def __init__(
-        self, plan: Plan, worker: JobWorker, decisions: Decisions, settings: Settings, stack: ExitStack
+        self, plan: LoopPlan, worker: JobWorker, decisions: SharedDecisions, settings: Settings, stack: ExitStack
     ) -> None:
         self._given = [_Scheduler.of(one, plan.start) for one in plan.schedulers]
         self._schedulers = list(self._given)  # followed by those that were found
@@ -81,7 +81,7 @@ class Schedules:
         self._in_step: list[Any] = []  # the calls to replay
         self._in_epoch: list[Any] = []
         self._is_calling = False
-        self.step: Step | None = None  # the one whose body is running
+        self.step: LoopStep | None = None  # the one whose body is running
         self._patch()
 
     def find(self, found: Found, start: int) -> None:
@@ -175,13 +175,13 @@ class Schedules:
     def count_steps(self) -> bool:
         return any(one.per_step for one in self._schedulers)
 
-    def begin(self, step: Step, stack: ExitStack) -> None:
+    def begin(self, step: LoopStep, stack: ExitStack) -> None:
         for scheduler in self._schedulers:
             scheduler.calls = 0
         self.step = step
         stack.callback(partial(setattr, self, "step", None))
 
-    def check(self, step: Step) -> None:
+    def check(self, step: LoopStep) -> None:
         """Call this after a step in which no optimizer was skipped."""
         if self._given and self._given[0].per_step is None:
             self._learn(self._worker.agree(PER_STEP, [one.calls > 0 for one in self._given]))

@@ -6,14 +6,14 @@ from typing import Any
 
 import torch
 
-from anabranch.frontends.loop.plan import Plan
+from anabranch.frontends.loop.plan import LoopPlan
 from anabranch.identity.captured_values import project_code
 from anabranch.identity.script import Script
 from anabranch.launch.hook.options import with_launch_options
 from anabranch.workers.model.tensors import is_sharded
 
 
-def script_of(plan: Plan, loader: Any, *, divisible: bool) -> Script:
+def script_of(plan: LoopPlan, loader: Any, *, divisible: bool) -> Script:
     seed = torch.initial_seed()
     return Script(
         loader,

@@ -12,7 +12,7 @@ from anabranch.errors import UsageError
 from anabranch.frontends.loop.accumulation import accelerate_steps
 from anabranch.frontends.loop.interface import Loop
 from anabranch.frontends.loop.launched import LaunchedLoop
-from anabranch.frontends.loop.plan import Plan, is_function, length_of
+from anabranch.frontends.loop.plan import LoopPlan, is_function, length_of
 from anabranch.frontends.loop.standalone import StandaloneLoop
 from anabranch.identity.disclosure.values import is_stateful
 from anabranch.job.job import total_steps
@@ -84,7 +84,7 @@ def share(
     batches = length_of(data)
     epoch_steps = -(-batches // accumulation)
     steps = total_steps(epochs, steps, epoch_steps)
-    plan = Plan(
+    plan = LoopPlan(
         model,
         optimizers,
         data,

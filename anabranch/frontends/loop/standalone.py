@@ -10,14 +10,14 @@ from typing import Any, TypeVar
 from anabranch.errors import UsageError
 from anabranch.frontends.loop.accumulation import accelerate_steps
 from anabranch.frontends.loop.interface import Loop
-from anabranch.frontends.loop.plan import Plan, length_of
+from anabranch.frontends.loop.plan import LoopPlan, length_of
 from anabranch.job.optimizer.step import OptimizerStep
 
 T = TypeVar("T")
 
 
 class StandaloneLoop(Loop):
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: LoopPlan) -> None:
         super().__init__(plan)
         self._optimizer_step = OptimizerStep(plan.optimizers)
         self._number = plan.start  # of the current step

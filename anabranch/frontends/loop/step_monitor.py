@@ -15,11 +15,11 @@ from anabranch.frontends.loop.guards.settings import Settings
 from anabranch.frontends.loop.guards.weights import Weights
 from anabranch.frontends.loop.losses import Losses
 from anabranch.frontends.loop.normalization import Normalization
-from anabranch.frontends.loop.plan import Plan
+from anabranch.frontends.loop.plan import LoopPlan
 from anabranch.frontends.loop.samples import preserved
 from anabranch.frontends.loop.schedules import Schedules
 from anabranch.frontends.loop.state.inventory import Inventory
-from anabranch.frontends.loop.step import Step
+from anabranch.frontends.loop.step import LoopStep
 from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.session.participation import Participation
@@ -32,19 +32,19 @@ _BY_THE_INDEX = (
 
 
 class StepMonitor:
-    _step: Step
+    _step: LoopStep
     _gradients: Gradients
     _accelerate: AccelerateLoader
 
     def __init__(
         self,
-        plan: Plan,
+        plan: LoopPlan,
         session: Participation,
         worker: JobWorker,
         schedules: Schedules,
         settings: Settings,
         inventory: Inventory,
-        stepped: Callable[[Step], None],
+        stepped: Callable[[LoopStep], None],
         stack: ExitStack,
     ) -> None:
         """`stepped` is called within the script's last `optimizer.step()` of a step."""
@@ -68,7 +68,7 @@ class StepMonitor:
         self._idle_steps = 0
         self._restore_buffers: Callable[[], None] = lambda: None
 
-    def probes(self, step: Step, size: int) -> Iterator[Step]:
+    def probes(self, step: LoopStep, size: int) -> Iterator[LoopStep]:
         """Yield the rehearsals that must precede a step that has `size` micro-batches alone."""
         is_ordinary = not step.is_marked or (self._plan.every or 0) <= 2
         if not step.is_rehearsal and step.micro_batches < size:
@@ -77,7 +77,7 @@ class StepMonitor:
             yield from self._normalization.probes(step, may_rehearse=may_rehearse)
         self._has_shown_averages |= is_ordinary
 
-    def begin(self, step: Step, batches: list[Any], indices: range, *, ends_epoch: bool) -> None:
+    def begin(self, step: LoopStep, batches: list[Any], indices: range, *, ends_epoch: bool) -> None:
         """Give these batches some of the `indices` that the step has alone: the last, and if possible the first."""
         watch = self._watch
         stack = self._during

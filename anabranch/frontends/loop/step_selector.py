@@ -14,10 +14,10 @@ Where the job has no work left for such a point, the worker rehearses a step.
 from __future__ import annotations
 
 from anabranch.frontends.loop.guards.settings import Settings
-from anabranch.frontends.loop.plan import Plan
+from anabranch.frontends.loop.plan import LoopPlan
 from anabranch.frontends.loop.schedules import Schedules
-from anabranch.frontends.loop.state.records import Records
-from anabranch.frontends.loop.step import Step
+from anabranch.frontends.loop.state.records import StepRecords
+from anabranch.frontends.loop.step import LoopStep
 from anabranch.job.worker import JobWorker
 
 SLACK = 2  # steps by which a marked step may be trained before or after the job's
@@ -29,7 +29,7 @@ class StepSelector:
     """`passed` is the number of steps that lie behind this worker."""
 
     def __init__(
-        self, plan: Plan, worker: JobWorker, schedules: Schedules, settings: Settings, records: Records
+        self, plan: LoopPlan, worker: JobWorker, schedules: Schedules, settings: Settings, records: StepRecords
     ) -> None:
         self._plan = plan
         self._worker = worker
@@ -71,7 +71,7 @@ class StepSelector:
 
     # --- steps --------------------------------------------------------------------------------------------
 
-    def next_step(self, micro_batches: int, stop: int, *, needed: bool) -> Step | None:
+    def next_step(self, micro_batches: int, stop: int, *, needed: bool) -> LoopStep | None:
         """Choose a step before `stop`, given the `micro_batches` that are reserved. One may be `needed`."""
         worker = self._worker
         last = self._plan.steps - 1
@@ -92,11 +92,11 @@ class StepSelector:
         is_marked = self._is_marked(number)
         follows = number == self._made
         if worker.complete or late > SLACK or self._records.files.is_late:
-            return Step(number, True, True, is_marked, follows, 1)
+            return LoopStep(number, True, True, is_marked, follows, 1)
         if number == last:
             self._held = number
         advances = number < last and late >= -SLACK * is_marked
-        return Step(number, advances, False, is_marked, follows, micro_batches)
+        return LoopStep(number, advances, False, is_marked, follows, micro_batches)
 
     def _skip_to(self, number: int) -> None:
         if self.passed < number and self._may_skip():
@@ -130,12 +130,12 @@ class StepSelector:
     def _name(self, number: int) -> str:
         return f"step {self._worker.point(number)}"
 
-    def pass_step(self, step: Step) -> None:
+    def pass_step(self, step: LoopStep) -> None:
         if not step.is_probe:
             self.passed = step.number + step.advances
             self._made = step.number + 1
 
-    def record_step(self, step: Step) -> None:
+    def record_step(self, step: LoopStep) -> None:
         if step.advances and (step.is_marked or (self._interval and self.passed % self._interval == 0)):
             self._records.leave(self._name(step.number), step.number + 1, self._schedules.take_calls_of_step())
 

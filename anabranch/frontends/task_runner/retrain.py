@@ -14,7 +14,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from anabranch._util.recordings import Comparison
+from anabranch._util.recordings import ReplayResult
 from anabranch.errors import UsageError
 from anabranch.frontends.task_runner.member_options import MemberOptions
 from anabranch.frontends.task_runner.run import build, train_step
@@ -37,7 +37,7 @@ Sent = Mapping[tuple[int, int, bytes | int], tuple[int, bytes | memoryview]]
 
 
 @dataclass
-class Retrained(Comparison):
+class Retrained(ReplayResult):
     """Counts contributions that have the same bits."""
 
     workers: int = 0

@@ -14,7 +14,7 @@ from anabranch.host.jobs.records import JobRecord
 from anabranch.identity.comparison import (
     LENGTH_TOLERANCE,
     WHOLE_FILE,
-    Difference,
+    ScriptDifference,
     decisive,
     differences,
     is_reordering,
@@ -24,7 +24,7 @@ from anabranch.identity.comparison import (
     short_name,
 )
 from anabranch.identity.disclosure.outlines import sealed
-from anabranch.queue.protocol.host import Outline, Request
+from anabranch.queue.protocol.host import AssignmentRequest, Outline
 
 #: - `unused`: nothing has been trained, and no script's job is declared.
 #: - `toy`: `anabranch worker` has brought its default task, although the host waits for a script.
@@ -59,17 +59,17 @@ class Decision:
 
 class _Match(NamedTuple):
     job: JobRecord
-    found: list[Difference]
+    found: list[ScriptDifference]
 
 
 class Comparisons:
     """Compares one script with jobs. Each comparison is made once, however long the script waits."""
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: AssignmentRequest) -> None:
         self._request = request
-        self._found: dict[tuple[int, int], tuple[Outline, list[Difference]]] = {}
+        self._found: dict[tuple[int, int], tuple[Outline, list[ScriptDifference]]] = {}
 
-    def with_job(self, job: JobRecord) -> list[Difference]:
+    def with_job(self, job: JobRecord) -> list[ScriptDifference]:
         """Compare with the most similar of the job's scripts."""
         outlines = [one for one in job.outlines if self._request.allows_differences or not one.forced]
         for one in outlines:
@@ -86,7 +86,7 @@ class Comparisons:
 
 
 def decide(
-    request: Request, jobs: Sequence[JobRecord], now: Situation, comparisons: Comparisons | None = None
+    request: AssignmentRequest, jobs: Sequence[JobRecord], now: Situation, comparisons: Comparisons | None = None
 ) -> Decision:
     """`jobs` ends with the current one."""
     current = jobs[-1]
@@ -139,7 +139,9 @@ def _state(job: JobRecord, jobs: Sequence[JobRecord], now: Situation) -> str:
     return "running" if now.busy else "interrupted"
 
 
-def _obstacle(request: Request, match: _Match, jobs: Sequence[JobRecord], now: Situation, related: set[int]) -> str:
+def _obstacle(
+    request: AssignmentRequest, match: _Match, jobs: Sequence[JobRecord], now: Situation, related: set[int]
+) -> str:
     """Say why a script does not get a job from which it has no decisive difference, or return ""."""
     job, found = match
     state = _state(job, jobs, now)
@@ -161,7 +163,7 @@ def _obstacle(request: Request, match: _Match, jobs: Sequence[JobRecord], now: S
     return ""
 
 
-def _related(request: Request, jobs: Sequence[JobRecord], now: Situation) -> set[int]:
+def _related(request: AssignmentRequest, jobs: Sequence[JobRecord], now: Situation) -> set[int]:
     """Return the jobs that were not over when the program was launched, and those that their launches had before."""
     if request.first_job is None:
         first = jobs[-1].number + (now.phase == "finished")
@@ -178,7 +180,9 @@ def _related(request: Request, jobs: Sequence[JobRecord], now: Situation) -> set
     return related
 
 
-def _chosen(request: Request, jobs: Sequence[JobRecord], now: Situation, comparisons: Comparisons) -> Decision:
+def _chosen(
+    request: AssignmentRequest, jobs: Sequence[JobRecord], now: Situation, comparisons: Comparisons
+) -> Decision:
     chosen = None
     for job in jobs:
         if job.number == request.job or (chosen is not None and job.continues == chosen.number):
@@ -222,7 +226,7 @@ def _next(current: int, why: str, now: Situation) -> Decision:
     return Decision("next", says=why)
 
 
-def _beside_an_unknown_job(request: Request, job: int, now: Situation) -> Decision:
+def _beside_an_unknown_job(request: AssignmentRequest, job: int, now: Situation) -> Decision:
     if now.phase == "unused":
         return Decision("join", job, f"this script starts job {job}", belongs="yes")
     if not request.finished and _may_be(request, now):
@@ -234,7 +238,7 @@ def _beside_an_unknown_job(request: Request, job: int, now: Situation) -> Decisi
     return _next(job, f"it is not known to be job {job}", now)
 
 
-def _may_be(request: Request, now: Situation) -> bool:
+def _may_be(request: AssignmentRequest, now: Situation) -> bool:
     """Whether a job without outlines, from an earlier release or a loop of `anabranch.Job`, may be the script's.
     The script compares itself with it once it has joined."""
     if now.phase != "finished":
@@ -245,7 +249,7 @@ def _may_be(request: Request, now: Situation) -> bool:
 
 
 def _beside_a_running_job(
-    request: Request, job: JobRecord, found: list[Difference], why: str, now: Situation
+    request: AssignmentRequest, job: JobRecord, found: list[ScriptDifference], why: str, now: Situation
 ) -> Decision:
     if _draws_its_own_trials(request, job, found):
         return Decision(
@@ -273,7 +277,7 @@ def _beside_a_running_job(
     )
 
 
-def _draws_its_own_trials(request: Request, job: JobRecord, found: list[Difference]) -> bool:
+def _draws_its_own_trials(request: AssignmentRequest, job: JobRecord, found: list[ScriptDifference]) -> bool:
     """Whether nothing that the two programs were given explains their different settings."""
     ours = request.outline
     theirs = sealed(job.outlines[0])
@@ -289,7 +293,7 @@ def _draws_its_own_trials(request: Request, job: JobRecord, found: list[Differen
     return is_same_command and bool(aspects & {"setting", "value"}) and "data" not in aspects
 
 
-def _has_other_data_or_weights(request: Request, job: JobRecord, found: list[Difference]) -> bool:
+def _has_other_data_or_weights(request: AssignmentRequest, job: JobRecord, found: list[ScriptDifference]) -> bool:
     """Whether the user has evidently meant the script to be a worker of this job, which it cannot be."""
     ours = request.outline
     theirs = sealed(job.outlines[0])

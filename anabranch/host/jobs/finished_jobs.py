@@ -18,7 +18,7 @@ from anabranch.errors import CheckpointError
 from anabranch.host.jobs import averages
 from anabranch.host.jobs.records import STATE
 from anabranch.orchestrator.options import LeadOptions
-from anabranch.orchestrator.storage.checkpoints import Checkpoints, Restored, Snapshot
+from anabranch.orchestrator.storage.checkpoints import Checkpoints, Restored, RunSnapshot
 from anabranch.orchestrator.synchronizer import Synchronizer
 from anabranch.queue.client.runs import remove_run
 from anabranch.queue.client.url import RunUrl
@@ -57,7 +57,7 @@ class _Kept(Checkpoints):
         manifest = {**copy.manifest, "run": self._served_as, "spec": spec}
         return replace(copy, manifest=manifest, state=(self._folder / STATE).read_bytes())
 
-    async def write(self, snapshot: Snapshot) -> str:
+    async def write(self, snapshot: RunSnapshot) -> str:
         return self.latest or ""
 
     async def score(self, tokens: int, loss: float | None, score: float | None = None) -> None:

@@ -24,7 +24,7 @@ from anabranch.host.jobs.assignment import Comparisons, Decision, Phase, Situati
 from anabranch.host.jobs.finished_jobs import EarlierJob
 from anabranch.host.jobs.records import JobRecord
 from anabranch.host.jobs.seeds import Draws, repeated_draw
-from anabranch.host.jobs.visitors import JOIN_S, Visitor, Visitors
+from anabranch.host.jobs.visitors import JOIN_S, KnownVisitor, Visitors
 from anabranch.host.run_setup.remembered import Remembered
 from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.identity.comparison import differences
@@ -370,7 +370,7 @@ class Host:
 
     # --- answers ------------------------------------------------------------------------------------------
 
-    async def _carry_out(self, visitor: Visitor, decision: Decision) -> None:
+    async def _carry_out(self, visitor: KnownVisitor, decision: Decision) -> None:
         request = visitor.visit.request
         launcher = self._visitors.launchers.get(visitor.visit.launch)
         assert request is not None
@@ -389,7 +389,7 @@ class Host:
             launcher.enter(state, answer.says if answer.verdict == "wait" else "")
         await self._visitors.answer(visitor, answer)
 
-    async def _admit(self, visitor: Visitor, decision: Decision) -> Answer:
+    async def _admit(self, visitor: KnownVisitor, decision: Decision) -> Answer:
         job = next(job for job in self._jobs if job.number == decision.job)
         request = visitor.visit.request
         assert request is not None
@@ -438,7 +438,7 @@ class Host:
             self._revision += 1
             self._write(job)
 
-    async def _start_next(self, visitor: Visitor, why: str, continues: int) -> Answer:
+    async def _start_next(self, visitor: KnownVisitor, why: str, continues: int) -> Answer:
         """Return the answer for the script that the next job is for."""
         assert visitor.visit.request is not None
         if continues and not await asyncio.to_thread(next_job.has_checkpoint, self._directory, continues):
@@ -483,5 +483,5 @@ class Host:
         return await self._admit(visitor, Decision("join", following.number, says, warns=bool(warning)))
 
 
-def _names(visitors: list[Visitor]) -> str:
+def _names(visitors: list[KnownVisitor]) -> str:
     return ", ".join(sorted({one.visit.machine or one.name for one in visitors})[:8]) or "a script"

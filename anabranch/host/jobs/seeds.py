@@ -10,7 +10,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from anabranch.host.jobs.records import JobRecord
-from anabranch.queue.protocol.host import Notice, Request
+from anabranch.queue.protocol.host import AssignmentRequest, Notice
 
 JOBS_SHOWN = 1000
 
@@ -67,7 +67,7 @@ def _is_over(job: JobRecord) -> bool:
     return job.state == "finished" or (job.state == "stopped" and job.closed)
 
 
-def repeated_draw(request: Request, earlier: Sequence[JobRecord]) -> str:
+def repeated_draw(request: AssignmentRequest, earlier: Sequence[JobRecord]) -> str:
     """Return a warning for a script that starts a job with the draw of another launch's job, or ""."""
     outline = request.outline
     if not outline.draw or outline.own_data or request.joined:

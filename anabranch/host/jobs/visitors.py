@@ -33,7 +33,7 @@ VISIT_ID = re.compile(r"[\w.-]{1,64}:[0-9a-f]{16}", re.ASCII)
 
 
 @dataclass
-class Visitor:
+class KnownVisitor:
     id: str
     visit: Visit
     heard_at: float
@@ -64,12 +64,12 @@ class Visitors:
     def __init__(self, redis: Redis, keys: Keys) -> None:
         self._redis = redis
         self._keys = keys
-        self.all: dict[str, Visitor] = {}  # in the order of their arrival
+        self.all: dict[str, KnownVisitor] = {}  # in the order of their arrival
         self.changed = asyncio.Event()
         self.launch_ended_at = -math.inf  # when a launcher has last said that its program is over
 
     @property
-    def launchers(self) -> dict[str, Visitor]:
+    def launchers(self) -> dict[str, KnownVisitor]:
         return {one.visit.launch: one for one in self.all.values() if one.visit.request is None}
 
     async def listen(self) -> None:
@@ -116,11 +116,11 @@ class Visitors:
                 if visit.request is not None:  # A worker of an earlier release has not sealed its outline.
                     request = visit.request.model_copy(update={"outline": sealed(visit.request.outline)})
                     visit = visit.model_copy(update={"request": request})
-                self.all[id_] = Visitor(id_, visit, time.monotonic())
+                self.all[id_] = KnownVisitor(id_, visit, time.monotonic())
             except ValueError as error:
                 log.debug("the visit %s cannot be read: %s", id_, error)
                 says = f"the host cannot read this script's request: install its release, {VERSION}"
-                await self._store(Visitor(id_, Visit(), 0.0, Answer(verdict="refuse", says=says)))
+                await self._store(KnownVisitor(id_, Visit(), 0.0, Answer(verdict="refuse", says=says)))
         self._forget_silent()
         self.changed.set()
 
@@ -131,7 +131,7 @@ class Visitors:
         oldest = time.monotonic() - SILENT_S
         self.all = {id_: one for id_, one in self.all.items() if one.heard_at > oldest}
 
-    async def answer(self, visitor: Visitor, answer: Answer) -> None:
+    async def answer(self, visitor: KnownVisitor, answer: Answer) -> None:
         says = without_aliases(answer.says)
         if answer.says != says:
             answer = answer.model_copy(update={"says": says, "says_with_aliases": answer.says})
@@ -139,7 +139,7 @@ class Visitors:
             visitor.answer = answer
             await self._store(visitor)
 
-    async def _store(self, visitor: Visitor) -> None:
+    async def _store(self, visitor: KnownVisitor) -> None:
         assert visitor.answer is not None
         await self._redis.set(self._keys.answer(visitor.id), visitor.answer.model_dump_json(), ex=int(SILENT_S))
 

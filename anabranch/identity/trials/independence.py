@@ -21,11 +21,11 @@ import torch
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from anabranch.identity.captured_values import GENERATORS, Held, is_own_class
+from anabranch.identity.captured_values import GENERATORS, CapturedValues, is_own_class
 from anabranch.identity.trials.fixed_noise import FixedNoise, training_without_dropout
 from anabranch.identity.trials.probe import HasOutput, can_probe, without_trace
 from anabranch.identity.trials.recurrent_memory import MemoryTrial
-from anabranch.identity.trials.snapshot import Snapshot
+from anabranch.identity.trials.snapshot import StateSnapshot
 from anabranch.identity.trials.state_restore import has_other_threads
 from anabranch.workers.sampling.generators import seeded
 
@@ -81,7 +81,7 @@ class _Measured:
     resolution: float  # of the loss's number format
 
 
-class Comparison:
+class LossComparison:
     """One occasion on which batches are compared with their parts. Its methods raise `MustStayWhole`.
 
     Attributes:
@@ -98,7 +98,7 @@ class Comparison:
         self.confirmed_loss = confirmed_loss
         self._seeks_memory = not confirmed_loss  # Only the first loss of a job is tried for that.
         roots = {"the model": trial.model, "the loader": trial.loader, **trial.holds}
-        self._held = Held(roots, [trial.loader.dataset, *trial.model.parameters()])
+        self._held = CapturedValues(roots, [trial.loader.dataset, *trial.model.parameters()])
         self._is_undone = can_probe(trial.model, self._held)
         if not self._is_undone and not trial.may_leave_traces:
             raise MustStayWhole("trying its loss could change the model or the script's state")
@@ -233,16 +233,16 @@ class _ClassWeights(TorchFunctionMode):
         return func(*args, **kwargs)
 
 
-def _own_state(model: torch.nn.Module) -> Snapshot | None:
+def _own_state(model: torch.nn.Module) -> StateSnapshot | None:
     """Record the script's own modules, such as one that keeps a hidden state. Others may rearrange their weights."""
     if has_other_threads():
         return None
     own = [module for module in model.modules() if is_own_class(type(module))]
     others = [module for module in model.modules() if not is_own_class(type(module))]
-    return Snapshot({"the model": own}, others)
+    return StateSnapshot({"the model": own}, others)
 
 
-def _draws(held: Held) -> list[Any]:
+def _draws(held: CapturedValues) -> list[Any]:
     """Describe the states of the global generators and of the script's own."""
     devices = [torch.default_generator, *torch.cuda.default_generators, *torch.xpu.default_generators]
     states: list[Any] = [random.getstate(), pickle.dumps(np.random.get_state())]

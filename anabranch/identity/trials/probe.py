@@ -17,7 +17,7 @@ from typing import Any
 
 import torch
 
-from anabranch.identity.captured_values import Held
+from anabranch.identity.captured_values import CapturedValues
 from anabranch.identity.source_code import is_project
 from anabranch.identity.trials.state_restore import can_be_undone, same_draws, undone, writes_undone
 from anabranch.workers.model.tensors import is_sharded
@@ -48,7 +48,7 @@ def _stop_before_output(frame: FrameType, event: str, function: Any) -> None:
             raise HasOutput
 
 
-def can_probe(model: torch.nn.Module, held: Held) -> bool:
+def can_probe(model: torch.nn.Module, held: CapturedValues) -> bool:
     """Whether `without_trace` can undo what a forward pass does."""
     is_plain = not any(
         torch.nn.parameter.is_lazy(one) or is_sharded(one) or one.is_meta for one in model.parameters()
@@ -61,7 +61,7 @@ def can_probe(model: torch.nn.Module, held: Held) -> bool:
 
 
 @contextmanager
-def without_trace(held: Held, seed: int = 0, *, undoes: bool = True) -> Iterator[None]:
+def without_trace(held: CapturedValues, seed: int = 0, *, undoes: bool = True) -> Iterator[None]:
     """Run the script's code with seeded generators, and restore its state afterwards. Raises `HasOutput`."""
     with ExitStack() as stack:
         for context in (undone(held), writes_undone()) if undoes else ():
@@ -77,7 +77,7 @@ def without_trace(held: Held, seed: int = 0, *, undoes: bool = True) -> Iterator
 
 
 def probed_loss(
-    model: torch.nn.Module, loss: Callable[[Any], Any], batch: Callable[[], Any], held: Held
+    model: torch.nn.Module, loss: Callable[[Any], Any], batch: Callable[[], Any], held: CapturedValues
 ) -> float | None:
     """Return None if the loss cannot be reproduced, or not without a trace in the script's state."""
     if not can_probe(model, held):

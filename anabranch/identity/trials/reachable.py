@@ -1,7 +1,7 @@
 """Lists every mutable object that some of a script's objects and functions can reach.
 
-`Held` describes a sample of these objects, which suffices to tell two scripts apart. A check for side effects needs
-all of them.
+`CapturedValues` describes a sample of these objects, which suffices to tell two scripts apart. A check
+for side effects needs all of them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset
 
-from anabranch.identity.captured_values import SCALARS, Held, Place, attributes, is_own_class, slots
+from anabranch.identity.captured_values import SCALARS, CapturedValues, ValueLocation, attributes, is_own_class, slots
 from anabranch.identity.trials.probe import RECORDERS
 from anabranch.workers.common.library_types import library_types
 
@@ -68,7 +68,7 @@ class Slots:
     owner: Any
 
 
-class Reachable(Held):
+class Reachable(CapturedValues):
     """Datasets, loaders, optimizers, tokenizers and trackers are not entered."""
 
     def __init__(self, roots: Mapping[str, Any], without: Iterable[object] = ()) -> None:
@@ -84,7 +84,7 @@ class Reachable(Held):
             elif isinstance(value, dict):
                 self.found.append(Found(str(value.get("__name__")), value, has_attributes=True, cache_prefix="__"))
 
-    def _visit(self, place: Place, value: Any) -> None:
+    def _visit(self, place: ValueLocation, value: Any) -> None:
         kind = type(value)
         if issubclass(kind, SCALARS) or id(value) in self._seen or id(value) in self._without:
             return
@@ -94,25 +94,25 @@ class Reachable(Held):
         elif issubclass(kind, self._skipped):
             return
         elif kind is IfNamed:
-            self._unnamed.append((Place(value.name, value.name), value.value))
+            self._unnamed.append((ValueLocation(value.name, value.name), value.value))
         elif issubclass(kind, (torch.Tensor, np.ndarray, bytearray, array)):
             self.found.append(Found(place.key, value, is_internal=place.depth > 1))
         elif not issubclass(kind, self._unentered + self._tables):
             self._visit_compound(place, value, kind)
 
-    def _visit_container(self, place: Place, value: Any) -> None:
+    def _visit_container(self, place: ValueLocation, value: Any) -> None:
         if not isinstance(value, tuple | frozenset):
             self.found.append(Found(place.key, value, is_internal=place.depth > 1))
         self._visit_parts(place, value)
         if attributes(value):  # Some subclasses have attributes beside their items.
             self._visit_object(place, value, type(value))
 
-    def _visit_parts(self, place: Place, container: Any) -> None:
+    def _visit_parts(self, place: ValueLocation, container: Any) -> None:
         for part in list(dict.values(container) if isinstance(container, dict) else container):
             if not issubclass(type(part), SCALARS):
                 self._waiting.append((place, part))
 
-    def _visit_object(self, place: Place, value: Any, kind: type) -> None:
+    def _visit_object(self, place: ValueLocation, value: Any, kind: type) -> None:
         module = str(kind.__module__)
         if module.startswith(RECORDERS):
             return
@@ -138,7 +138,7 @@ class Reachable(Held):
         for name, part in (parts | slotted).items():
             if issubclass(type(part), SCALARS):
                 continue
-            own_place = Place(f"{kind.__name__}.{name}", depth=depth)
+            own_place = ValueLocation(f"{kind.__name__}.{name}", depth=depth)
             if has_caches and name.startswith("_") and isinstance(part, dict | list | set):
                 self._visit_parts(own_place, part)  # They include the script's hooks.
             else:

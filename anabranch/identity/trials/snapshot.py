@@ -40,7 +40,7 @@ class _Record(Protocol):
         """Return whether that was possible."""
 
 
-class Snapshot:
+class StateSnapshot:
     """Attributes:
     obstacle: Why changes cannot be found, or "".
     """

@@ -18,13 +18,13 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from anabranch.identity.captured_values import GENERATORS, Held, project_frames
+from anabranch.identity.captured_values import GENERATORS, CapturedValues, project_frames
 from anabranch.workers.sampling.generators import seeded
 
 COPIED_BYTES = 1 << 20  # of a numpy array, whose writes cannot be watched
 
 
-def can_be_undone(held: Held) -> bool:
+def can_be_undone(held: CapturedValues) -> bool:
     return held.is_complete and not held.has_iterator and not has_other_threads()
 
 
@@ -35,7 +35,7 @@ def has_other_threads() -> bool:
 
 
 @contextmanager
-def undone(held: Held) -> Iterator[None]:
+def undone(held: CapturedValues) -> Iterator[None]:
     """Restore the script's variables, attributes and containers after the block."""
     restorers = [_restorer(one) for one in {id(one): one for one in held.mutable}.values()]
     try:
@@ -96,7 +96,7 @@ def _restore_tensor(tensor: torch.Tensor, data: torch.Tensor, requires_grad: boo
 
 
 @contextmanager
-def same_draws(held: Held, seed: int = 0) -> Iterator[None]:
+def same_draws(held: CapturedValues, seed: int = 0) -> Iterator[None]:
     """Seed the global generators and the script's own during the block, and restore them afterwards."""
     own = [one for one in held.mutable if isinstance(one, GENERATORS) and not isinstance(one, random.SystemRandom)]
     with seeded(seed), ExitStack() as stack:

@@ -22,7 +22,7 @@ import torch
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.identity.disclosure.predictions import Cipher, can_be_sent, on_device, tensor_bytes
 from anabranch.identity.machine import short_digest
-from anabranch.identity.trials.snapshot import Snapshot
+from anabranch.identity.trials.snapshot import StateSnapshot
 from anabranch.job.evaluation import meeting
 from anabranch.job.evaluation.parts import Parts
 from anabranch.job.facts import JobFacts
@@ -52,7 +52,7 @@ class CannotDivide(BaseException):
     """Ends a divided evaluation, and says why. The script's own handlers must not catch it."""
 
 
-class Step(Protocol):
+class BatchEvaluator(Protocol):
     """How a front end evaluates one batch."""
 
     holds: dict[str, Any]  # the script's objects and functions that take part
@@ -186,7 +186,9 @@ class Division:
 
     # --- one dataset --------------------------------------------------------------------------------------
 
-    def results(self, loader: Any, step: Step, limit: int | None = None) -> tuple[int, Iterator[Any]] | None:
+    def results(
+        self, loader: Any, step: BatchEvaluator, limit: int | None = None
+    ) -> tuple[int, Iterator[Any]] | None:
         """Return the number of batches and their results, or None if the front end evaluates as it does alone.
 
         The iterator does the work, so it is read once the trainer has put the model into evaluation mode. Any of its
@@ -206,7 +208,7 @@ class Division:
             return None
         return len(data), self._results(data, step, cost, is_new=is_new)
 
-    def _results(self, data: HeldOut, step: Step, cost: _Cost, *, is_new: bool) -> Iterator[Any]:
+    def _results(self, data: HeldOut, step: BatchEvaluator, cost: _Cost, *, is_new: bool) -> Iterator[Any]:
         """No result stays referenced here after its turn, because it may take gigabytes of a GPU."""
         secret = data.secret()
         first: list[Any] = []
@@ -249,7 +251,7 @@ class Division:
             cost.said = True
             show(f"the evaluation is not divided among the workers, because {why}")
 
-    def _divided(self, data: HeldOut, step: Step, cost: _Cost, secret: str) -> Iterator[Any] | None:
+    def _divided(self, data: HeldOut, step: BatchEvaluator, cost: _Cost, secret: str) -> Iterator[Any] | None:
         """Return None, with the script's state as it was, if the evaluation must be repeated whole."""
         controls = self._controls
         facts = self._facts
@@ -258,7 +260,7 @@ class Division:
         own = controls.client.incarnation
         assert controls.store is not None
         with nullcontext() if self._is_final else controls.store.global_weights():
-            snapshot = Snapshot(step.holds, step.without)
+            snapshot = StateSnapshot(step.holds, step.without)
             if snapshot.obstacle:
                 cost.obstacle = snapshot.obstacle
                 return None
@@ -282,10 +284,10 @@ class Division:
         return (on_device(result, device) for result in results)
 
 
-def _try_first_batch(data: HeldOut, step: Step, cost: _Cost) -> list[Any]:
+def _try_first_batch(data: HeldOut, step: BatchEvaluator, cost: _Cost) -> list[Any]:
     """Estimate the `cost`, and return the batch's result unless the batch must be evaluated again."""
     batch = next(data.load([0]))
-    snapshot = Snapshot(step.holds, step.without)
+    snapshot = StateSnapshot(step.holds, step.without)
     if snapshot.obstacle:
         cost.obstacle = snapshot.obstacle
         return []
@@ -306,7 +308,7 @@ def _try_first_batch(data: HeldOut, step: Step, cost: _Cost) -> list[Any]:
     return [result]
 
 
-def _evaluate(data: HeldOut, step: Step, snapshot: Snapshot, numbers: list[int]) -> Iterator[Any]:
+def _evaluate(data: HeldOut, step: BatchEvaluator, snapshot: StateSnapshot, numbers: list[int]) -> Iterator[Any]:
     for number, batch in zip(numbers, data.load(numbers), strict=True):
         try:
             result = on_device(step(number, batch), "cpu")
@@ -319,13 +321,13 @@ def _evaluate(data: HeldOut, step: Step, snapshot: Snapshot, numbers: list[int])
         yield result
 
 
-def _refuse_changes(snapshot: Snapshot) -> None:
+def _refuse_changes(snapshot: StateSnapshot) -> None:
     changed = snapshot.change()
     if changed:
         raise CannotDivide(_CHANGES.format(changed))
 
 
-def _restore(snapshot: Snapshot, obstacle: str) -> None:
+def _restore(snapshot: StateSnapshot, obstacle: str) -> None:
     remaining = snapshot.restore()
     if remaining:
         raise UsageError(

@@ -15,10 +15,10 @@ from torch.nn.utils import clip_grad
 
 from anabranch.errors import UsageError
 
-_limits: list[Limit] = []  # of the optimizers of running jobs
+_limits: list[ClippingLimit] = []  # of the optimizers of running jobs
 
 
-class Limit:
+class ClippingLimit:
     """The factor on the limit with which an optimizer's gradients are clipped, until `stack` closes."""
 
     def __init__(self, optimizer: Any, stack: ExitStack) -> None:

@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from anabranch.job.optimizer.clipping import Limit
+from anabranch.job.optimizer.clipping import ClippingLimit
 from anabranch.job.optimizer.fixed_scaling import fixed_factors
 from anabranch.job.optimizer.gradient_noise import GradientNoise
 from anabranch.job.optimizer.rates import ScaledRates, ShortenedMomentum
@@ -25,7 +25,7 @@ from anabranch.workers.model.optimizer_copies import has_hooks, inner
 
 
 @dataclass(frozen=True)
-class Part:
+class BatchPart:
     """A step trains so many `items` of the recipe's `batch`."""
 
     items: int
@@ -34,7 +34,7 @@ class Part:
     factors: Sequence[Factors] = ()  # for each optimizer, if the job measures them
 
 
-WHOLE = Part(1, 1)
+WHOLE = BatchPart(1, 1)
 
 
 class OptimizerStep:
@@ -52,7 +52,7 @@ class OptimizerStep:
         self._decays = ScaledRates("weight_decay")
         self._momentum = ShortenedMomentum()
         self._noises: dict[int, GradientNoise] = {}
-        self._limits: list[Limit] = []
+        self._limits: list[ClippingLimit] = []
         self._after_all: Callable[[], None] = lambda: None
         self._before_each: Callable[[Any], None] = lambda _: None
         self._after_each: Callable[[], None] = lambda: None
@@ -69,7 +69,7 @@ class OptimizerStep:
             stack.enter_context(optimizer.register_step_pre_hook(outside_graphs(self._before_step)))
             stack.enter_context(optimizer.register_step_post_hook(outside_graphs(self._after_step)))
         if scales_clipping:
-            self._limits = [Limit(optimizer, stack) for optimizer in self.optimizers]
+            self._limits = [ClippingLimit(optimizer, stack) for optimizer in self.optimizers]
         stack.callback(self.end)
 
     def watch(
@@ -98,7 +98,7 @@ class OptimizerStep:
 
     # --- one step -----------------------------------------------------------------------------------------
 
-    def begin(self, part: Part = WHOLE) -> None:
+    def begin(self, part: BatchPart = WHOLE) -> None:
         self.end()
         self.made: set[int] = set()
         self.tried: set[int] = set()
@@ -106,7 +106,7 @@ class OptimizerStep:
         self._depth = 0  # A subclass's step may call its base's, which runs the hooks again.
         self.set_part(part)
 
-    def set_part(self, part: Part) -> None:
+    def set_part(self, part: BatchPart) -> None:
         self._part = part
         self._unobserved = dict(self._noises) if part.factors else {}
         factors = part.factors or [fixed_factors(one, part.items, part.batch) for one in self.optimizers]

@@ -33,7 +33,7 @@ _LOOK_S = 0.05
 _RETRY_S = 0.5  # A restarted host must hear of a waiting program before it decides to exit.
 
 
-class Activity:
+class CpuActivity:
     """Tells a hung program from one that loads or evaluates, by its processor time."""
 
     def __init__(self, cpu_s: Callable[[], float | None], now: float) -> None:
@@ -74,7 +74,7 @@ def present(url: RunUrl, name: str, label: str, launch: str) -> Iterator[None]:
 
 
 async def _visit(url: RunUrl, name: str, visit: Visit, ending: threading.Event) -> None:
-    keys, hosted, activity = Keys(url.run), False, Activity(partial(program_cpu_s, os.getpid()), time.monotonic())
+    keys, hosted, activity = Keys(url.run), False, CpuActivity(partial(program_cpu_s, os.getpid()), time.monotonic())
 
     async def repeat() -> None:
         nonlocal hosted

@@ -20,7 +20,7 @@ _SHELLS = frozenset({"sh", "ash", "bash", "dash", "ksh", "zsh", "csh", "tcsh", "
 
 
 @dataclass(frozen=True)
-class Process:
+class ProcessInfo:
     pid: int
     parent: int
     group: int
@@ -37,14 +37,14 @@ class Process:
         return bool(self.caught >> (number - 1) & 1)
 
 
-class Family(dict[int, Process]):
+class Family(dict[int, ProcessInfo]):
     """A snapshot of live processes, by pid."""
 
-    def ancestors(self, process: Process) -> Iterator[Process]:
+    def ancestors(self, process: ProcessInfo) -> Iterator[ProcessInfo]:
         while process.parent in self:
             yield (process := self[process.parent])
 
-    def is_orphan(self, process: Process) -> bool:
+    def is_orphan(self, process: ProcessInfo) -> bool:
         return process.parent not in self
 
 
@@ -66,7 +66,7 @@ def send(pids: Iterable[int], number: int) -> None:
             os.kill(pid, number)
 
 
-def _from_proc(mark: str) -> Iterator[Process]:
+def _from_proc(mark: str) -> Iterator[ProcessInfo]:
     for folder in PROC.glob("[0-9]*"):
         try:
             head, _, tail = (folder / "stat").read_text(errors="replace").rpartition(")")
@@ -81,17 +81,17 @@ def _from_proc(mark: str) -> Iterator[Process]:
             name = (folder / "exe").readlink().name  # `stat` has the script's name instead of the shell's.
             marked = os.fsencode(mark) in (folder / "environ").read_bytes()
         cpu_s = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
-        yield Process(int(folder.name), int(fields[1]), int(fields[2]), name, marked, int(fields[31]), cpu_s)
+        yield ProcessInfo(int(folder.name), int(fields[1]), int(fields[2]), name, marked, int(fields[31]), cpu_s)
 
 
-def _from_ps(mark: str) -> Iterator[Process]:
+def _from_ps(mark: str) -> Iterator[ProcessInfo]:
     command = ["ps", "axeww", "-o", "pid=", "-o", "ppid=", "-o", "pgid=", "-o", "stat=", "-o", "command="]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, errors="replace") as ps:
         lines = ps.communicate()[0].splitlines()
     for words in map(str.split, lines):
         if len(words) > 4 and "".join(words[:3]).isdecimal() and int(words[0]) != ps.pid and words[3][0] != "Z":
             pid, parent, group = map(int, words[:3])
-            yield Process(pid, parent, group, Path(words[4]).name, any(mark in word for word in words[4:]))
+            yield ProcessInfo(pid, parent, group, Path(words[4]).name, any(mark in word for word in words[4:]))
 
 
 def _guard() -> None:

@@ -15,7 +15,7 @@ from anabranch.identity.disclosure.keys import Key, key_of, users_key
 from anabranch.identity.disclosure.schema import is_omitted
 from anabranch.identity.inputs import inputs_of
 from anabranch.identity.machine import SCRIPT, plain_name
-from anabranch.identity.source_code import Source
+from anabranch.identity.source_code import SourceCode
 from anabranch.launch.local.training_command import training_command
 from anabranch.queue.protocol.host import Notice
 
@@ -73,7 +73,7 @@ def _identity(command: Sequence[str], ignore: Sequence[str], name: str) -> tuple
     code = training.shell_text
     variables = set()
     if training.script:
-        source = Source({SCRIPT: training.script})
+        source = SourceCode({SCRIPT: training.script})
         code = source.digests[SCRIPT]
         variables = {text for text in source.texts if not text.startswith("SLURM_")}
     ignored = set(map(plain_name, ignore))

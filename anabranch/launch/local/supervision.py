@@ -25,7 +25,7 @@ from pathlib import Path
 
 from anabranch.launch.hook.trainers import started_trainers
 from anabranch.launch.local import process_family
-from anabranch.launch.local.process_family import Family, Process, send
+from anabranch.launch.local.process_family import Family, ProcessInfo, send
 
 log = logging.getLogger("anabranch.launch")
 
@@ -127,7 +127,7 @@ class _Supervisor:
         self._told: set[int] = set()  # processes to which it was passed
         self._all_told = False
         self._ending_at = 0.0
-        self._ranks: set[Process] = set()  # trainers with a common parent that were told
+        self._ranks: set[ProcessInfo] = set()  # trainers with a common parent that were told
         self._paused: set[int] = set()
         self._left_at: float | None = None  # since when only leftovers run
         self._warnings = 0
@@ -163,7 +163,7 @@ class _Supervisor:
             family.pop(pid, None)
         return family
 
-    def _trainers(self, family: Family) -> list[Process]:
+    def _trainers(self, family: Family) -> list[ProcessInfo]:
         """Return the live trainers, without the ranks that another trainer has started and signals itself."""
         trainers = [family[pid] for pid in started_trainers(self._started) if pid in family]
         return [one for one in trainers if not any(above in trainers for above in family.ancestors(one))]
@@ -204,7 +204,7 @@ class _Supervisor:
         self._all_told = True
         self._paused = set()
 
-    def _tell(self, trainer: Process, family: Family, *, is_rank: bool) -> None:
+    def _tell(self, trainer: ProcessInfo, family: Family, *, is_rank: bool) -> None:
         # A shell starts its background commands with the keyboard's signals ignored.
         deaf = self._ending in started_trainers(self._started)[trainer.pid]
         forwarded = trainer.parent in self._direct and trainer.parent in family  # as by torchrun

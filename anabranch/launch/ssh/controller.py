@@ -24,13 +24,13 @@ from anabranch.launch.ssh.display.screen import Screen
 from anabranch.launch.ssh.display.status_page import announce
 from anabranch.launch.ssh.display.worker_output import Reporter
 from anabranch.launch.ssh.host.hosting import Hosting, OwnHosting
-from anabranch.launch.ssh.launch_folder import Record, Stage
-from anabranch.launch.ssh.machines.machine_setup import Launch, Site
+from anabranch.launch.ssh.launch_folder import LaunchFolder, Stage
+from anabranch.launch.ssh.machines.machine_setup import Launch, MachineSetup
 from anabranch.launch.ssh.outputs import at_end, collection
 from anabranch.launch.ssh.plan.planning import machines_in
 from anabranch.launch.ssh.plan.project import some
 from anabranch.launch.ssh.workers import layout
-from anabranch.launch.ssh.workers.worker import LEAVE_S, Seat, Worker
+from anabranch.launch.ssh.workers.worker import LEAVE_S, RemoteWorker, Seat
 from anabranch.queue.protocol.host import MachineState
 
 STOP = "stop"
@@ -42,7 +42,7 @@ STATUS_S = 1.0
 LOOK_S = 0.05
 
 
-async def run(record: Record, screen: Screen, *, attaches: bool = False, request: str = "") -> int:
+async def run(record: LaunchFolder, screen: Screen, *, attaches: bool = False, request: str = "") -> int:
     """Return the exit status. `request` is what `anabranch attach` asks for."""
     with tempfile.TemporaryDirectory(prefix="anabranch-", dir="/tmp") as sockets:  # A socket's path must be short.
         launcher = _Launcher(Launch(record, record.plan(), record.project(), screen, Path(sockets)), attaches)
@@ -68,14 +68,14 @@ class _Launcher:
         self._say = launch.screen.say
         self._attaches = attaches
         self.interrupted = asyncio.Event()
-        self._sites = {name: Site(launch, name, address) for name, address in self._plan.machines.items()}
+        self._sites = {name: MachineSetup(launch, name, address) for name, address in self._plan.machines.items()}
         self._hosting = Hosting(launch)
         if not self._plan.url:
             self._hosting = OwnHosting(launch, self._sites, attaches=attaches)
         self._reporter = Reporter(launch)
         self._checks: dict[str, asyncio.Task[bool]] = {}
         self._machines: list[asyncio.Task[None]] = []  # Each ends when it has started its workers.
-        self._workers: dict[Worker, asyncio.Task[None]] = {}
+        self._workers: dict[RemoteWorker, asyncio.Task[None]] = {}
         self._others: list[asyncio.Task[Any]] = []
         self._showing: asyncio.Task[None] | None = None
         self._work: dict[str, float] = {}  # the merged tokens of each worker that has joined
@@ -118,7 +118,7 @@ class _Launcher:
             self._plan.state = state
             self._launch.record.store(self._plan)
 
-    def _in_state(self, state: str) -> list[Worker]:
+    def _in_state(self, state: str) -> list[RemoteWorker]:
         return [worker for worker in self._workers if worker.state == state]
 
     def _is_busy(self) -> bool:
@@ -154,15 +154,15 @@ class _Launcher:
                 *_, name = self._plan.machines
                 self._launch.record.store(self._plan)
             self._workers = {worker: task for worker, task in self._workers.items() if worker not in own}
-            site = self._sites.setdefault(name, Site(self._launch, name, text))
+            site = self._sites.setdefault(name, MachineSetup(self._launch, name, text))
             site.forgive()
             self._begin(site, attaches=False)
 
-    def _begin(self, site: Site, *, attaches: bool) -> None:
+    def _begin(self, site: MachineSetup, *, attaches: bool) -> None:
         self._checks[site.name] = asyncio.create_task(self._check(site), name=f"check {site.name}")
         self._machines.append(asyncio.create_task(self._staff(site, attaches), name=f"start {site.name}"))
 
-    async def _check(self, site: Site) -> bool:
+    async def _check(self, site: MachineSetup) -> bool:
         try:
             await site.ready(installs=False)
         except MachineFailed as error:
@@ -171,7 +171,7 @@ class _Launcher:
             return False
         return True
 
-    async def _staff(self, site: Site, attaches: bool) -> None:
+    async def _staff(self, site: MachineSetup, attaches: bool) -> None:
         if not await asyncio.shield(self._checks[site.name]):
             return
         await self._hosting.measured()  # Uploads would share the link with that measurement.
@@ -183,17 +183,17 @@ class _Launcher:
         else:
             self._start_workers(site, layout.choose(self._plan, site), may_run=False)
 
-    def _start_workers(self, site: Site, seats: list[Seat], *, may_run: bool) -> None:
+    def _start_workers(self, site: MachineSetup, seats: list[Seat], *, may_run: bool) -> None:
         self._plan.workers[site.name] = {seat.name: seat.gpus for seat in seats}
         self._launch.record.store(self._plan)
         for seat in seats:
-            worker = Worker(self._launch, site, self._hosting, seat, self._reporter.line, self._may_train)
+            worker = RemoteWorker(self._launch, site, self._hosting, seat, self._reporter.line, self._may_train)
             worker.may_run = may_run
             if self._stops:
                 worker.stop()
             self._workers[worker] = asyncio.create_task(self._work_on(worker), name=f"run {worker.name}")
 
-    async def _reason_to_skip(self, site: Site) -> str:
+    async def _reason_to_skip(self, site: MachineSetup) -> str:
         """A machine without a GPU trains only if no other has one."""
         if site.survey.gpus and not site.survey.free_gpus:
             return layout.all_are_busy(site)
@@ -204,7 +204,7 @@ class _Launcher:
             site.say("it has no GPU, or nvidia-smi fails there, so it trains on its CPU")
         return ""
 
-    async def _may_train(self, site: Site) -> bool:
+    async def _may_train(self, site: MachineSetup) -> bool:
         """A machine whose GPU torch cannot use trains only if no other GPU works, so it waits for their checks."""
         await site.check_gpu()
         if not site.gpu_problem:
@@ -226,7 +226,7 @@ class _Launcher:
             return True
         return any(worker.site.gpu_problem is None for worker in self._in_state("preparing"))
 
-    async def _work_on(self, worker: Worker) -> None:
+    async def _work_on(self, worker: RemoteWorker) -> None:
         await worker.run()
         group = [one for one in self._workers if one.site is worker.site]
         if worker.seat.is_tentative and not self._stops and layout.needs_all_gpus(group, self._work):
@@ -380,7 +380,7 @@ class _Launcher:
                 return INTERRUPTED
         return task.result()
 
-    async def _collect(self, workers: list[Worker]) -> int:
+    async def _collect(self, workers: list[RemoteWorker]) -> int:
         """A worker writes no checkpoint of the time for which it was absent, so the steadiest one comes first."""
         for worker in sorted(workers, key=lambda one: (one.restarts, -self._work.get(one.name, 0))):
             try:
@@ -399,7 +399,7 @@ class _Launcher:
             "the job is finished, but its files are still on the machines: `anabranch attach` fetches them"
         )
 
-    async def _rescue(self, worker: Worker) -> int:
+    async def _rescue(self, worker: RemoteWorker) -> int:
         """A script may have saved its model before it failed, and the next launch would delete it."""
         try:
             if self._plan.state == "training" and await collection.fetch(self._launch, worker):

@@ -1,6 +1,6 @@
 """A launch's folder, `.anabranch/N` in the project, which is private to its user.
 
-It holds `launch.json` (a `Plan`), `project.json`, `logs/`, the `host/` if that runs here, and `results/` and
+It holds `launch.json` (a `LaunchPlan`), `project.json`, `logs/`, the `host/` if that runs here, and `results/` and
 `replaced/` for files that could not stay in the project. Until the launch is finished, `snapshot/` has the code that
 it runs. A launcher holds the `lock`, keeps `host-url` current, and reads the files in `requests/` that
 `anabranch attach` leaves for it.
@@ -31,7 +31,7 @@ Stage = Literal["starting", "training", "collecting", "finished"]
 DEFAULT_REMOTE_DIR = "~/.anabranch"
 
 
-class Plan(BaseModel):
+class LaunchPlan(BaseModel):
     format: Literal[1, 2] = 2
     command: list[str]
     options: list[str] = []  # of each worker's `anabranch launch`
@@ -67,7 +67,7 @@ class Plan(BaseModel):
     state: Stage = "starting"
 
 
-class Record:
+class LaunchFolder:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.root = path.parents[1]
@@ -79,13 +79,13 @@ class Record:
         return str(self.path.relative_to(self.root))
 
     @classmethod
-    def all_in(cls, root: Path) -> list[Record]:
+    def all_in(cls, root: Path) -> list[LaunchFolder]:
         """Return the project's launches, newest first."""
         folders = (one.parent for one in (root / OURS).glob("*/launch.json") if one.parent.name.isdecimal())
         return [cls(folder) for folder in sorted(folders, key=lambda one: -int(one.name))]
 
     @classmethod
-    def create(cls, root: Path) -> Record:
+    def create(cls, root: Path) -> LaunchFolder:
         ours = RunDirectory(root / OURS)
         ours.write(".gitignore", "*")
         number = max((int(one.name) for one in ours.path.iterdir() if one.name.isdecimal()), default=0)
@@ -114,12 +114,12 @@ class Record:
         finally:
             self.unlock()
 
-    def is_active(self, plan: Plan) -> bool:
+    def is_active(self, plan: LaunchPlan) -> bool:
         """Whether its folders on the machines may hold running workers, or results that nobody has fetched."""
         return plan.state != "finished" and (plan.is_detached or plan.state == "collecting" or self.has_launcher())
 
-    def plan(self) -> Plan:
-        return self._read("launch.json", Plan)
+    def plan(self) -> LaunchPlan:
+        return self._read("launch.json", LaunchPlan)
 
     def project(self) -> Project:
         return self._read("project.json", Project)
@@ -136,8 +136,8 @@ class Record:
                 f"{self.path / name} cannot be read ({reason}). If no later release wrote it, delete {self}"
             ) from None
 
-    def store(self, content: Plan | Project) -> None:
-        if isinstance(content, Plan):
+    def store(self, content: LaunchPlan | Project) -> None:
+        if isinstance(content, LaunchPlan):
             name = "launch.json"
         else:
             name = "project.json"

@@ -12,7 +12,7 @@ from anabranch.orchestrator.core import ending
 from anabranch.orchestrator.core.events import Received
 from anabranch.orchestrator.core.instructions import Checkpoint, Consume, Instruction, Note, Send
 from anabranch.orchestrator.core.rounds import outcomes
-from anabranch.orchestrator.core.state import HELDOUT_KEPT, EvaluationRequest, Member, Sample, State
+from anabranch.orchestrator.core.state import HELDOUT_KEPT, EvaluationRequest, Member, State, TextSample
 from anabranch.queue.protocol.messages import Evaluate, Evaluated, Register
 
 MILESTONES = 10  # checkpoints over a run with `data.epochs`, in addition to the first and the timed ones
@@ -74,7 +74,7 @@ def answered(state: State, event: Received, result: Evaluated) -> Iterator[Instr
     state.evaluating = None
     scores = state.scores
     if result.prompt:
-        scores.samples.append(Sample(result.tokens, result.prompt, result.sample))
+        scores.samples.append(TextSample(result.tokens, result.prompt, result.sample))
         del scores.samples[1 : 1 - SAMPLES_KEPT]
     yield record(state, member.register, result.tokens, result.loss, result.loss)
     reason = out_of_patience(state)

@@ -23,7 +23,7 @@ from anabranch.orchestrator.core.instructions import Consume, Instruction, Note,
 from anabranch.orchestrator.core.job import head_start, progress
 from anabranch.orchestrator.core.rounds import eligibility, outcomes
 from anabranch.orchestrator.core.state import DataQueue, LeasedRange, Member, State
-from anabranch.queue.protocol.messages import Farewell, Held, Lease, Leases, RangeRequest
+from anabranch.queue.protocol.messages import Farewell, Lease, Leases, RangeProgress, RangeRequest
 
 RANGES_WANTED = 512  # per epoch, unless `data.range_items` is set
 LEAST_ITEMS = 16
@@ -209,7 +209,7 @@ def to_message(lease: LeasedRange, data: DataQueue) -> Lease:
     )
 
 
-def reported(state: State, member: Member, leased: int, held: list[Held]) -> Iterator[Instruction]:
+def reported(state: State, member: Member, leased: int, held: list[RangeProgress]) -> Iterator[Instruction]:
     """Update lease progress from a heartbeat. A range that the member no longer lists is done."""
     if state.data is None:
         return

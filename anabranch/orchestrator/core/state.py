@@ -13,7 +13,7 @@ from pydantic import PlainSerializer
 
 from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.ledger import Account
-from anabranch.orchestrator.core.rounds.grace import Averages
+from anabranch.orchestrator.core.rounds.grace import RoundTimes
 from anabranch.orchestrator.core.rounds.stages import TRANSITIONS, Stage
 from anabranch.orchestrator.core.rounds.sync_cost import SyncCost
 from anabranch.queue.protocol.messages import (
@@ -21,11 +21,11 @@ from anabranch.queue.protocol.messages import (
     Capacity,
     Claim,
     Contribution,
+    JobRecipe,
     JobStage,
     Load,
     Outcome,
     Progress,
-    Recipe,
     Register,
     Verdict,
 )
@@ -97,7 +97,7 @@ class DataQueue:
 class JobState:
     """The job that the workers share (`job/`). Work is counted in items, after any discount."""
 
-    recipe: Recipe
+    recipe: JobRecipe
     dataset_items: int
     settled: float = 0.0  # work of the leases that have ended
     done: float = 0.0  # the work that was last announced
@@ -356,7 +356,7 @@ class Member:
 
 
 @dataclass
-class Refusal:
+class RefusedAnswer:
     """A refused answer on the current version. It is settled when that version is superseded."""
 
     tokens: int
@@ -397,7 +397,7 @@ class FragmentState:
     digest: bytes
     version: int = 0
     in_hand: dict[int, Offer] = field(default_factory=dict)  # verified, for the next merge; by incarnation
-    refused: dict[int, Refusal] = field(default_factory=dict)
+    refused: dict[int, RefusedAnswer] = field(default_factory=dict)
     recent: list[tuple[int, int]] = field(default_factory=list)  # round, base
     length: float = 0.0  # median update norm at the last merge; 0 if unknown
     stride: float = 0.0  # median norm per step
@@ -489,7 +489,7 @@ class EvaluationRequest:
 
 
 @dataclass
-class Sample:
+class TextSample:
     tokens: int
     prompt: str
     text: str
@@ -504,7 +504,7 @@ class Scores:
     tokens: int | None = None  # of the last evaluated checkpoint
     by: str = ""  # the member that evaluated it
     ranges: int | None = None  # data ranges that were done at the last milestone
-    samples: list[Sample] = field(default_factory=list)
+    samples: list[TextSample] = field(default_factory=list)
     quantization: str = ""  # of the members whose losses are comparable with `best`
 
 
@@ -518,7 +518,7 @@ class State:
     fragments: list[FragmentState] = field(default_factory=list)
     members: dict[int, Member] = field(default_factory=dict)
     rounds: dict[int, Round] = field(default_factory=dict)
-    averages: Averages = field(default_factory=Averages)
+    averages: RoundTimes = field(default_factory=RoundTimes)
     due_at: float | None = None  # since when a round is due that cannot open yet
     next_round: int = 1
     next_incarnation: int = 1

@@ -70,7 +70,7 @@ def claim_of_newer(state: State, member: Member, message: Progress) -> str | Non
     return None
 
 
-class Place(NamedTuple):
+class HistoryPosition(NamedTuple):
     """A copy's position in the run's history. A later timeline wins, because its leader knew of the loss."""
 
     timeline: int
@@ -94,12 +94,12 @@ def suspicion(
     return None
 
 
-def is_overtaken(memory: Place, stored: Place | None) -> bool:
+def is_overtaken(memory: HistoryPosition, stored: HistoryPosition | None) -> bool:
     """Whether another leader has started a timeline without this process's copy."""
     return stored is not None and memory.timeline < stored.timeline
 
 
-def is_put_back(copy: Place, stored: Place | None, damage: str | None) -> bool:
+def is_put_back(copy: HistoryPosition, stored: HistoryPosition | None, damage: str | None) -> bool:
     """Whether a copy should replace the stored run."""
     return damage is not None or stored is None or copy > stored
 

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, cast
 import msgpack
 import numpy as np
 
-from anabranch._util.recordings import AGAIN_S, Comparison, Segments, read_frames, segments
+from anabranch._util.recordings import AGAIN_S, ReplayResult, Segments, read_frames, segments
 from anabranch.errors import UsageError
 from anabranch.merge.average import MergeRules
 from anabranch.merge.codecs import decode, encode
@@ -145,7 +145,7 @@ class Index:
 
 
 @dataclass
-class Remerged(Comparison):
+class Remerged(ReplayResult):
     segments: int = 0
     merges: int = 0
     contributions: int = 0

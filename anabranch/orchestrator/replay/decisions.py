@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from anabranch._util.recordings import Comparison, read_frames
+from anabranch._util.recordings import ReplayResult, read_frames
 from anabranch.errors import UsageError
 from anabranch.orchestrator.core.events import Event
 from anabranch.orchestrator.core.instructions import Instruction
@@ -26,7 +26,7 @@ _TEXT_FIELDS = frozenset({"reason", "failure", "gone", "leave", "refused_for", "
 
 
 @dataclass
-class Replayed(Comparison):
+class Replayed(ReplayResult):
     segments: int = 0
     terms: int = 0
     events: int = 0

@@ -105,7 +105,7 @@ class Series:
         return {name: [row[at] for row in rows] for at, name in enumerate(names)}
 
 
-class History:
+class RunHistory:
     def __init__(self, stored: Mapping[bytes, bytes] | None = None) -> None:
         """Load the output of `pack`. A damaged series starts empty."""
         self.run = Series(RUN_ROWS, RUN_EVERY_S)

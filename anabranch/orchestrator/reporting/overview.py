@@ -8,13 +8,13 @@ from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.status import findings
 from anabranch.orchestrator.core.status.findings import Finding
 from anabranch.orchestrator.core.status.view import view
-from anabranch.orchestrator.reporting.history import History
+from anabranch.orchestrator.reporting.history import RunHistory
 from anabranch.orchestrator.reporting.replicas import Replicas
 from anabranch.orchestrator.reporting.tape import Tape
 
 
 def status_snapshot(
-    state: State, now: float, tape: Tape, history: History, replicas: Replicas, merging: Finding | None = None
+    state: State, now: float, tape: Tape, history: RunHistory, replicas: Replicas, merging: Finding | None = None
 ) -> dict[str, Any]:
     """`now` is the core's clock, and `merging` is the finding about mergers or the speed of merges, if any."""
     shown = view(state, now)

@@ -25,7 +25,7 @@ CLOSE_S = 10.0  # time to flush a tracker at shutdown
 Figures = Mapping[str, float]
 
 
-class Sink(Protocol):
+class TrackerSink(Protocol):
     """A tracker. Calls come from one thread at a time, and may block or raise."""
 
     def log(self, tokens: int, figures: Figures) -> None:
@@ -107,7 +107,7 @@ class MLflow:
         self._client.set_terminated(self._run)
 
 
-SINKS: dict[str, Callable[[str, str, str], Sink]] = {
+SINKS: dict[str, Callable[[str, str, str], TrackerSink]] = {
     "tensorboard": TensorBoard,
     "wandb": WandB,
     "trackio": Trackio,
@@ -157,7 +157,7 @@ class _Filling:
     """The export position of one tracker."""
 
     def __init__(self, kind: str, where: str) -> None:
-        self.sink: Sink | None = None
+        self.sink: TrackerSink | None = None
         self._make = partial(SINKS[kind], where)
         self._tokens = 0
         self._measured = -1  # token counts of the last export and the last held-out loss

@@ -18,7 +18,7 @@ from anabranch.orchestrator.core.status import announcements, findings
 from anabranch.orchestrator.housekeeping.retention import Retention
 from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.model.version import LEADERS, MEMBERS, Version
-from anabranch.orchestrator.reporting.history import History
+from anabranch.orchestrator.reporting.history import RunHistory
 from anabranch.orchestrator.reporting.overview import status_snapshot
 from anabranch.orchestrator.reporting.replicas import Replicas
 from anabranch.orchestrator.reporting.tape import Event as TapeEvent
@@ -40,7 +40,7 @@ from anabranch.queue.protocol.keys import (
     member_field,
     own_field,
 )
-from anabranch.queue.protocol.record_changes import Records
+from anabranch.queue.protocol.record_changes import RecordChanges
 
 
 @dataclass(eq=False, repr=False)
@@ -50,12 +50,12 @@ class BatchWriter:
     global_model: GlobalModel
     tape: Tape
     run: records.RunRecord
-    history: History = field(default_factory=History)
+    history: RunHistory = field(default_factory=RunHistory)
     replicas: Replicas = field(default_factory=Replicas)
     outages: Outages | None = None
     retention: Retention | None = None
     shown: dict[str, Any] | None = None  # the latest status snapshot
-    _records: Records = field(default_factory=lambda: Records(stored_state.pack_record), init=False)
+    _records: RecordChanges = field(default_factory=lambda: RecordChanges(stored_state.pack_record), init=False)
     _decided: bool = field(default=False, init=False)  # whether anything was decided since the last full write
 
     # --- a term's first and last write --------------------------------------------------------------------

@@ -15,7 +15,7 @@ from anabranch.orchestrator.core.job import scores
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.storage.best_model import publish_best
-from anabranch.orchestrator.storage.checkpoints import Checkpoints, Snapshot
+from anabranch.orchestrator.storage.checkpoints import Checkpoints, RunSnapshot
 from anabranch.spec import RunSpec
 
 log = logging.getLogger("anabranch.checkpoint")
@@ -43,7 +43,7 @@ def interval_s(spec: RunSpec, size: int, budget: float, pinned: frozenset[str]) 
 class CheckpointSchedule:
     context: Context
     events: asyncio.Queue[Event]
-    snapshot: Callable[[], Snapshot | None]  # captures the current state, or returns None without a model
+    snapshot: Callable[[], RunSnapshot | None]  # captures the current state, or returns None without a model
     global_model: GlobalModel
     _running: set[asyncio.Task[None]] = field(default_factory=set, init=False)
     _last_location: str | None = field(default=None, init=False)  # the last result; None: none yet
@@ -130,7 +130,7 @@ class CheckpointSchedule:
             self.begin()
 
     async def _save(
-        self, snapshot: Snapshot | None, needed: AbstractAsyncContextManager[None], command: str, last: bool
+        self, snapshot: RunSnapshot | None, needed: AbstractAsyncContextManager[None], command: str, last: bool
     ) -> None:
         checkpoints = self.context.checkpoints
         where = ""
@@ -148,6 +148,6 @@ class CheckpointSchedule:
         self._last_location = where
 
 
-async def _write(checkpoints: Checkpoints, snapshot: Snapshot, needed: AbstractAsyncContextManager[None]) -> str:
+async def _write(checkpoints: Checkpoints, snapshot: RunSnapshot, needed: AbstractAsyncContextManager[None]) -> str:
     async with needed:
         return str(await checkpoints.write(snapshot))

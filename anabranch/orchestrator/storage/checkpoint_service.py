@@ -18,7 +18,14 @@ from anabranch.orchestrator.context import Context
 from anabranch.orchestrator.storage.checkpoint_schedule import NO_PLACE
 from anabranch.queue.client.connection import OUTAGE
 from anabranch.queue.client.retries import LONGEST_S, REPLY_S, STALL
-from anabranch.queue.protocol.checkpoint_transfer import DATA, END, ERROR, MESSAGE_BYTES, REPLY_BYTES, Request
+from anabranch.queue.protocol.checkpoint_transfer import (
+    DATA,
+    END,
+    ERROR,
+    MESSAGE_BYTES,
+    REPLY_BYTES,
+    CheckpointRequest,
+)
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
@@ -65,9 +72,9 @@ class CheckpointService:
                     return
             if message["type"] == "message":
                 with suppress(ValidationError):
-                    await self._answer(redis, Request.model_validate_json(message["data"]))
+                    await self._answer(redis, CheckpointRequest.model_validate_json(message["data"]))
 
-    async def _answer(self, redis: Redis, request: Request) -> None:
+    async def _answer(self, redis: Redis, request: CheckpointRequest) -> None:
         try:
             data = await in_daemon_thread(lambda: self._read(request))
             reply = [*(DATA + data[at : at + MESSAGE_BYTES] for at in range(0, len(data), MESSAGE_BYTES)), END]
@@ -78,7 +85,7 @@ class CheckpointService:
             async with asyncio.timeout(REPLY_S):
                 await redis.publish(self._context.keys.checkpoint_replies(request.client), message)
 
-    def _read(self, request: Request) -> bytes:
+    def _read(self, request: CheckpointRequest) -> bytes:
         checkpoints = self._context.checkpoints
         if checkpoints is None:
             raise CheckpointError(NO_PLACE)

@@ -29,14 +29,14 @@ from anabranch.merge.fragments import Layout
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.model.version import Version
 
-__all__ = ["FOLDER", "Checkpoints", "Restored", "Snapshot", "take_snapshot"]
+__all__ = ["FOLDER", "Checkpoints", "Restored", "RunSnapshot", "take_snapshot"]
 
 #: Equal in two snapshots: nothing was merged between them, and no operator changed anything.
 _SAME = ("format", "run", "timeline", "versions", "layout", "spec", "dropped", "paused")
 
 
 @dataclass(frozen=True)
-class Snapshot:
+class RunSnapshot:
     """A consistent snapshot of a run: versions are never changed in place, so holding them is enough."""
 
     manifest: dict[str, Any]  # but for `files`, which is known once they are written
@@ -46,14 +46,14 @@ class Snapshot:
     bring: Callable[[int, Version], Version] | None = None  # fetches remote tensors; called in a thread
 
     @classmethod
-    def of(cls, copy: Restored) -> Snapshot:
+    def of(cls, copy: Restored) -> RunSnapshot:
         """The inverse of `restored`, for a copy that holds all of its tensors."""
         used = copy.manifest["spec"]["merge"]["outer_momentum"]
         tensors = zip(copy.thetas, copy.momenta, copy.layout.fragments, strict=True)
         versions = (Version(theta, momentum if used else None, {}, part.exact) for theta, momentum, part in tensors)
         return cls(copy.manifest, copy.layout, tuple(versions), copy.state)
 
-    def single_use(self) -> Snapshot:
+    def single_use(self) -> RunSnapshot:
         """Return a snapshot that frees each fragment once it is written, as merges replace them meanwhile."""
         held = {i: replace(v, worker_weights=None) for i, v in enumerate(self.versions) if v.is_here}
         remote = self.bring
@@ -84,7 +84,7 @@ def take_snapshot(
     stored: bytes = b"",
     description: Mapping[str, Any] | None = None,
     bring: Callable[[int, Version], Version] | None = None,
-) -> Snapshot:
+) -> RunSnapshot:
     """Capture a checkpoint's content synchronously, so that it is consistent."""
     manifest: dict[str, Any] = {
         "format": FORMAT,
@@ -100,7 +100,7 @@ def take_snapshot(
         **({"dropped": sorted(state.dropped)} if state.dropped else {}),
         **({"paused": True} if state.paused else {}),
     }
-    return Snapshot(manifest, layout, tuple(versions), stored, bring)
+    return RunSnapshot(manifest, layout, tuple(versions), stored, bring)
 
 
 class Checkpoints:
@@ -128,7 +128,7 @@ class Checkpoints:
         self.latest: str | None = None
         self.listed: list[listing.Listed] = []
 
-    async def write(self, snapshot: Snapshot) -> str:
+    async def write(self, snapshot: RunSnapshot) -> str:
         """Write a checkpoint in a thread and return its location. Reuse the newest if nothing was merged since.
 
         The thread does not hold up the end of the process: a save that is cut off is an incomplete one.
@@ -232,7 +232,7 @@ class Checkpoints:
             return here
         return reading.newest_left_behind(self._directory, self._place, self._run, here) or here
 
-    def _write(self, snapshot: Snapshot) -> str:
+    def _write(self, snapshot: RunSnapshot) -> str:
         unchanged = self._unchanged(snapshot)
         if unchanged is not None:
             return self._place.location(unchanged)
@@ -246,7 +246,7 @@ class Checkpoints:
         self._prune()
         return self._place.location(name)
 
-    def _unchanged(self, snapshot: Snapshot) -> str | None:
+    def _unchanged(self, snapshot: RunSnapshot) -> str | None:
         """The newest complete checkpoint if nothing was merged since. It is verified once per process."""
         name = next((n for n in reversed(self._place.names()) if reading.is_complete(self._place, n)), None)
         if name is None:
@@ -306,7 +306,7 @@ def _put(create: Create, file: str, data: bytes) -> dict[str, Any]:
     return _entry(sink)
 
 
-def _put_tensors(create: Create, snapshot: Snapshot) -> dict[str, dict[str, Any]]:
+def _put_tensors(create: Create, snapshot: RunSnapshot) -> dict[str, dict[str, Any]]:
     """Write the model and its momentum side by side, a fragment at a time; their entries in the manifest."""
     with ExitStack() as stack:
         sinks = {file: HashedSink(stack.enter_context(create(file))) for file in (THETA, MOMENTUM)}

@@ -23,7 +23,7 @@ from anabranch.orchestrator.core.stored_state import core_record, member_record,
 from anabranch.orchestrator.model.global_model import GlobalModel, Upload
 from anabranch.orchestrator.model.remote.roster import Roster
 from anabranch.orchestrator.model.version import Version
-from anabranch.orchestrator.reporting.history import History
+from anabranch.orchestrator.reporting.history import RunHistory
 from anabranch.orchestrator.reporting.tape import Event
 from anabranch.orchestrator.storage.checkpoints import Restored
 from anabranch.orchestrator.storage.stored_run import Stored, check_same, load_tensors, make_room, read_stored
@@ -48,11 +48,11 @@ class Loaded:
     broadcast: int = 0  # after a restore: how far the broadcast numbering must advance
     last_broadcast: int = 0  # number of the last broadcast entry that members may have seen
     redefined: str | None = None  # how the definition differs from what members know
-    history: History = field(default_factory=History)
+    history: RunHistory = field(default_factory=RunHistory)
     unlogged: Sequence[Event] = ()  # after a restore from memory: events missing from the event log
 
 
-def pack_stored(state: State, broadcast: int, now: float, history: History) -> bytes:
+def pack_stored(state: State, broadcast: int, now: float, history: RunHistory) -> bytes:
     """Everything a checkpoint needs besides tensors: the core's record, members and their accounts, the curves."""
     members = [member_record(member, now) for _, member in sorted(state.members.items())]
     accounts = {i: [m.account.applied, m.account.rejected, m.account.lost] for i, m in state.members.items()}
@@ -130,7 +130,7 @@ async def _load(context: Context, memory: Restored | None) -> Loaded:
     record = replace(stored.record, schema=_schema(stored), release=VERSION)
     returned = suspicion if state.initialized else None
     curves: dict[bytes, bytes] = await context.persist(partial(_curves, context), "read the history")
-    history = History(curves)
+    history = RunHistory(curves)
     _count_on(state, history)
     return Loaded(
         state,
@@ -197,16 +197,16 @@ async def _newest_copy(context: Context, stored: Stored, memory: Restored | None
     return max(found, key=_place, default=None)
 
 
-def _place(copy: Restored) -> timelines.Place:
+def _place(copy: Restored) -> timelines.HistoryPosition:
     timeline = timelines.number_of(copy.manifest["timeline"])
-    return timelines.Place(timeline, copy.tokens, unpack(copy.state)["broadcast"])
+    return timelines.HistoryPosition(timeline, copy.tokens, unpack(copy.state)["broadcast"])
 
 
-def _stored_place(stored: Stored) -> timelines.Place | None:
+def _stored_place(stored: Stored) -> timelines.HistoryPosition | None:
     state = stored.state
     if not state.initialized:
         return None
-    return timelines.Place(timelines.number_of(state.timeline), state.tokens, stored.broadcast)
+    return timelines.HistoryPosition(timelines.number_of(state.timeline), state.tokens, stored.broadcast)
 
 
 async def _put_back(
@@ -278,7 +278,7 @@ async def put_back(
     )
 
 
-def state_of(copy: Restored, spec: RunSpec, nonce: str = "", now: float | None = None) -> tuple[State, History]:
+def state_of(copy: Restored, spec: RunSpec, nonce: str = "", now: float | None = None) -> tuple[State, RunHistory]:
     """Return a checkpoint's state, with its timestamps rebased to `now` if that is given."""
     held = unpack(copy.state)
     core = held["core"]
@@ -287,12 +287,12 @@ def state_of(copy: Restored, spec: RunSpec, nonce: str = "", now: float | None =
     accounts = {int(i): Account(*columns) for i, columns in held["accounts"].items()}
     at = saved_at(core) if now is None else now
     state = restore(core, members, accounts, spec=spec, nonce=nonce, broadcast=broadcast, now=at)
-    history = History({name.encode(): data for name, data in held.get("history", {}).items()})
+    history = RunHistory({name.encode(): data for name, data in held.get("history", {}).items()})
     _count_on(state, history)
     return state, history
 
 
-def _count_on(state: State, history: History) -> None:
+def _count_on(state: State, history: RunHistory) -> None:
     """Reconstruct the bytes sent by long-departed members, which older releases did not store."""
     others = state.earlier.get(OTHERS)
     if others is not None and others.bytes_sent == 0:

@@ -266,14 +266,14 @@ async def at_once(redis: Redis, commands: Sequence[Sequence[Any]]) -> list[Any]:
     return replies
 
 
-class Limit(NamedTuple):
+class ValueSizeLimit(NamedTuple):
     """The largest value that a server accepts, and the setting that limits it."""
 
     bytes: int
     setting: str
 
 
-async def value_limit(redis: Redis) -> Limit | None:
+async def value_limit(redis: Redis) -> ValueSizeLimit | None:
     """Read the limit, or return None if it is unavailable."""
     try:
         async with asyncio.timeout(CONNECT_S):
@@ -282,7 +282,7 @@ async def value_limit(redis: Redis) -> Limit | None:
         return None
     config = {str_if_bytes(name): int(str_if_bytes(value)) for name, value in found.items()}
     limits = [
-        Limit(size - (_AROUND_BYTES if name == "client-query-buffer-limit" else 0), name)
+        ValueSizeLimit(size - (_AROUND_BYTES if name == "client-query-buffer-limit" else 0), name)
         for name, size in config.items()
         if size > 0
     ]

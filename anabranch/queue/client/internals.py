@@ -66,13 +66,13 @@ def pinned(kind: type[Any]) -> type[Any]:
 def pinned_blocking(kind: type[Any]) -> type[Any]:
     """Like `pinned`, for blocking connections."""
 
-    class Pinned(kind):  # type: ignore[misc]
+    class PinnedBlocking(kind):  # type: ignore[misc]
         def _wrap_socket_with_ssl(self, sock: Any) -> Any:
             if self.certfile:
                 return super()._wrap_socket_with_ssl(sock)
             return _for_a_pinned_certificate().wrap_socket(sock, server_hostname=self.host)
 
-    return Pinned
+    return PinnedBlocking
 
 
 def tunneled(kind: type[Any], open_tunnel: Callable[[], Future[Address]]) -> type[Any]:
@@ -89,12 +89,12 @@ def tunneled(kind: type[Any], open_tunnel: Callable[[], Future[Address]]) -> typ
 def tunneled_blocking(kind: type[Any], open_tunnel: Callable[[], Future[Address]]) -> type[Any]:
     """Like `tunneled`, for blocking connections."""
 
-    class Tunneled(kind):  # type: ignore[misc]
+    class TunneledBlocking(kind):  # type: ignore[misc]
         def _connect(self) -> Any:
             with _redirected(self, open_tunnel().result()):
                 return super()._connect()
 
-    return Tunneled
+    return TunneledBlocking
 
 
 @contextmanager

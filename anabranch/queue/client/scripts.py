@@ -161,7 +161,7 @@ class Released:
 
 
 @dataclass(frozen=True)
-class Holder:
+class LeaseHolder:
     """The lease's owner and remaining time."""
 
     owner: str
@@ -190,14 +190,14 @@ class FencedWriter:
     def token(self) -> str:
         return f"{self.epoch}:{self._owner}"
 
-    async def acquire(self, lease_s: float) -> Holder | None:
+    async def acquire(self, lease_s: float) -> LeaseHolder | None:
         """Try to become leader in a new epoch. Returns None on success, or else the current holder."""
         answer = await self._acquire(
             keys=[self._keys.lease, self._keys.epoch, self._keys.state],
             args=[self._owner, int(lease_s * 1000)],
         )
         if answer[0] != b"leader":
-            return Holder(answer[1].decode(), max(0, int(answer[2])) / 1000)
+            return LeaseHolder(answer[1].decode(), max(0, int(answer[2])) / 1000)
         self.epoch = int(answer[1])
         self._number = 0
         self._unanswered = None

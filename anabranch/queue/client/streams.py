@@ -30,7 +30,7 @@ _AT_ONCE_BYTES = 4 * 2**20  # reply budget of `_read_sparingly`
 
 
 @dataclass(frozen=True)
-class Entry:
+class StreamEntry:
     """One stream entry."""
 
     stream: str
@@ -101,7 +101,7 @@ class StreamReader:
             self.forget(stream)
         return damaged
 
-    async def read(self, redis: Redis, block_ms: int | None) -> list[Entry]:
+    async def read(self, redis: Redis, block_ms: int | None) -> list[StreamEntry]:
         """New entries of all streams; waits up to `block_ms` for the first (None: not at all)."""
         resting = {stream for stream in self._cursors if not self._may_read(stream)}
         cursors: dict[Any, Any] = {stream: at for stream, at in self._cursors.items() if stream not in resting}
@@ -112,28 +112,30 @@ class StreamReader:
             reply: Any = await redis.xread(cursors, count=_COUNT, block=block_ms)
         except ReplyTooLong:
             return await self._read_sparingly(redis, [stream for stream in cursors if stream in self._cursors])
-        entries: list[Entry] = []
+        entries: list[StreamEntry] = []
         for raw_stream, items in reply or []:
             stream = raw_stream.decode()
-            entries += [Entry(stream, entry, fields or {}) for entry, fields in items if self._is_next(stream, entry)]
+            entries += [
+                StreamEntry(stream, entry, fields or {}) for entry, fields in items if self._is_next(stream, entry)
+            ]
         return entries
 
     def _may_read(self, stream: str) -> bool:
         allowance = self._allowances.get(stream)
         return allowance is None or allowance.any_left()
 
-    async def _read_sparingly(self, redis: Redis, streams: list[str]) -> list[Entry]:
+    async def _read_sparingly(self, redis: Redis, streams: list[str]) -> list[StreamEntry]:
         """Read within a byte budget, fetching only the size of oversized entries."""
         random.shuffle(streams)  # avoid starvation
         script = redis.register_script(load_script("read_sparingly"))
         cursors = [self._cursors[stream] for stream in streams]
         reply: Any = await script(keys=streams, args=[_LONGEST_BYTES, _AT_ONCE_BYTES, *cursors])
-        entries: list[Entry] = []
+        entries: list[StreamEntry] = []
         for index, entry, size, flat in reply:
             stream = streams[index - 1]
             if self._is_next(stream, entry):
                 fields = dict(zip(flat[::2], flat[1::2], strict=True))
-                entries.append(Entry(stream, entry, fields, 0 if flat else size))
+                entries.append(StreamEntry(stream, entry, fields, 0 if flat else size))
         return entries
 
     def _is_next(self, stream: str, entry: bytes) -> bool:

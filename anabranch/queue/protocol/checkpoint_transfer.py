@@ -15,7 +15,7 @@ MESSAGE_BYTES = 512 * 1024  # Every server accepts values of this size.
 REPLY_BYTES = 4 * 1024 * 1024  # By default, a server disconnects a subscriber that stays 8 MiB behind.
 
 
-class Request(BaseModel):
+class CheckpointRequest(BaseModel):
     """Asks for up to `REPLY_BYTES` of a checkpoint's file or, without a `location`, for the list of checkpoints."""
 
     client: str = Field(pattern="^[0-9a-f]{1,32}$")  # names the channel of the reply

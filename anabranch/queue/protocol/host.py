@@ -1,7 +1,7 @@
 """What launched programs and the host (`anabranch up`) say to each other, outside any job's run.
 
 A program stores a `Visit` under its own key, and publishes that key's suffix again and again while the visit lasts.
-The launcher's visit says that a program is there. A script's visit has a `Request`, which the host answers.
+The launcher's visit says that a program is there. A script's visit has a `AssignmentRequest`, which the host answers.
 The launcher of `launch --on` stores an `Announcement` in the same way, but publishes on a channel of its own, so that
 no host takes it for a waiting program.
 Unknown fields are ignored, so that a later release may add some.
@@ -131,7 +131,7 @@ class Outline(_Model):
     arguments: Text = ""  # a digest of the command line, which may be secret
 
 
-class Request(_Model):
+class AssignmentRequest(_Model):
     outline: Outline
     member: Text  # the name under which the script joins
     first_job: Count | None = None  # from the notice that the launcher has read when it started
@@ -147,7 +147,7 @@ class Visit(_Model):
     launch: Text = ""  # identifies the launcher, if there is one
     machine: Text = ""
     label: Text = ""
-    request: Request | None = None
+    request: AssignmentRequest | None = None
 
 
 MachineStage = Literal[

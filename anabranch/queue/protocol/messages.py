@@ -119,7 +119,7 @@ class Lease(_Body):
     stop: Count  # items in the range
 
 
-class Held(_Body):
+class RangeProgress(_Body):
     """A worker's progress through a leased range."""
 
     number: Count
@@ -131,7 +131,7 @@ Items = Annotated[int, Field(ge=1, le=2**31)]  # per step
 Rate = Annotated[float, Field(ge=0, le=1e15, allow_inf_nan=False)]
 
 
-class Recipe(_Body):
+class JobRecipe(_Body):
     """A job as one machine would train it. An item is an example, or a micro-batch of a custom batch sampler."""
 
     steps: Annotated[int, Field(ge=0, le=2**31)]  # 0 for a task, whose length is `data.epochs`
@@ -160,7 +160,7 @@ class Capacity(_Body):
 
 
 Leased = Annotated[list[Lease], Field(max_length=64)]
-Holding = Annotated[list[Held], Field(max_length=256)]
+Holding = Annotated[list[RangeProgress], Field(max_length=256)]
 
 
 # --- a member's inbox: `contributions:<worker>` -----------------------------------------------------------
@@ -250,7 +250,7 @@ class RangeRequest(Message):
     fingerprint: Annotated[str, Field(pattern=r"^[0-9a-f]{16,64}$")]
     wanted: Annotated[int, Field(ge=1, le=64)]
     after: Count  # newest lease received; later grants were missed
-    recipe: Recipe | None = None
+    recipe: JobRecipe | None = None
     capacity: Capacity | None = None
     own_data: bool = False  # It trains on as many items of its own dataset as the ranges have.
     initial: Digest | None = None  # identifies the model with which it trains before the run has one
@@ -560,7 +560,7 @@ class JobStatus(Message):
 
     introduced = 5
 
-    recipe: Recipe
+    recipe: JobRecipe
     done: float  # items that the whole run has trained, after any discount
     stage: JobStage = "training"
     incarnations: list[int] = []

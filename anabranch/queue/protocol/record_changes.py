@@ -27,7 +27,7 @@ class _Whole:
     at: float
 
 
-class Records:
+class RecordChanges:
     """Tracks the last full value that one writer stored for each record."""
 
     def __init__(self, pack_record: Callable[[Any], bytes]) -> None:

@@ -18,7 +18,7 @@ MOST_BYTES = 10**9  # per option, before compression; the server keeps the archi
 CHUNK_BYTES = 512 * 1024  # Every server accepts values of this size.
 
 
-class Archive(BaseModel):
+class SharedArchive(BaseModel):
     """A shared file or folder."""
 
     source: str  # the value of the task option that it replaces
@@ -31,14 +31,14 @@ class Archive(BaseModel):
         return digest_of("".join(self.chunks).encode())[:32]
 
 
-MANIFEST = TypeAdapter(dict[str, Archive])  # by task option
+MANIFEST = TypeAdapter(dict[str, SharedArchive])  # by task option
 
 
 def digest_of(chunk: bytes) -> str:
     return hashlib.sha256(chunk).hexdigest()
 
 
-async def read_manifest(redis: Redis, keys: Keys, options: dict[str, Any]) -> dict[str, Archive]:
+async def read_manifest(redis: Redis, keys: Keys, options: dict[str, Any]) -> dict[str, SharedArchive]:
     """Return the archives by task option, except those that were shared for an earlier definition of the run."""
     try:
         manifest = MANIFEST.validate_json(await redis.get(keys.data_manifest) or b"{}")

@@ -18,7 +18,7 @@ from anabranch._util.signals import is_for_a_fork
 log = logging.getLogger("anabranch.worker")
 
 
-class Notice:
+class ShutdownNotice:
     """A shutdown request. The first signal sets `reason`, and the second terminates the process."""
 
     def __init__(self, on_notice: Callable[[], object]) -> None:

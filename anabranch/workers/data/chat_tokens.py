@@ -38,7 +38,7 @@ _TEST_FILE = re.compile(r"(?<![a-z])(test|valid|validation|eval|dev)(?![a-z])")
 
 
 @dataclass(frozen=True)
-class Source:
+class ChatSource:
     """A file or folder of conversations, and the task options that say how to read it."""
 
     place: Path
@@ -55,7 +55,7 @@ class Tokenized(NamedTuple):
     warnings: NDArray[np.str_]
 
 
-def tokenize(source: Source, tokenizer: Any) -> Tokenized:
+def tokenize(source: ChatSource, tokenizer: Any) -> Tokenized:
     """Return the source's tokens, and log what was skipped even if they come from the cache."""
     files = _files(source)
     renderer = Renderer(tokenizer)
@@ -78,7 +78,7 @@ def tokenize(source: Source, tokenizer: Any) -> Tokenized:
     return found
 
 
-def _key(source: Source, files: list[Path], renderer: Renderer, tokenizer: Any) -> str:
+def _key(source: ChatSource, files: list[Path], renderer: Renderer, tokenizer: Any) -> str:
     settings = VERSION, source, files, renderer.templates, renderer.special, _leading(tokenizer)
     digest = hashlib.sha256(f"{settings!a}{vocabulary_of(tokenizer)}".encode())
     for path in files:
@@ -87,7 +87,7 @@ def _key(source: Source, files: list[Path], renderer: Renderer, tokenizer: Any) 
     return digest.hexdigest()[:32]
 
 
-def _files(source: Source) -> list[Path]:
+def _files(source: ChatSource) -> list[Path]:
     """List the conversation files, skipping others such as `dataset_infos.json`."""
     there = columns_of_each(record_files(source.place))
     mapping = parse_mapping(source.columns)
@@ -111,7 +111,7 @@ def _files(source: Source) -> list[Path]:
     return without_copies(found)
 
 
-def _tokenize(source: Source, files: list[Path], renderer: Renderer, tokenizer: Any) -> Tokenized:
+def _tokenize(source: ChatSource, files: list[Path], renderer: Renderer, tokenizer: Any) -> Tokenized:
     warnings: list[str] = []
     ids = []
     trained = []
@@ -144,7 +144,7 @@ def _leading(tokenizer: Any) -> list[int]:
 
 
 def _sequences(
-    source: Source, files: list[Path], renderer: Renderer, warnings: list[str]
+    source: ChatSource, files: list[Path], renderer: Renderer, warnings: list[str]
 ) -> Iterator[tuple[Rendered, bool]]:
     """Yield each sequence and whether it is held out, and append to `warnings`."""
     mapping = parse_mapping(source.columns)
@@ -172,7 +172,7 @@ def _sequences(
     warnings += [f"in {n:,} of {bad.total:,} rows, {note} (first in {first[note]})" for note, n in notes.items()]
 
 
-def _rows(source: Source, files: list[Path], warnings: list[str]) -> Iterator[Row]:
+def _rows(source: ChatSource, files: list[Path], warnings: list[str]) -> Iterator[Row]:
     """Yield rows up to the size limit, with a progress bar on a terminal and periodic log lines elsewhere."""
     total = min(source.max_bytes, sum(path.stat().st_size for path in files))
     done = 0

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from anabranch._util.shuffle import Indices
 from anabranch.errors import UsageError
-from anabranch.workers.data.chat_tokens import Source, tokenize
+from anabranch.workers.data.chat_tokens import ChatSource, tokenize
 
 log = logging.getLogger("anabranch.worker")
 
@@ -71,7 +71,7 @@ class Conversations:
 
 
 def load_conversations(
-    source: Source, tokenizer: Any, context: int = 0, limit: int | None = None, hold_out: bool = True
+    source: ChatSource, tokenizer: Any, context: int = 0, limit: int | None = None, hold_out: bool = True
 ) -> tuple[Conversations, Conversations]:
     """Return the training and held-out conversations, truncated to `context` inputs.
 

@@ -18,7 +18,7 @@ from anabranch._util.values import size_text
 from anabranch.errors import BlobCorrupt, BlobMissing
 from anabranch.queue.client.url import RunUrl, bytes_per_s
 from anabranch.queue.payloads.wire import Throttle
-from anabranch.queue.protocol.shared_data import CHUNK_BYTES, MOST_BYTES, Archive, digest_of, read_manifest
+from anabranch.queue.protocol.shared_data import CHUNK_BYTES, MOST_BYTES, SharedArchive, digest_of, read_manifest
 from anabranch.workers.data.tokens import cache_folder
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.log_lines import Waiting, part_of
@@ -40,7 +40,7 @@ async def fetch_shared(url: RunUrl, options: dict[str, Any], wanted: Sequence[st
         return {key: str(await _cached(connection, manifest[key])) for key in wanted if key in manifest}
 
 
-async def _cached(connection: RunConnection, archive: Archive) -> Path:
+async def _cached(connection: RunConnection, archive: SharedArchive) -> Path:
     place = cache_folder().with_name("data") / archive.digest
     waiting = Waiting()
     place.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -59,7 +59,7 @@ async def _cached(connection: RunConnection, archive: Archive) -> Path:
     return max(place.iterdir(), key=lambda file: not file.name.startswith("."))
 
 
-async def _download(connection: RunConnection, archive: Archive, packed: Path) -> None:
+async def _download(connection: RunConnection, archive: SharedArchive, packed: Path) -> None:
     """Complete the file, keeping the chunks of an earlier attempt that are intact."""
     rate = bytes_per_s(connection.url.max_download)
     waiting = Waiting()

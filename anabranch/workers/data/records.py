@@ -11,7 +11,7 @@ from typing import Any
 from unicodedata import normalize
 
 from anabranch.errors import UsageError
-from anabranch.workers.data.tables import TABLES, Lines, Row, table_rows
+from anabranch.workers.data.tables import TABLES, DecodedLines, Row, table_rows
 
 log = logging.getLogger("anabranch.worker")
 
@@ -179,7 +179,7 @@ def _parquet(path: Path) -> Any:
 
 def _json(path: Path, encoding: str) -> Iterator[Row]:
     """Read one record per line, or a single JSON value that is a record or a list of records."""
-    lines = Lines(path, encoding)
+    lines = DecodedLines(path, encoding)
     if _is_one_value(path):
         text = "".join(lines)
         size = path.stat().st_size
@@ -201,7 +201,7 @@ def _json(path: Path, encoding: str) -> Iterator[Row]:
 
 
 def _is_one_value(path: Path) -> bool:
-    first = next((line.strip() for line in Lines(path) if line.strip()), "{}")
+    first = next((line.strip() for line in DecodedLines(path) if line.strip()), "{}")
     try:
         return isinstance(json.loads(first), list)
     except ValueError:

@@ -31,7 +31,7 @@ class Row(NamedTuple):
     problem: str = ""  # why the row could not be parsed
 
 
-class Lines:
+class DecodedLines:
     """Iterates over a file's decoded lines. `read` counts their bytes.
 
     A byte order mark or valid UTF-8 takes precedence over `encoding`. If that is UTF-8 too, other lines are read as
@@ -72,12 +72,14 @@ class Lines:
 def table_rows(path: Path, encoding: str) -> Iterator[Row]:
     """Yield the rows below the header. Title lines above it and empty rows are not data."""
     csv.field_size_limit(2**31 - 1)  # the default rejects cells above 128 kB
-    sample = list(itertools.islice(Lines(path), _SAMPLED))
+    sample = list(itertools.islice(DecodedLines(path), _SAMPLED))
     delimiters = "\t,;|" if path.suffix.lower() == ".tsv" else ",;\t|"
     delimiter = max(delimiters, key=lambda candidate: _header(sample, candidate)[1])
     start, _ = _header(sample, delimiter)
-    literal = delimiter == "\t" and not _has_valid_quotes(Lines(path))  # scripts often write TSV without quoting
-    lines = Lines(path, encoding)
+    literal = delimiter == "\t" and not _has_valid_quotes(
+        DecodedLines(path)
+    )  # scripts often write TSV without quoting
+    lines = DecodedLines(path, encoding)
     reader = csv.reader(
         lines, delimiter=delimiter, strict=True,
         quoting=csv.QUOTE_NONE if literal else csv.QUOTE_MINIMAL,

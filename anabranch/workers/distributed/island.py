@@ -29,14 +29,14 @@ from anabranch.merge.fragments import Layout
 from anabranch.queue.client.url import RunUrl
 from anabranch.spec import MergeSpec
 from anabranch.workers.common.arguments import STEP_TOKENS, one_value, whole
-from anabranch.workers.common.notice import Notice
+from anabranch.workers.common.notice import ShutdownNotice
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.distributed.ranks import Ranks
 from anabranch.workers.distributed.sharded_state import ShardedState
 from anabranch.workers.distributed.sharded_store import ShardedStore
 from anabranch.workers.member.versions.adoption import ParameterStore
 from anabranch.workers.member.versions.final_model import report_local_model
-from anabranch.workers.member.versions.warm_start import Part, StateStore
+from anabranch.workers.member.versions.warm_start import StateFragment, StateStore
 from anabranch.workers.model.optimizer_copies import Adopter, OnAdopt, Optimizers, adopter_for, as_one, optimizers_of
 from anabranch.workers.model.optimizer_state import OptimizerState, reset_non_finite
 from anabranch.workers.model.packed_store import PackedStore
@@ -178,7 +178,7 @@ class Island(Participation):
         self._group = group if group is not None else dist.group.WORLD
         self._ranks = Ranks(self._group)
         self._leader: Session | None = None  # rank 0 has one
-        self.notice = Notice(self.hurry)  # rank 0 replaces it with its session's
+        self.notice = ShutdownNotice(self.hurry)  # rank 0 replaces it with its session's
         self._others = _Others()
         self._selection = self._others.selection = select(model, self._optimizers, also_sync)
         self._offload_base = offload_base
@@ -487,7 +487,7 @@ class Island(Participation):
             data = self._ranks.broadcast_object(bytes(next(parts)) if parts is not None else None)
             if self._leader is None and error is None:
                 try:
-                    own.take(Part(memoryview(data), first=number == 0, last=number == len(fragments) - 1))
+                    own.take(StateFragment(memoryview(data), first=number == 0, last=number == len(fragments) - 1))
                 except PayloadError as raised:
                     error = raised
         if self._ranks.sum([float(error is not None)])[0] > 0:

@@ -17,7 +17,7 @@ from anabranch.errors import IslandBroken, StateUnusable
 from anabranch.merge.fragments import Layout
 from anabranch.workers.distributed.ranks import Ranks
 from anabranch.workers.distributed.sharded_store import ShardedStore
-from anabranch.workers.member.versions.warm_start import Part, Parts
+from anabranch.workers.member.versions.warm_start import Parts, StateFragment
 from anabranch.workers.model.optimizer_state import OptimizerState, State, StateShards, pack, parameter_of, unpacked
 
 T = TypeVar("T")
@@ -74,7 +74,7 @@ class ShardedState:
             if rest:
                 self._ask(more=False)
 
-    def take(self, part: Part) -> int | None:
+    def take(self, part: StateFragment) -> int | None:
         state = unpacked(part.data)
         with self._store.asking(_Asked.TAKE):
             for rank in range(1, self._ranks.size):

@@ -6,7 +6,7 @@ import logging
 from copy import deepcopy
 
 from anabranch.errors import MessageError
-from anabranch.queue.client.streams import Entry, StreamReader
+from anabranch.queue.client.streams import StreamEntry, StreamReader
 from anabranch.queue.protocol import messages
 from anabranch.workers.member.connection import RunConnection
 
@@ -43,7 +43,7 @@ class Broadcast:
         """Read over another connection, without waiting for entries or for a server that is gone."""
         return [message for _, message in self._decoded(await self._reader.read(connection.redis, None))]
 
-    def _decoded(self, entries: list[Entry]) -> list[tuple[int, messages.Message]]:
+    def _decoded(self, entries: list[StreamEntry]) -> list[tuple[int, messages.Message]]:
         result = []
         for entry in entries:
             try:

@@ -28,9 +28,9 @@ from anabranch.queue.protocol.records import RunRecord, no_such_run, read_view
 from anabranch.serving.readings import Source
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.heartbeat import Heartbeats, Vitals, resident_bytes
-from anabranch.workers.member.incarnation import Incarnation, Over, Process
+from anabranch.workers.member.incarnation import Incarnation, LastingState, Over
 from anabranch.workers.member.log_lines import EVERY_S, MemberLog, Waiting
-from anabranch.workers.member.registration import REPEAT_S, Admission, Identity, Registration, is_beside
+from anabranch.workers.member.registration import REPEAT_S, AcceptedRegistration, Identity, Registration, is_beside
 from anabranch.workers.member.steps.data_ranges import DataFeed
 from anabranch.workers.member.versions.adoption import ParameterStore
 
@@ -85,7 +85,7 @@ class Client:
         self._member_log = MemberLog(self.vitals)
         self._sizes: list[int] = []
         self.current: Incarnation | None = None  # the latest incarnation; active only while `joined` is set
-        self._process = Process(
+        self._process = LastingState(
             on_change,
             warm_start,
             description=description or {},
@@ -264,7 +264,7 @@ class Client:
             await incarnation.post(messages.Farewell(incarnation=incarnation.number, reason=reason))
         return True
 
-    async def _register(self, record: RunRecord, layout: Layout) -> Admission | messages.Stop:
+    async def _register(self, record: RunRecord, layout: Layout) -> AcceptedRegistration | messages.Stop:
         """Register, unless the run has stopped after its job. Its model can then be read without a synchronizer."""
         finished = messages.Stop(reason="the run's job is already finished")
         if await self._job_is_finished():

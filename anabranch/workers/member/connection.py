@@ -13,7 +13,7 @@ from redis.asyncio import Redis
 
 from anabranch.queue.client.connection import at_once, connect
 from anabranch.queue.client.retries import REPLY_S, Outages, persist
-from anabranch.queue.client.streams import Entry, StreamReader, last_id
+from anabranch.queue.client.streams import StreamEntry, StreamReader, last_id
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.payloads.routing import Payloads
@@ -104,7 +104,7 @@ class RunConnection:
     def encode(self, message: messages.Message, schema: int) -> bytes:
         return messages.encode(message, self.keys.run, schema)
 
-    async def read(self, broadcast: StreamReader, block_ms: int) -> list[Entry]:
+    async def read(self, broadcast: StreamReader, block_ms: int) -> list[StreamEntry]:
         """Read once. `Broadcast` handles retries."""
         return await broadcast.read(self.reading, block_ms)
 

@@ -23,7 +23,7 @@ from anabranch.queue.protocol.records import FragmentRecord, RunRecord, RunView,
 from anabranch.spec import JOB
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.learner import Learner, NewVersion
-from anabranch.workers.member.registration import Admission, refusal
+from anabranch.workers.member.registration import AcceptedRegistration, refusal
 from anabranch.workers.member.results import Results
 from anabranch.workers.member.steps.data_ranges import RangeRequests
 from anabranch.workers.member.updates.ledger import Ledger
@@ -52,7 +52,7 @@ class Over(Exception):
 
 
 @dataclass
-class Process:
+class LastingState:
     """Run status and callbacks that outlive an incarnation."""
 
     on_change: Callable[[], None]  # a call, a version or the end of the run arrived
@@ -92,8 +92,8 @@ class Incarnation:
     def __init__(
         self,
         connection: RunConnection,
-        process: Process,
-        admission: Admission,
+        process: LastingState,
+        admission: AcceptedRegistration,
         store: ParameterStore,
         layout: Layout,
         tasks: asyncio.TaskGroup,

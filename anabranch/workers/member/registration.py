@@ -94,7 +94,7 @@ JITTER = 0.75, 1.25  # spreads the retries of members that started together
 
 
 @dataclass(frozen=True)
-class Admission:
+class AcceptedRegistration:
     """A successful registration. `broadcast` is positioned before the request."""
 
     number: int
@@ -143,7 +143,7 @@ class Registration:
         self._refused_by: object = None
         self._ask_every = 1.0  # heartbeats
 
-    async def answer(self) -> Admission | messages.Stop:
+    async def answer(self) -> AcceptedRegistration | messages.Stop:
         """Wait for the synchronizer's answer. Raises `MemberRefused`.
 
         Temporary refusals are retried: a restarted worker must wait for its old incarnation to expire, and that timer
@@ -166,7 +166,7 @@ class Registration:
                         log.info(
                             "joined run %s as %s, incarnation %d", self._connection.keys.run, message.name, number
                         )
-                        return Admission(number, self._nonce, self._record, self._broadcast)
+                        return AcceptedRegistration(number, self._nonce, self._record, self._broadcast)
                     case messages.Stop():  # a stopped run may never answer
                         return message
                     case messages.Closed() if self._ask_every > 1.0:  # a slot may have opened

@@ -35,7 +35,7 @@ _SETTINGS = {"chat_template": "chat template", "preprocessor": "preprocessor", "
 
 
 @dataclass(frozen=True)
-class Difference:
+class ModelDifference:
     text: str
     certain: bool = True  # whether merging is certainly wrong
 
@@ -60,21 +60,21 @@ def compare(selection: Selection, ours: Mapping[str, Any], run: Mapping[str, Any
         log.warning("this model differs from the run's: %s", difference.text)
 
 
-def differences(selection: Selection, ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[Difference]:
+def differences(selection: Selection, ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[ModelDifference]:
     """Yield the differences, given the descriptions of this model and of the run's."""
     for check in (_labels, _vocabulary, _adapters, _configuration, _settings, _revision):
         yield from _tolerantly(check(ours, run))
     yield from _tolerantly(_frozen(selection, ours, run))
 
 
-def _tolerantly(found: Iterator[Difference]) -> Iterator[Difference]:
+def _tolerantly(found: Iterator[ModelDifference]) -> Iterator[ModelDifference]:
     try:
         yield from found
     except (AttributeError, KeyError, TypeError, ValueError) as error:  # Another member wrote the description.
         log.warning("a part of the run's model description is unreadable and is not compared: %r", error)
 
 
-def _labels(ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[Difference]:
+def _labels(ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[ModelDifference]:
     here, there = (side.get("architecture", {}).get("id2label") or {} for side in (ours, run))
     if any(all(re.fullmatch(r"LABEL_\d+", str(label)) for label in side.values()) for side in (here, there)):
         return  # These placeholders mean that a script has not named its labels.
@@ -82,39 +82,39 @@ def _labels(ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[Differe
     folded = {str(label).casefold(): number for number, label in there.items()}
     moved = [n for n in other if folded.get(str(here[n]).casefold(), n) != n]
     for number in (moved or other)[:1]:
-        yield Difference(
+        yield ModelDifference(
             f"label {number} is {here[number]!r} here, {there[number]!r} in the run. Give every worker the same "
             "labels in the same order, for example with sorted()",
             certain=bool(moved),  # Otherwise they may be other names for the same classes.
         )
 
 
-def _vocabulary(ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[Difference]:
+def _vocabulary(ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[ModelDifference]:
     text = other_tokens(ours.get("vocabulary", {}), run.get("vocabulary", {}))
     if text:
-        yield Difference(f"{text}. Give every worker the same tokenizer, and add tokens in the same order")
+        yield ModelDifference(f"{text}. Give every worker the same tokenizer, and add tokens in the same order")
 
 
-def _adapters(ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[Difference]:
+def _adapters(ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[ModelDifference]:
     for name, config in ours.get("adapters", {}).items():
         first = run.get("adapters", {}).get(name)
         for key in _SCALE if first is not None else ():
             here = config.get(key) or 0
             there = first.get(key) or 0
             if here != there:
-                yield Difference(
+                yield ModelDifference(
                     f"adapter {name!r} has {key} = {here} here, {there} in the run. Use the same adapter "
                     "configuration on every worker"
                 )
 
 
-def _configuration(ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[Difference]:
+def _configuration(ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[ModelDifference]:
     here, there = (dict(_flat(side.get("architecture", {}))) for side in (ours, run))
     other = [key for key, value in here.items() if there.get(key, value) != value]
     certain = [key for key in other if any(_MEANING.fullmatch(end) for end in _endings(key))]
     for key in (certain or other)[:1]:
         text = f"the configuration has {key} = {here[key]!r:.80} here, {there[key]!r:.80} in the run"
-        yield Difference(f"{text}. Load the model with the same settings on every worker", bool(certain))
+        yield ModelDifference(f"{text}. Load the model with the same settings on every worker", bool(certain))
 
 
 def _flat(config: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
@@ -132,32 +132,32 @@ def _endings(key: str) -> list[str]:
     return [parts[-1], ".".join(parts[-2:])]
 
 
-def _settings(ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[Difference]:
+def _settings(ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[ModelDifference]:
     here = ours.get("digests", {})
     there = run.get("digests", {})
     for key, name in _SETTINGS.items():
         if key in here and there.get(key, here[key]) != here[key]:
-            yield Difference(f"its {name} is not the first worker's, which exports use", certain=False)
+            yield ModelDifference(f"its {name} is not the first worker's, which exports use", certain=False)
 
 
-def _revision(ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[Difference]:
+def _revision(ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[ModelDifference]:
     here = ours.get("revision")
     there = pinned_revision(run, ours.get("name"))
     if here and there and here != there:
         text = f"the base model's revision is {here} here, {there} in the run. Restart with the run's revision"
-        yield Difference(text, certain=False)
+        yield ModelDifference(text, certain=False)
 
 
-def _frozen(selection: Selection, ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[Difference]:
+def _frozen(selection: Selection, ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[ModelDifference]:
     named = {plain_name(name): p for name, p in unwrapped(selection).named_parameters() if not p.requires_grad}
     found = dict(distances(named, run.get("frozen", {})))
     shared = [name for name in found if name in selection.extra and name not in selection.declared]
     if shared:
-        yield Difference(f"the frozen tensor {shared[0]!r} has other values, and takes the run's", certain=False)
+        yield ModelDifference(f"the frozen tensor {shared[0]!r} has other values, and takes the run's", certain=False)
     other = [name for name in found if name not in selection.extra]
     certain = [name for name in other if beyond_quantization(named[name], found[name])]
     for name in (certain or other)[:1]:
-        yield Difference(
+        yield ModelDifference(
             f"the frozen tensor {name!r} has other values (one of {len(other)}, off by {100 * found[name]:.1f} %). "
             f"Load the same base model as the first worker{_origin(run)}, or have a new run share the tensor with "
             "also_sync",
@@ -165,7 +165,9 @@ def _frozen(selection: Selection, ours: Mapping[str, Any], run: Mapping[str, Any
         )
     buffers = {name: there for name, _, there in persistent_buffers(selection)}
     for name, _ in list(distances(buffers, run.get("buffers", {})))[:1]:
-        yield Difference(f"the buffer {name!r} has other values. Add it to merge.buffers to share it", certain=False)
+        yield ModelDifference(
+            f"the buffer {name!r} has other values. Add it to merge.buffers to share it", certain=False
+        )
 
 
 def _origin(run: Mapping[str, Any]) -> str:

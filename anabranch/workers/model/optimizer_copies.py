@@ -44,13 +44,13 @@ _State = tuple[str, Any]  # where a tensor is: ("state", key), ("group", key) or
 
 
 @dataclass
-class Copies:
+class OptimizerCopies:
     """The copies in one optimizer: entries of each parameter's state, and tensors that are kept elsewhere."""
 
     optimizer: torch.optim.Optimizer | None = None
     keys: frozenset[str] = frozenset()  # in `optimizer.state[parameter]`
     fixed: dict[torch.nn.Parameter, list[torch.Tensor]] = field(default_factory=dict)
-    others: list[Copies] = field(default_factory=list)  # in the model's other optimizers
+    others: list[OptimizerCopies] = field(default_factory=list)  # in the model's other optimizers
 
     def __bool__(self) -> bool:
         return bool(self.keys or self.fixed or any(self.others))
@@ -80,8 +80,8 @@ class Copies:
 class Adopter:
     """Writes values to parameters and their copies, and calls `on_adopt`."""
 
-    def __init__(self, copies: Copies | None = None, on_adopt: OnAdopt | None = None) -> None:
-        self.copies = copies or Copies()
+    def __init__(self, copies: OptimizerCopies | None = None, on_adopt: OnAdopt | None = None) -> None:
+        self.copies = copies or OptimizerCopies()
         self._on_adopt = on_adopt
 
     @property
@@ -179,12 +179,12 @@ def inner(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
     return optimizer
 
 
-def find_copies(parameters: list[torch.nn.Parameter], optimizer: torch.optim.Optimizer) -> Copies:
+def find_copies(parameters: list[torch.nn.Parameter], optimizer: torch.optim.Optimizer) -> OptimizerCopies:
     """Locate the optimizer's parameter copies without modifying it. Raises `UsageError` if some stay hidden."""
     kind = type(optimizer)
     masters = _masters(parameters, optimizer)
     if kind.__module__.startswith(_KNOWN):
-        return Copies(optimizer, _OF_TORCH.get(kind.__name__, frozenset()), masters)
+        return OptimizerCopies(optimizer, _OF_TORCH.get(kind.__name__, frozenset()), masters)
     try:
         with forked_rng(parameters):
             roots, left = _try_out(parameters, optimizer)
@@ -195,7 +195,7 @@ def find_copies(parameters: list[torch.nn.Parameter], optimizer: torch.optim.Opt
             kind.__qualname__, type(error).__name__, error,
             "torch's own optimizers keep none" if launched() else "update that copy with join(on_adopt=…)",
         )  # fmt: skip
-        return Copies(optimizer, fixed=masters)
+        return OptimizerCopies(optimizer, fixed=masters)
     if left is not None:
         if launched():
             where = "AnabranchCallback or anabranch.share"
@@ -269,9 +269,11 @@ def _same(tensor: torch.Tensor, parameter: torch.nn.Parameter) -> bool:
     return torch.equal(local(tensor).detach().to(live.device, live.dtype), live)
 
 
-def _collect(parameters: list[torch.nn.Parameter], optimizer: torch.optim.Optimizer, roots: set[_State]) -> Copies:
+def _collect(
+    parameters: list[torch.nn.Parameter], optimizer: torch.optim.Optimizer, roots: set[_State]
+) -> OptimizerCopies:
     """Match the tensors at `roots` to parameters. Raises `UsageError` if that fails."""
-    found = Copies(optimizer, frozenset(key for where, key in roots if where == "state"))
+    found = OptimizerCopies(optimizer, frozenset(key for where, key in roots if where == "state"))
     theirs = _held(optimizer)
     for root in sorted(roots):
         kept = [tensor for other, tensor in _elsewhere(optimizer) if other == root]

@@ -19,7 +19,7 @@ import torch
 from safetensors.torch import load, save
 
 from anabranch.errors import StateUnusable
-from anabranch.workers.member.versions.warm_start import Part, Parts, StateStore, WarmStart
+from anabranch.workers.member.versions.warm_start import Parts, StateFragment, StateStore, WarmStart
 from anabranch.workers.model.optimizer_copies import Optimizers, in_training, inner, optimizers_of
 from anabranch.workers.model.tensors import is_sharded, local, share_in, trainable
 
@@ -129,7 +129,7 @@ class OptimizerState:
         copied = copy_state(self._model, self._optimizer)
         return deque({path: copied[path] for path in copied if parameter_of(path) in of} for of in self._fragments)
 
-    def take(self, part: Part) -> int | None:
+    def take(self, part: StateFragment) -> int | None:
         if part.first:
             self.begin()
         self.check(unpacked(part.data))

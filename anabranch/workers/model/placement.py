@@ -29,7 +29,7 @@ MARGIN_SHARE = 0.25
 MARGIN_TIMES = 8  # of the device's memory, and of the memory that synchronization needs
 
 
-class Placement:
+class BasePlacement:
     """Used by the training thread only.
 
     Attributes:

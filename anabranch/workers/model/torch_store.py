@@ -19,7 +19,7 @@ from anabranch.workers.member.versions.adoption import Float32
 from anabranch.workers.model.buffers import FragmentBuffers
 from anabranch.workers.model.devices import accelerators, forked_rng
 from anabranch.workers.model.optimizer_copies import Adopter
-from anabranch.workers.model.placement import Placement
+from anabranch.workers.model.placement import BasePlacement
 from anabranch.workers.model.tensors import Buffer, local, reshard, trainable
 
 log = logging.getLogger("anabranch.worker")
@@ -77,7 +77,7 @@ class TorchStore:
         self._adopter = adopter or Adopter()
         self._fragments = layout.fragments
         release = weakref.WeakMethod(self._release)  # A cycle would keep the base on the device after the session.
-        self.placement = Placement(
+        self.placement = BasePlacement(
             self.parameters,
             self.PEAK_BYTES,
             lambda: (method := release()) and method(),

@@ -17,7 +17,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 
 from anabranch._util.shuffle import Indices
 from anabranch.errors import UsageError
-from anabranch.queue.protocol.messages import Recipe
+from anabranch.queue.protocol.messages import JobRecipe
 from anabranch.workers.common.library_types import is_a
 from anabranch.workers.sampling.examples import digest, exact_values, float_summary
 from anabranch.workers.sampling.generators import seeded
@@ -113,7 +113,7 @@ class BatchOrder:
             sampler = RandomSampler(self.dataset, generator=generator)
         self._use(sampler)
 
-    def begin(self, recipe: Recipe) -> None:
+    def begin(self, recipe: JobRecipe) -> None:
         """Follow a job that may have begun with a checkpoint."""
         self._passes.first_epoch = recipe.start // max(1, recipe.epoch_steps)
 
@@ -135,7 +135,7 @@ class BatchOrder:
     def name(self) -> str:
         return type(self._passes.sampler).__name__
 
-    def at(self, recipe: Recipe, seed: int, positions: Indices) -> list[Any]:
+    def at(self, recipe: JobRecipe, seed: int, positions: Indices) -> list[Any]:
         """Return the items at these positions, without the empty ones."""
         found = []
         for position in positions.tolist():
@@ -144,13 +144,13 @@ class BatchOrder:
                 found.append(order[place])
         return found
 
-    def _locate(self, recipe: Recipe, seed: int, position: int) -> tuple[Pass, int]:
+    def _locate(self, recipe: JobRecipe, seed: int, position: int) -> tuple[Pass, int]:
         if self._passes.is_one_pass:
             return self._passes.get(seed, 0), position
         epoch, place = divmod(position, recipe.epoch_steps * recipe.batch)
         return self._passes.get(seed, epoch), place
 
-    def filled(self, recipe: Recipe, positions: Indices, least: int, micro: int) -> list[Any]:
+    def filled(self, recipe: JobRecipe, positions: Indices, least: int, micro: int) -> list[Any]:
         """Return the items of one micro-batch. If fewer than `least` are left at the end of a lease or an epoch,
         earlier ones are repeated, up to the size that the epoch's last batch has when the script runs alone."""
         items = self.at(recipe, recipe.seed, positions)

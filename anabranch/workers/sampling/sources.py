@@ -19,14 +19,14 @@ from torch.utils.data import DataLoader
 
 from anabranch._util.shuffle import Indices
 from anabranch.errors import UsageError
-from anabranch.queue.protocol.messages import ANY_DATASET, Recipe
+from anabranch.queue.protocol.messages import ANY_DATASET, JobRecipe
 from anabranch.workers.sampling.generators import seeded
 from anabranch.workers.sampling.order import BatchOrder
 
 Plan = list[list[Any]]  # the items of each micro-batch; empty if the positions hold no items
 
 
-class Source(Protocol):
+class BatchSource(Protocol):
     micro: int  # items in one micro-batch of all ranks
     ahead: int  # steps to plan beyond the next one
     size: int  # examples in the dataset, or 1 for a stream
@@ -35,7 +35,7 @@ class Source(Protocol):
     def fingerprint(self) -> str:
         """Name the kind of data, for the synchronizer. The workers compare its content."""
 
-    def begin(self, recipe: Recipe, least: int) -> dict[str, Any]:
+    def begin(self, recipe: JobRecipe, least: int) -> dict[str, Any]:
         """Follow the job's recipe, with micro-batches of at `least` items. Returns a description of the data."""
 
     def expect(self, positions: Indices) -> None: ...
@@ -114,7 +114,7 @@ class _Step:
 class DatasetSource:
     """Runs a copy of the script's loader, with its class and options, on the planned micro-batches."""
 
-    _recipe: Recipe
+    _recipe: JobRecipe
     _loaded: _Step
 
     def __init__(
@@ -164,7 +164,7 @@ class DatasetSource:
             "workers cannot divide its examples: use a plain DataLoader with a collate_fn, or an IterableDataset"
         )
 
-    def begin(self, recipe: Recipe, least: int) -> dict[str, Any]:
+    def begin(self, recipe: JobRecipe, least: int) -> dict[str, Any]:
         self._recipe = recipe
         self._least = min(least, self.micro)
         if self._own is not None:

@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader
 
 from anabranch._util.shuffle import Indices
 from anabranch.errors import UsageError
-from anabranch.queue.protocol.messages import Recipe
+from anabranch.queue.protocol.messages import JobRecipe
 from anabranch.workers.sampling.examples import digest, exact_values, float_summary
 from anabranch.workers.sampling.generators import PrivateGenerators
 from anabranch.workers.sampling.order import sampler_of
@@ -101,7 +101,7 @@ class StreamSource:
     def fingerprint(self) -> str:
         return hashlib.sha256(f"a stream in micro-batches of {self.examples}".encode()).hexdigest()
 
-    def begin(self, recipe: Recipe, least: int) -> dict[str, Any]:
+    def begin(self, recipe: JobRecipe, least: int) -> dict[str, Any]:
         batches = self.open(recipe.seed if self._own_seed is None else self._own_seed, recipe.batch)
         if self._own_seed is not None:
             return {}

@@ -12,7 +12,7 @@ import torch
 from anabranch.errors import UsageError
 from anabranch.merge.fragments import Layout
 from anabranch.workers.common.arguments import real, whole
-from anabranch.workers.common.notice import Notice
+from anabranch.workers.common.notice import ShutdownNotice
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.member.client import LEAVE_S
 from anabranch.workers.member.versions.adoption import ParameterStore
@@ -38,7 +38,7 @@ class Participation(ABC):
             handle SIGTERM and SIGHUP inside `with session.notice.heeded():`.
     """
 
-    notice: Notice
+    notice: ShutdownNotice
     _model: torch.nn.Module
     _optimizers: list[torch.optim.Optimizer]
     _steps: int = 0

@@ -28,7 +28,7 @@ from anabranch.queue.protocol.records import RunRecord
 from anabranch.serving.readings import Source
 from anabranch.spec import RunSpec
 from anabranch.workers.common.arguments import STEP_TOKENS, one_value, real, whole
-from anabranch.workers.common.notice import Notice
+from anabranch.workers.common.notice import ShutdownNotice
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.data.trace import Diary
 from anabranch.workers.export.adapters import check_adapters
@@ -170,7 +170,7 @@ class Session(Participation):
         self._on_adopt = on_adopt
         self._diary = diary
         self._measures = measures
-        self.notice = Notice(self.hurry)
+        self.notice = ShutdownNotice(self.hurry)
         self._leaving = threading.Lock()  # `close` and `abandon` come from two threads
 
     def _make_client(self) -> None:

@@ -30,7 +30,7 @@ from anabranch._util.values import folder
 from anabranch.errors import SpecError, UsageError
 from anabranch.workers.data.chat_formats import parse_mapping
 from anabranch.workers.data.chat_templates import stop_tokens
-from anabranch.workers.data.chat_tokens import Source
+from anabranch.workers.data.chat_tokens import ChatSource
 from anabranch.workers.data.conversations import AnswerBatch, Conversations, load_conversations
 from anabranch.workers.data.corpus import check_encoding, heldout_length, windows
 from anabranch.workers.data.datasets import TokenWindows
@@ -383,7 +383,7 @@ class HFTask:
         place = self._locate(evaluation)
         if place is None:
             raise SpecError("task.options.data = '': it must be set with --data when chat = true")
-        source = Source(place, config.max_bytes, config.columns, config.encoding)
+        source = ChatSource(place, config.max_bytes, config.columns, config.encoding)
         found = load_conversations(
             source, self.tokenizer, config.context, self._limit, not config.separate_evaluation
         )

@@ -18,7 +18,7 @@ from anabranch.job.optimizer.step import OptimizerStep
 from anabranch.job.remedies import Suspects
 from anabranch.job.worker import WHOLE_BATCHES
 from anabranch.workers.model.optimizer_copies import find_copies
-from anabranch.workers.model.placement import Placement
+from anabranch.workers.model.placement import BasePlacement
 from tests.support.harness import bench
 from tests.support.training.sessions import give_every_worker, spec_of
 
@@ -198,7 +198,7 @@ async def test_an_error_that_the_whole_micro_batch_has_too_ends_the_script(in_jo
 
 async def test_a_trainer_repeats_its_step_once_the_base_has_left_a_full_device(in_job, trainer_of, monkeypatch):
     model, passes = Line(), []
-    monkeypatch.setattr(Placement, "give_way", lambda _: True)
+    monkeypatch.setattr(BasePlacement, "give_way", lambda _: True)
 
     def allocate(x):
         passes.append(x)

@@ -21,7 +21,7 @@ from anabranch.frontends.huggingface.callback import AnabranchCallback, _Counter
 from anabranch.frontends.trainers import membership
 from anabranch.frontends.trainers.token_count import predictions
 from anabranch.spec import RunSpec
-from anabranch.workers.common.notice import Notice
+from anabranch.workers.common.notice import ShutdownNotice
 from anabranch.workers.muon import Muon
 from tests.support.harness import Bench, bench, make_spec
 from tests.support.training.sessions import run_model
@@ -437,7 +437,7 @@ def test_tokens_and_loss_are_summed_over_a_step_and_not_over_evaluation(compiled
 
 @pytest.fixture
 def session(monkeypatch):
-    made = Mock(stopped=None, notice=Notice(lambda: None), name="w", tokens=0, data_seed=1)
+    made = Mock(stopped=None, notice=ShutdownNotice(lambda: None), name="w", tokens=0, data_seed=1)
     monkeypatch.setattr(membership, "join", made.join)
     made.join.return_value = made
     return made
@@ -514,7 +514,7 @@ def test_a_step_that_fp16_skipped_is_none() -> None:
 def test_a_trainer_joins_anew_and_stops_at_once_if_the_run_is_over(monkeypatch, nobody):
     left = []
     session = SimpleNamespace(
-        stopped="epochs are done", notice=Notice(lambda: None), name="w", tokens=0,
+        stopped="epochs are done", notice=ShutdownNotice(lambda: None), name="w", tokens=0,
         close=lambda reason, contribute, final_s: left.append((reason, contribute)),
     )  # fmt: skip
     monkeypatch.setattr(membership, "join", lambda *given, **options: session)

@@ -14,7 +14,7 @@ from anabranch.errors import UsageError
 from anabranch.frontends.lightning.callback import AnabranchCallback, _by_name, _model_of
 from anabranch.frontends.trainers import membership
 from anabranch.job.worker import JobWorker
-from anabranch.workers.common.notice import Notice
+from anabranch.workers.common.notice import ShutdownNotice
 from tests.support.harness import bench, make_spec
 from tests.support.training.sessions import give_every_worker, measure_pure_noise, run_model
 from tests.support.wait import wait_until
@@ -85,7 +85,7 @@ def test_workers_have_their_own_order_from_the_first_batch_and_after_a_reload(
         def on_train_batch_start(self, batch, batch_idx):
             epochs.append(batch.tolist())
 
-    epochs, session = [], Mock(stopped=None, notice=Notice(lambda: None), name="w", tokens=0)
+    epochs, session = [], Mock(stopped=None, notice=ShutdownNotice(lambda: None), name="w", tokens=0)
     monkeypatch.setattr(membership, "join", lambda *where, **options: session)
     for session.data_seed, reseed in ((1, True), (2, True), (3, False), (4, False)):
         callback = AnabranchCallback(nobody, reseed=reseed)
@@ -168,7 +168,7 @@ async def test_the_run_gets_all_that_a_module_trains(run_url, run_name, tmp_path
 
 @pytest.mark.parametrize("least", [{"min_epochs": 3}, {"min_steps": 99}])
 def test_a_minimum_length_does_not_outlast_the_run(nobody, tmp_path, monkeypatch, least):
-    session = Mock(stopped=None, notice=Notice(lambda: None), name="w", tokens=0, data_seed=1)
+    session = Mock(stopped=None, notice=ShutdownNotice(lambda: None), name="w", tokens=0, data_seed=1)
     session.step.side_effect = lambda *_: setattr(session, "stopped", "the run has stopped")
     monkeypatch.setattr(membership, "join", lambda *where, **options: session)
     (trainer := trainer_of(tmp_path, AnabranchCallback(nobody), **least)).fit(Module(), loader())
@@ -200,7 +200,7 @@ def test_a_loss_is_told_as_it_was_returned_however_many_batches_a_step_has(nobod
             return returned[-1]
 
     session = SimpleNamespace(
-        step=lambda tokens, loss: told.append(float(loss)), stopped=None, notice=Notice(lambda: None),
+        step=lambda tokens, loss: told.append(float(loss)), stopped=None, notice=ShutdownNotice(lambda: None),
         name="w", tokens=0,
         close=lambda *reason, **options: None, data_seed=1, log=lambda figures: None,
     )  # fmt: skip

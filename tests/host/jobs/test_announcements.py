@@ -18,7 +18,7 @@ from anabranch.cli import app
 from anabranch.cli.common import or_default
 from anabranch.errors import MachineFailed, UsageError
 from anabranch.launch.ssh.display import status_page
-from anabranch.launch.ssh.launch_folder import Plan, Record
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.host import TEXT_LENGTH, Announcement, MachineState
 from tests.host.jobs.machines import LIMIT_S, SETTINGS, Machine, command, from_page
@@ -40,8 +40,8 @@ def project(tmp_path, monkeypatch):
 
 def launch_record(**fields):
     """Return a launch whose launcher has ended."""
-    record = Record.create(Path.cwd())
-    record.store(Plan(command=["python", "train.py"], **fields))
+    record = LaunchFolder.create(Path.cwd())
+    record.store(LaunchPlan(command=["python", "train.py"], **fields))
     record.unlock()
     return record
 

@@ -6,8 +6,8 @@ import torch
 from anabranch.host.jobs import assignment
 from anabranch.host.jobs.assignment import Comparisons, Situation, decide
 from anabranch.host.jobs.records import JobRecord
-from anabranch.job.history import History
-from anabranch.queue.protocol.host import VISIT_BYTES, Request, Visit
+from anabranch.job.history import JobHistory
+from anabranch.queue.protocol.host import VISIT_BYTES, AssignmentRequest, Visit
 from tests.identity.outlines import ROWS, changed, fine_tuned, network, outline, unsealed
 
 IDLE = Situation("running", has_trained=True)
@@ -19,7 +19,7 @@ def job(number, *outlines, state="finished", **more):
 
 
 def ask(ours, jobs, now, **request):
-    decision = decide(Request(outline=ours, member="a", **request), jobs, now)
+    decision = decide(AssignmentRequest(outline=ours, member="a", **request), jobs, now)
     return decision.action, decision.job
 
 
@@ -42,7 +42,7 @@ def ask(ours, jobs, now, **request):
     ],
 )
 def test_a_difference_starts_the_next_job_and_is_named(change, said):
-    decision = decide(Request(outline=outline(**change), member="a"), [job(1, outline())], FINISHED)
+    decision = decide(AssignmentRequest(outline=outline(**change), member="a"), [job(1, outline())], FINISHED)
     assert (decision.action, decision.says) == ("next", said)
 
 
@@ -75,7 +75,9 @@ STAYING = Situation("running", busy=True, has_trained=True, stays=True)
 def test_the_same_command_with_other_data_or_weights_stops_at_once_and_others_queue(change, remedy):
     def decision(words="--x 1", **request):
         ours, theirs = outline(words=words, environment={"NODE": "b"}, **change), outline(words="--x 1")
-        return decide(Request(outline=ours, member="b", **request), [job(1, theirs, state="training")], STAYING)
+        return decide(
+            AssignmentRequest(outline=ours, member="b", **request), [job(1, theirs, state="training")], STAYING
+        )
 
     assert (decision().action, remedy in decision().says) == ("refuse", True)
     queued = decision("--x 2"), decision(again=True), decision(joined=[1])
@@ -113,7 +115,10 @@ def test_an_argument_that_has_seeded_the_model_divides_a_group(seeds_its_model, 
 def test_a_waiting_script_is_compared_with_each_job_once(monkeypatch):
     compared, compare = [], assignment.differences
     monkeypatch.setattr(assignment, "differences", lambda *both: compared.append(both[2]) or compare(*both))
-    jobs, request = [job(1, outline()), job(2, outline(steps=7))], Request(outline=outline(rate=0.5), member="a")
+    jobs, request = (
+        [job(1, outline()), job(2, outline(steps=7))],
+        AssignmentRequest(outline=outline(rate=0.5), member="a"),
+    )
     comparisons = Comparisons(request)
     for _ in range(3):
         decide(request, jobs, STAYING, comparisons)
@@ -156,13 +161,13 @@ def test_the_user_can_choose_a_job_and_that_does_not_mislead_later_scripts():
 
 def test_one_command_that_draws_other_settings_on_each_machine_is_told_to_seed_them():
     jobs, now = [job(1, outline())], Situation("running", busy=True, stays=True)
-    assert "seed the search" in decide(Request(outline=outline(rate=0.02), member="a"), jobs, now).says
+    assert "seed the search" in decide(AssignmentRequest(outline=outline(rate=0.02), member="a"), jobs, now).says
     assert ask(outline(rate=0.02), jobs, now, joined=[1])[0] == "wait", "it has pruned that trial before the others"
 
 
 def test_the_trial_after_a_pruned_one_never_continues_it():
     pruned, following = (outline(after=1, holds={"a callback": {"weight": weight}}) for weight in (1, 2))
-    history, jobs = History(), [job(1, outline()), job(2, pruned)]
+    history, jobs = JobHistory(), [job(1, outline()), job(2, pruned)]
     history.note_join(2, pruned)
     assert ask(following, jobs, IDLE, left=history.left_for(following)) == ("next", 0)
     assert ask(pruned, jobs, IDLE, left=history.left_for(pruned)) == ("join", 2), "a notebook runs its cells again"
@@ -214,5 +219,5 @@ def test_a_finished_job_of_an_earlier_release_is_told_by_its_length():
 @pytest.mark.slow
 def test_the_outline_of_a_deep_model_fits_into_a_visit():
     model = torch.nn.Sequential(*(torch.nn.Linear(8, 8).requires_grad_(bool(n % 2)) for n in range(2000)))
-    visit = Visit(request=Request(outline=outline(model), member="a"))
+    visit = Visit(request=AssignmentRequest(outline=outline(model), member="a"))
     assert len(visit.model_dump_json()) < VISIT_BYTES / 32

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 import redis
 
-from anabranch.launch.local.presence import Activity
+from anabranch.launch.local.presence import CpuActivity
 from anabranch.queue.client.url import RunUrl
 from tests.host.jobs.machines import LIMIT_S, SETTINGS, Machine, command, exported, from_page, jobs_in, states
 from tests.support.up import up
@@ -87,7 +87,7 @@ def test_a_plain_up_waits_for_the_next_command_of_a_shell_loop(launch, tmp_path)
 @pytest.mark.release
 @pytest.mark.parametrize("why", ["has had 1 s (--linger-s)", "has done nothing"])
 def test_a_hung_program_does_not_keep_a_plain_up_for_ever(launch, tmp_path, monkeypatch, why):
-    monkeypatch.setattr(Activity, "is_idle", lambda *_: "nothing" in why)
+    monkeypatch.setattr(CpuActivity, "is_idle", lambda *_: "nothing" in why)
     with up(tmp_path / "run", *SETTINGS, *["--linger-s", "1"] * ("linger" in why)) as run:
         hung = launch(run.url, "hung", {}, {"before": "never"})
         assert run.child.wait(LIMIT_S) == 0

@@ -4,7 +4,7 @@ import pytest
 
 from anabranch.host.jobs.records import JobRecord
 from anabranch.host.jobs.seeds import Draws, repeated_draw
-from anabranch.queue.protocol.host import Outline, Request
+from anabranch.queue.protocol.host import AssignmentRequest, Outline
 
 
 def outline(draw, **more):
@@ -51,7 +51,7 @@ def test_a_draw_that_has_only_fetched_a_result_is_spent_too():
 
 def test_another_experiment_with_the_same_draw_is_warned():
     def warning(its_outline, **more):
-        return repeated_draw(Request(outline=its_outline, member="a", **more), [job(1, 5), job(2, 6)])
+        return repeated_draw(AssignmentRequest(outline=its_outline, member="a", **more), [job(1, 5), job(2, 6)])
 
     assert "job 1" in warning(outline(5))
     assert warning(outline(7)) == warning(outline(5), joined=[1]) == warning(outline(5, own_data=True)) == ""

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 
 import anabranch
 from anabranch.job.optimizer.fixed_scaling import fixed_factors
-from anabranch.job.optimizer.step import OptimizerStep, Part
+from anabranch.job.optimizer.step import BatchPart, OptimizerStep
 from tests.support.harness import bench
 from tests.support.training.sessions import give_every_worker, spec_of
 
@@ -24,7 +24,7 @@ def weight_with_gradient(value=100.0):
 def quarter_step(optimizers, stack):
     step = OptimizerStep(optimizers)
     step.install(stack, scales_clipping=True)
-    step.begin(Part(1, 4))
+    step.begin(BatchPart(1, 4))
     return step
 
 
@@ -63,7 +63,7 @@ def test_the_limit_is_raised_only_for_the_jobs_weights_and_only_during_the_job(c
     with ExitStack() as stack:
         step = quarter_step([torch.optim.Adam([weight])], stack)
         assert [clipped(weight, 100), clipped(weight, 1.5), clipped(weight_with_gradient(), 100)] == [2, 1.5, 0.5]
-        step.begin(Part(2, 4))
+        step.begin(BatchPart(2, 4))
         assert clipped(weight, 100) == 1
     assert clipped(weight, 100) == 0.5
 
@@ -78,7 +78,7 @@ def test_clipping_that_is_compiled_as_one_graph_follows_the_part_without_compili
     with ExitStack() as stack:
         step = quarter_step([torch.optim.Adam(model.parameters())], stack)
         for items in (8, 4, 2, 1):
-            step.begin(Part(items, 8))
+            step.begin(BatchPart(items, 8))
             model[0].grad.fill_(100)
             assert (clip().item(), model[0].grad.item()) == pytest.approx((100, 8 / items))
     assert len(graphs) == 1

@@ -9,7 +9,7 @@ from anabranch.errors import UsageError
 from anabranch.job.metrics import shareable
 from anabranch.job.optimizer.rates import RateComparison
 from anabranch.job.optimizer.scaling import Factors
-from anabranch.job.optimizer.step import OptimizerStep, Part
+from anabranch.job.optimizer.step import BatchPart, OptimizerStep
 
 
 @pytest.mark.parametrize("call", [lambda step, closure: step(closure), lambda step, closure: step(closure=closure)])
@@ -24,7 +24,7 @@ def test_a_rate_that_the_script_sets_within_a_step_is_lowered_for_that_step_and_
     with ExitStack() as stack:
         step = OptimizerStep([optimizer])
         step.install(stack)
-        step.begin(Part(1, 16))
+        step.begin(BatchPart(1, 16))
         call(optimizer.step, closure)
     assert (seen, weight.item(), optimizer.param_groups[0]["lr"], step.used_rates()) == ([1.0], -0.125, 0.5, [0.5])
     optimizer.step()
@@ -39,7 +39,7 @@ def test_a_rate_in_a_tensor_is_scaled_once_and_keeps_its_address():
         step = OptimizerStep([optimizer])
         step.install(stack)
         optimizer.register_step_pre_hook(lambda *_: seen.extend(one is rate for one in step.rates()))
-        step.begin(Part(1, 4))
+        step.begin(BatchPart(1, 4))
         optimizer.step()
     assert ([weight.item() for weight in weights], rate.item(), seen) == ([-0.25, -0.25], 0.5, [True, True])
 
@@ -79,6 +79,6 @@ def test_a_step_that_stands_for_two_lets_adams_momentum_fade_twice(kind, used):
     with ExitStack() as stack:
         step.install(stack)
         optimizer.register_step_pre_hook(lambda *_: seen.append(optimizer.param_groups[0]["betas"]))
-        step.begin(Part(8, 8, factors=[Factors(stride=2)]))
+        step.begin(BatchPart(8, 8, factors=[Factors(stride=2)]))
         optimizer.step()
     assert (seen, optimizer.param_groups[0]["betas"]) == ([(pytest.approx(used), 0.999)], (0.9, 0.999))

@@ -15,7 +15,7 @@ import anabranch
 from anabranch.job.optimizer.gradient_noise import GradientNoise
 from anabranch.job.optimizer.response import Response, response_of
 from anabranch.job.optimizer.scaling import Factors, Scaling
-from anabranch.job.optimizer.step import OptimizerStep, Part
+from anabranch.job.optimizer.step import BatchPart, OptimizerStep
 from anabranch.merge.next_version import VersionData, next_version
 from anabranch.model import layout_for, merger_for
 from anabranch.orchestrator.replay.archive import replay_merges
@@ -93,7 +93,7 @@ def descent(kind, items, noise, limit):
     with ExitStack() as stack:
         step.install(stack, scales_clipping=True, noises=[scaling.noise])
         for number in range(80):
-            step.begin(Part(items, 16, factors=[scaling.next(items, 1, 16)]))
+            step.begin(BatchPart(items, 16, factors=[scaling.next(items, 1, 16)]))
             for parameter in parameters:
                 parameter.data *= number > 20
                 parameter.grad = 1 + noise / items**0.5 * torch.randn(16, 32)
@@ -124,7 +124,7 @@ def test_weight_decay_stays_as_strong_as_alone():
     weight.grad, optimizer = torch.zeros(1), torch.optim.AdamW([weight], 0.1, weight_decay=0.5)
     with ExitStack() as stack:
         (step := OptimizerStep([optimizer])).install(stack)
-        step.begin(Part(16, 64, factors=[factors := scaling_of(ADAMW, 1e12).next(16, 1, 64)]))
+        step.begin(BatchPart(16, 64, factors=[factors := scaling_of(ADAMW, 1e12).next(16, 1, 64)]))
         optimizer.step()
         assert (factors.rate, weight.item()) == pytest.approx((2, 0.95))
         assert optimizer.param_groups[0]["weight_decay"] == 0.5

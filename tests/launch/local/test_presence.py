@@ -5,13 +5,13 @@ import sys
 
 import pytest
 
-from anabranch.launch.local.presence import IDLE_S, Activity, program_cpu_s
+from anabranch.launch.local.presence import IDLE_S, CpuActivity, program_cpu_s
 
 
 @pytest.mark.parametrize(("share", "idle"), [(0.001, True), (0.1, False), (None, False)])
 def test_a_program_is_idle_after_minutes_without_processor_time(share, idle):
     now = 0.0
-    activity = Activity(lambda: None if share is None else share * now, now)
+    activity = CpuActivity(lambda: None if share is None else share * now, now)
     seen = [activity.is_idle(now := float(second)) for second in range(0, int(2 * IDLE_S), 2)]
     assert (any(seen[: int(IDLE_S / 2)]), seen[-1]) == (False, idle)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from anabranch.cli.fleet import Options
+from anabranch.cli.fleet import MachineOptions
 from anabranch.cli.saved_options import with_saved_options
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.launch.ssh.plan import command, local_environment, variables
@@ -134,15 +134,18 @@ def test_stored_logins_are_found_and_never_stored_again(home):
 @pytest.mark.parametrize(("name", "head"), [("anabranch.toml", "\ufeff"), ("pyproject.toml", "[tool.anabranch]\r\n")])
 def test_the_command_line_overrules_saved_options(tmp_path, name, head):
     (tmp_path / name).write_text(f'{head}on = "a,b"\nconda = "lab"\nper_gpu = true\nhost-on = "a"\n')
-    saved = Options(on=["a,b"], conda="lab", per_gpu=True, host_on="a")
-    assert with_saved_options(Options(), tmp_path, has_run=False) == saved
-    for given in (Options(["c"], per_machine=True, python="p"), Options(["c"], per_machine=True, extra=["e"])):
+    saved = MachineOptions(on=["a,b"], conda="lab", per_gpu=True, host_on="a")
+    assert with_saved_options(MachineOptions(), tmp_path, has_run=False) == saved
+    for given in (
+        MachineOptions(["c"], per_machine=True, python="p"),
+        MachineOptions(["c"], per_machine=True, extra=["e"]),
+    ):
         assert with_saved_options(given, tmp_path, has_run=True) == given
 
 
 def test_saved_options_without_machines_leave_a_plain_launch_alone(tmp_path):
     (tmp_path / "anabranch.toml").write_text('remote-dir = "/scratch"')
-    assert with_saved_options(Options(), tmp_path, has_run=False) == Options()
+    assert with_saved_options(MachineOptions(), tmp_path, has_run=False) == MachineOptions()
 
 
 @pytest.mark.parametrize(
@@ -160,4 +163,4 @@ def test_saved_options_without_machines_leave_a_plain_launch_alone(tmp_path):
 def test_bad_saved_options_are_named(tmp_path, text, problem):
     (tmp_path / "anabranch.toml").write_text(text)
     with pytest.raises(AnabranchError, match=problem):
-        with_saved_options(Options(), tmp_path, has_run=False)
+        with_saved_options(MachineOptions(), tmp_path, has_run=False)

@@ -10,8 +10,8 @@ from rich.console import Console
 from anabranch.launch.hook import guards, marks
 from anabranch.launch.hook.options import LaunchOptions, writes_for_its_machine
 from anabranch.launch.ssh.display import machine_states, screen
-from anabranch.launch.ssh.display.activity import Activity
-from anabranch.launch.ssh.launch_folder import Plan
+from anabranch.launch.ssh.display.activity import MachineActivity
+from anabranch.launch.ssh.launch_folder import LaunchPlan
 from anabranch.launch.ssh.machines import probe
 from anabranch.launch.ssh.workers import layout
 
@@ -27,7 +27,7 @@ GPUS = """\
 
 def site_with(visible="all", chosen=None, name="m"):
     found = probe.read(SAID.format(visible, GPUS), chosen)
-    return SimpleNamespace(name=name, survey=found, say=lambda _: None, activity=Activity())
+    return SimpleNamespace(name=name, survey=found, say=lambda _: None, activity=MachineActivity())
 
 
 @pytest.mark.parametrize(
@@ -45,7 +45,7 @@ def site_with(visible="all", chosen=None, name="m"):
     ],
 )
 def test_each_assigned_and_free_gpu_gets_a_worker(visible, chosen, options, workers):
-    seats = layout.choose(Plan(**{"command": ["python"]} | options), site_with(visible, chosen))
+    seats = layout.choose(LaunchPlan(**{"command": ["python"]} | options), site_with(visible, chosen))
     assert {seat.name: seat.gpus for seat in seats} == workers
     assert [seat.is_tentative for seat in seats] == [len(seats) > 1] * len(seats)
 

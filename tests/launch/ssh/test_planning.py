@@ -13,8 +13,8 @@ from typer.testing import CliRunner
 from anabranch.cli import app
 from anabranch.errors import MachineFailed, UsageError
 from anabranch.launch.ssh import release
-from anabranch.launch.ssh.display.screen import Lines
-from anabranch.launch.ssh.launch_folder import Plan, Record
+from anabranch.launch.ssh.display.screen import LineSplitter
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.machines import probe
 from anabranch.launch.ssh.machines.machine import Address
 from anabranch.launch.ssh.plan import local_environment, planning, variables
@@ -89,7 +89,7 @@ def begin(root, monkeypatch):
     records = []
 
     def begin(*, ends_as="", ignored=(), **more):
-        plan = Plan(**{"command": ["python", "train.py"], "machines": {"a": "a"}} | more)
+        plan = LaunchPlan(**{"command": ["python", "train.py"], "machines": {"a": "a"}} | more)
         records.append(record := planning.begin(root, plan, lambda _: None, ignored=ignored))
         if ends_as:
             plan.state = ends_as
@@ -124,7 +124,7 @@ def test_an_interrupted_launch_of_format_1_is_continued(root, begin):
         json.dumps({name: json.loads(files.read_text())[name] for name in ("files", "folders", "copied")})
     )
     assert begin(chooses_host=True) == (1, 1)
-    assert Record.all_in(root)[0].plan().key == stored["key"]
+    assert LaunchFolder.all_in(root)[0].plan().key == stored["key"]
 
 
 @pytest.mark.processes
@@ -150,7 +150,7 @@ def test_a_variable_that_the_script_reads_needs_a_decision(root, begin, monkeypa
     monkeypatch.setenv("MY_RATE", "0.1")
     with pytest.raises(UsageError, match=r"train\.py reads the variable MY_RATE.*--env MY_RATE"):
         begin()
-    assert Record.all_in(root) == []
+    assert LaunchFolder.all_in(root) == []
     assert begin(ignored=["MY_RATE"]) == (1, 1)
     assert begin(variables=variables.named(["MY_RATE"])) == (2, 2)
 
@@ -190,7 +190,7 @@ def test_a_full_disk_is_noticed_at_once():
 def test_the_terminal_gets_a_scripts_lines_without_its_progress_bars():
     bar = "\r 50%|██  | 1/2 [00:01<00:01,  1.00it/s]"
     output = f"größe\r\n{bar}\r    \r{{'loss': 1}}\n{bar}anabranch: joined\n{bar}\n{bar}\x1b[A\n100% done\n".encode()
-    lines = Lines()
+    lines = LineSplitter()
     assert [line for at in range(len(output)) for line in lines.take(output[at : at + 1])] == [
         "größe", "{'loss': 1}", "anabranch: joined", "100% done",
     ]  # fmt: skip

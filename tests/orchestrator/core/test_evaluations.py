@@ -112,7 +112,7 @@ def test_progress_includes_ranges_that_are_not_merged_yet():
     bench = fleet(a=0.125)
     bench.command("set", "data.epochs", 2)
     lease(bench, "a", 4)
-    bench.puppets["a"].extra = {"leased": 1, "leases": [msg.Held(number=1, delivered=1, settled=0)]}
+    bench.puppets["a"].extra = {"leased": 1, "leases": [msg.RangeProgress(number=1, delivered=1, settled=0)]}
     bench.elapse(1)
     assert view(bench.state, bench.now)["progress"] == 1 / 32
 

@@ -20,7 +20,7 @@ from anabranch.orchestrator.core.state import DataQueue
 from anabranch.orchestrator.core.status.announcements import own
 from anabranch.orchestrator.core.status.view import view
 from anabranch.queue.protocol import messages as msg
-from anabranch.queue.protocol.messages import Held, Lease
+from anabranch.queue.protocol.messages import Lease, RangeProgress
 from anabranch.spec import DataSpec, RunSpec
 from tests.support.core.bench import TIMELINE, Bench, make_spec, note, notes, one, only, told, told_one
 
@@ -44,7 +44,7 @@ def granted(instructions: Iterable[do.Instruction]) -> list[Lease]:
 def say(bench: Bench, name: str, leased: int, *held: tuple[int, int, int]) -> list[do.Instruction]:
     """A heartbeat about ranges: (number, delivered, settled) of each that is not done."""
     puppet = bench.puppets[name]
-    items = [Held(number=n, delivered=d, settled=s) for n, d, s in held]
+    items = [RangeProgress(number=n, delivered=d, settled=s) for n, d, s in held]
     puppet.extra = {"timeline": bench.state.timeline, "leased": leased, "leases": items}
     return bench.send(puppet.heartbeat())
 
@@ -222,7 +222,7 @@ def test_whoever_leaves_in_order_has_settled_what_it_sent(bench: Bench) -> None:
     puppet = bench.puppets["a"]
     say(bench, "a", lease.number, (lease.number, 4, 0))
     puppet.silent = True
-    held = [Held(number=lease.number, delivered=4, settled=4)]
+    held = [RangeProgress(number=lease.number, delivered=4, settled=4)]
     figures = [figures_of(puppet.processed, puppet.processed)] * 2  # all discarded, nothing lost
     bench.leave("a", "done", figures=figures, leases=held)
     log = bench.elapse(1.0)
@@ -235,7 +235,7 @@ def test_what_was_lost_in_spite_of_a_farewell_is_redone(bench: Bench) -> None:
     [lease] = granted(ask(bench, "a"))
     puppet = bench.puppets["a"]
     puppet.silent = True
-    held = [Held(number=lease.number, delivered=4, settled=4)]
+    held = [RangeProgress(number=lease.number, delivered=4, settled=4)]
     figures = [figures_of(puppet.processed, 0)] * 2  # nothing discarded, nothing sent: lost
     bench.leave("a", "done", figures=figures, leases=held)
     bench.elapse(1.0)
@@ -463,7 +463,7 @@ class Storm(RuleBasedStateMachine):
         name = data.draw(st.sampled_from(sorted(self.trainers)))
         trainer, puppet = self.trainers.pop(name), self.bench.puppets[name]
         puppet.silent = True
-        held = [Held(number=n, delivered=at[0], settled=at[0]) for n, at in trainer.at.items()]
+        held = [RangeProgress(number=n, delivered=at[0], settled=at[0]) for n, at in trainer.at.items()]
         figures = [figures_of(puppet.processed, puppet.processed)] * 2
         self.bench.leave(name, "done", figures=figures, leases=held)
         self.bench.elapse(1.0)

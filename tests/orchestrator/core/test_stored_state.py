@@ -21,7 +21,7 @@ from anabranch.orchestrator.core import stored_state
 from anabranch.orchestrator.core.events import Event, Offer
 from anabranch.orchestrator.core.ledger import Account
 from anabranch.orchestrator.core.port import Core, Decisions
-from anabranch.orchestrator.core.rounds.grace import Averages
+from anabranch.orchestrator.core.rounds.grace import RoundTimes
 from anabranch.orchestrator.core.rounds.stages import Stage
 from anabranch.orchestrator.core.rounds.sync_cost import SyncCost
 from anabranch.orchestrator.core.state import (
@@ -38,18 +38,18 @@ from anabranch.orchestrator.core.state import (
     Lately,
     LeasedRange,
     Member,
-    Refusal,
+    RefusedAnswer,
     Round,
-    Sample,
     Scores,
     ScriptEvaluation,
     Serving,
     Standing,
     State,
+    TextSample,
 )
 from anabranch.orchestrator.core.status.view import view
 from anabranch.orchestrator.core.stored_state import core_record, from_image, image, member_record, restore
-from anabranch.orchestrator.reporting.history import History
+from anabranch.orchestrator.reporting.history import RunHistory
 from anabranch.orchestrator.storage.loading import state_of
 from anabranch.queue.protocol import messages as msg
 from tests.support.core.bench import Bench, claim, make_spec
@@ -67,12 +67,12 @@ BLANK: dict[type, Any] = {  # what each field has if nobody says anything
     LeasedRange: LeasedRange(0, 0, 0, 0, 0, 0, 0),
     Departed: Departed(0, "", "", 0.0, 0.0, 0.0, 0.0, 0.0),
     Earlier: Earlier(),
-    Refusal: Refusal(0, "", 0),
-    Averages: Averages(),
+    RefusedAnswer: RefusedAnswer(0, "", 0),
+    RoundTimes: RoundTimes(),
     Account: Account(),
     Serving: Serving(),
     Standing: Standing(),
-    JobState: JobState(msg.Recipe(steps=0, batch=1), 0),
+    JobState: JobState(msg.JobRecipe(steps=0, batch=1), 0),
     JobEnd: JobEnd(),
 }
 
@@ -92,7 +92,7 @@ def a_capacity() -> msg.Capacity:
 
 def a_job() -> JobState:
     return JobState(
-        msg.Recipe(steps=5, batch=5, epoch_steps=3, start=1, seed=9), dataset_items=14, settled=7.0, done=9.0,
+        msg.JobRecipe(steps=5, batch=5, epoch_steps=3, start=1, seed=9), dataset_items=14, settled=7.0, done=9.0,
         discount=0.5, batches={7: 4}, stage="stopping", reason="early", closed=True, evaluated_step=3,
         inner_steps=2, raised_at=5, spares={8: 1}, link_factor=4,
     )  # fmt: skip
@@ -134,7 +134,7 @@ def a_report() -> msg.Progress:
         memory_bytes=700,
         timeline="2-old",
         leased=5,
-        leases=[msg.Held(number=5, delivered=4, settled=3)],
+        leases=[msg.RangeProgress(number=5, delivered=4, settled=3)],
         idle=True,
         load=msg.Load(pressure=0.5, requests=70, late=8, latency_s=9.5),
         logged={"accuracy": 0.5},
@@ -237,7 +237,7 @@ def a_fragment() -> FragmentState:
         digest=b"d" * 32,
         version=3,
         in_hand={7: an_offer()},
-        refused={8: Refusal(tokens=300, reason="not finite", round=12)},
+        refused={8: RefusedAnswer(tokens=300, reason="not finite", round=12)},
         recent=[(11, 2), (12, 3)],
         length=0.5,
         stride=0.125,
@@ -323,7 +323,7 @@ def a_state() -> State:
         fragments=[first, a_fragment()],
         members={7: a_member()},
         rounds={12: a_round()},
-        averages=Averages(step_s=0.25, quorum_s=0.5, sync_s=0.125, merged_s=1.5),
+        averages=RoundTimes(step_s=0.25, quorum_s=0.5, sync_s=0.125, merged_s=1.5),
         due_at=NOW - 0.25,
         next_round=13,
         next_incarnation=9,
@@ -351,7 +351,7 @@ def a_state() -> State:
         applied_parameter_tokens=3 * 2**70,
         counts={"all arrived": 5},
         heldout=[(300, 2.5)],
-        scores=Scores(2.5, 1, 300, "a", 2, [Sample(300, "Why?", "Because.")]),
+        scores=Scores(2.5, 1, 300, "a", 2, [TextSample(300, "Why?", "Because.")]),
         evaluating=EvaluationRequest(1.0, 1, 400),
         finishing=True,
         departed_books=[[1, 2, 3], [4, 5, 6]],
@@ -380,9 +380,9 @@ FILLED: dict[type, Callable[[], Any]] = {
     LeasedRange: a_lease,
     Departed: a_departed,
     Earlier: an_earlier,
-    Refusal: lambda: a_fragment().refused[8],
+    RefusedAnswer: lambda: a_fragment().refused[8],
     Serving: a_machine_that_serves,
-    Averages: lambda: a_state().averages,
+    RoundTimes: lambda: a_state().averages,
     Account: lambda: a_member().account,
     Standing: a_standing,
 }
@@ -527,7 +527,7 @@ def test_a_record_that_forgot_those_before_the_last_is_made_good() -> None:
     after = restore(stored_state.pack_record(held), [], {}, spec=state.spec, nonce="new", broadcast=1, now=NOW)
     assert after.earlier == {OTHERS: Earlier(processed=446.0, applied=360.0, rejected=72.0, lost=14.0)}
 
-    history = History()
+    history = RunHistory()
     history.counted["bytes"] = 10**9
     history.take({**view(after, 1.0), "tokens": 0}, 1.7e9)
     stored = {"core": stored_state.pack_record(held), "members": [], "accounts": {}, "broadcast": 1}

@@ -61,7 +61,7 @@ def test_of_two_timelines_the_later_is_that_of_the_higher_number(one: str, other
     state, stored = State(make_spec(), "x", timeline=one), State(make_spec(), "y", timeline=other)
     timelines.raise_counters(state, stored)
     assert state.timeline == later
-    place = {name: timelines.Place(timelines.number_of(name), 5, 5) for name in (one, other)}
+    place = {name: timelines.HistoryPosition(timelines.number_of(name), 5, 5) for name in (one, other)}
     assert max(place, key=lambda name: place[name]) == later
     manifests = {name: {"timeline": name, "tokens": 5} for name in (one, other)}
     assert max(manifests, key=lambda name: rank("00000001-x", manifests[name])) == later

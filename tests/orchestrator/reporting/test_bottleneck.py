@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from anabranch.admin.operate import status
-from anabranch.orchestrator.core.rounds.grace import Averages
+from anabranch.orchestrator.core.rounds.grace import RoundTimes
 from anabranch.orchestrator.model.backend import LocalBackend
 from anabranch.orchestrator.reporting.bottleneck import Bottleneck
 from anabranch.queue.payloads.blobs import RedisBlobs
@@ -31,7 +31,7 @@ from tests.support.wait import wait_until
 def test_the_cause(steps, adaptive, step_s, quorum_s, times, expected):
     run = Bench(parse_spec({"rounds": {"inner_steps": steps, "adaptive": adaptive}}), sizes=[10] * 8)
     run.worker("a")
-    run.state.averages, bottleneck = Averages(step_s, quorum_s, sum(times)), Bottleneck()
+    run.state.averages, bottleneck = RoundTimes(step_s, quorum_s, sum(times)), Bottleneck()
     for fragment in range(8):
         assert bottleneck.finding(run.state) is None
         bottleneck.committed(fragment, *times)

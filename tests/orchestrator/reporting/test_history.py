@@ -10,7 +10,7 @@ import pytest
 from anabranch.checkpoints.reading import Restored
 from anabranch.orchestrator.core.status.view import view
 from anabranch.orchestrator.reporting import history
-from anabranch.orchestrator.reporting.history import MEMBER, RUN, History, Series
+from anabranch.orchestrator.reporting.history import MEMBER, RUN, RunHistory, Series
 from anabranch.orchestrator.storage.loading import pack_stored, state_of
 from tests.support.checkpoints import LAYOUT
 from tests.support.core.bench import Bench
@@ -34,14 +34,14 @@ def grown(shown: dict[str, Any], seconds: int) -> dict[str, Any]:
     return {**shown, "tokens": 10 * seconds, "members": members, "rounds": rounds}
 
 
-def lived(shown: dict[str, Any], seconds: int, stored: History | None = None, since: int = 0) -> History:
-    found = stored or History()
+def lived(shown: dict[str, Any], seconds: int, stored: RunHistory | None = None, since: int = 0) -> RunHistory:
+    found = stored or RunHistory()
     for second in range(since, seconds + 1):
         found.take(grown(shown, second), BEGAN + second)
     return found
 
 
-def fields(found: History) -> dict[bytes, bytes]:
+def fields(found: RunHistory) -> dict[bytes, bytes]:
     return {name.encode(): data for name, data in found.pack().items()}
 
 
@@ -73,7 +73,7 @@ def test_rates_are_those_of_the_last_half_minute(shown: dict[str, Any]) -> None:
     assert pace["elapsed_s"] == 100.0
     assert pace["worker_hours"] == pytest.approx(2 * 100 / 3600)
     assert pace["left_s"] is None, "nothing is planned"
-    assert History().pace() == {}
+    assert RunHistory().pace() == {}
 
 
 def test_every_figure_stands_under_its_name(shown: dict[str, Any]) -> None:
@@ -87,7 +87,7 @@ def test_every_figure_stands_under_its_name(shown: dict[str, Any]) -> None:
         "participating": 2, "goodput": 0.1234567, "memory": 0.76543, "members": [member, other],
         "data": {"ranges": 10, "epochs": 2, "done": 5},
     }  # fmt: skip
-    found = History()
+    found = RunHistory()
     found.take(picture, BEGAN)
     later = [{**one, "processed": one["processed"] + 30, "bytes_sent": 1000} for one in picture["members"]]
     found.take({**picture, "members": later, "data": None, "goodput": None}, BEGAN + 10)
@@ -104,14 +104,14 @@ def test_every_figure_stands_under_its_name(shown: dict[str, Any]) -> None:
 
 
 def test_a_planned_end_is_foreseen(shown: dict[str, Any]) -> None:
-    found = History()
+    found = RunHistory()
     for second in range(31):
         found.take({**grown(shown, second), "progress": second / 100}, BEGAN + second)
     assert found.pace()["left_s"] == pytest.approx(70)
 
 
 def test_slow_steps_widen_the_window_of_rates(shown: dict[str, Any]) -> None:
-    found = History()
+    found = RunHistory()
     for second in range(400):  # The last of the 40 s steps ended 39 s ago.
         found.take({**grown(shown, second // 40 * 40), "averages": {"step_s": 40.0}}, BEGAN + second)
     assert found.pace()["merged_per_s"] == pytest.approx(10)
@@ -119,7 +119,7 @@ def test_slow_steps_widen_the_window_of_rates(shown: dict[str, Any]) -> None:
 
 def test_another_leader_goes_on_with_the_same_curves(shown: dict[str, Any]) -> None:
     before = lived(shown, 60)
-    after = lived(shown, 90, History(fields(before)), since=70)  # nobody led for ten seconds
+    after = lived(shown, 90, RunHistory(fields(before)), since=70)  # nobody led for ten seconds
     assert after.run.rows[: len(before.run.rows)] == before.run.rows
     trained = after.run.columns(RUN)["trained"]
     assert trained == sorted(trained)
@@ -139,7 +139,7 @@ def test_a_checkpoint_has_the_curves_too(shown: dict[str, Any]) -> None:
 def test_what_is_damaged_begins_anew(shown: dict[str, Any]) -> None:
     stored = fields(lived(shown, 20))
     for damage in (b"", b"\xc1", b"\x90", b"\x92\x01\x02", b"\x92\x00\x91\x91\x01", stored[b"member:a"]):
-        found = History({**stored, b"run": damage})
+        found = RunHistory({**stored, b"run": damage})
         assert found.run.rows == []
         assert found.members["a"].rows
         lived(shown, 25, found, since=21)
@@ -150,7 +150,7 @@ def test_another_leader_goes_on_with_the_counts_of_the_last_moment(shown: dict[s
     before = lived(shown, 3000)
     before.run.every_s = 10_000.0
     lived(shown, 3100, before, since=3001)
-    after = History(fields(before))
+    after = RunHistory(fields(before))
     after.take(grown(shown, 3100), BEGAN + 3100)
     then, now = before.pace(), after.pace()
     assert [now[key] for key in ("trained", "worker_hours", "elapsed_s")] == [
@@ -164,10 +164,10 @@ def test_what_the_release_before_stored_opens_whole(shown: dict[str, Any]) -> No
     before = lived(shown, 50)
     stored = fields(before)
     old = {name: data for name, data in stored.items() if name != b"newest"}
-    assert History(old).counted == before.counted
-    assert History(old).began == BEGAN
-    later = fields(lived(shown, 80, History(old), since=51))
-    assert History({**later, b"newest": stored[b"newest"]}).counted["trained"] == 2 * 20 * 79
+    assert RunHistory(old).counted == before.counted
+    assert RunHistory(old).began == BEGAN
+    later = fields(lived(shown, 80, RunHistory(old), since=51))
+    assert RunHistory({**later, b"newest": stored[b"newest"]}).counted["trained"] == 2 * 20 * 79
 
 
 def test_only_news_are_written_and_not_all_the_time(shown: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -189,12 +189,12 @@ def test_the_last_write_of_a_leader_leaves_nothing_out(shown: dict[str, Any]) ->
     stored = found.news()[0]
     lived(shown, 5, found, since=2)
     stored |= found.news(last=True)[0]
-    assert History({name.encode(): data for name, data in stored.items()}).run.rows == found.run.rows
+    assert RunHistory({name.encode(): data for name, data in stored.items()}).run.rows == found.run.rows
 
 
 def test_what_is_written_bit_by_bit_is_the_whole(shown: dict[str, Any]) -> None:
     """As a hash on the server has it after any number of writes."""
-    found, stored = History(), dict[str, bytes]()
+    found, stored = RunHistory(), dict[str, bytes]()
     for second in range(1500):
         found.take(grown(shown, second), BEGAN + second)
         news, gone = found.news()
@@ -202,7 +202,7 @@ def test_what_is_written_bit_by_bit_is_the_whole(shown: dict[str, Any]) -> None:
         for name in gone:
             stored.pop(name, None)
         if second % 97 == 0:
-            again = History({name.encode(): data for name, data in stored.items()})
+            again = RunHistory({name.encode(): data for name, data in stored.items()})
             assert again.run.rows == found.run.rows[: len(again.run.rows)]
             assert found.run.rows[-1][0] - again.run.rows[-1][0] <= history.WRITE_EVERY_S
             assert again.counted == found.counted
@@ -212,7 +212,7 @@ def test_what_is_written_bit_by_bit_is_the_whole(shown: dict[str, Any]) -> None:
 def test_of_two_lives_the_curve_has_the_newest(shown: dict[str, Any]) -> None:
     """A worker that was killed is back before its books are closed."""
     [gone, *_] = shown["members"]
-    found = History()
+    found = RunHistory()
     found.take({**shown, "members": [{**gone, "steps": 900}, {**gone, "incarnation": 9, "steps": 5}]}, BEGAN)
     assert found.members["a"].columns(MEMBER)["steps"] == [5]
 
@@ -224,21 +224,21 @@ def test_what_was_added_since_more_members_came_is_read_again(shown: dict[str, A
     crowd = [{**shown["members"][0], "name": f"w{n}", "incarnation": 10 + n} for n in range(200)]
     lived({**shown, "members": [*shown["members"], *crowd]}, 90, found, since=61)
     stored |= found.news()[0]
-    again = History({name.encode(): data for name, data in stored.items()})
+    again = RunHistory({name.encode(): data for name, data in stored.items()})
     assert again.members["a"].rows == found.members["a"].rows
 
 
 # --- clocks that are set ----------------------------------------------------------------------------------
 
 
-def ascending(found: History) -> bool:
+def ascending(found: RunHistory) -> bool:
     series = [found.run.columns(RUN)["time"], *(s.columns(MEMBER)["time"] for s in found.members.values())]
     return all(earlier <= later for times in series for earlier, later in itertools.pairwise(times))
 
 
 def test_speeds_are_known_whatever_the_wall_clock_does(shown: dict[str, Any]) -> None:
     """Set back by an hour, then a day ahead for a while."""
-    found = History()
+    found = RunHistory()
     for second in range(200):
         off_s = (0, -3600, 86400, -3600)[second // 50]
         found.take(grown(shown, second), BEGAN + second + off_s, now=float(second))
@@ -259,4 +259,4 @@ def test_the_wall_clock_of_another_machine_may_be_behind(shown: dict[str, Any]) 
     assert len(found.run.rows) > rows
     assert ascending(found)
     assert found.pace()["merged_per_s"] is not None
-    assert (found.began, History(fields(found)).began) == (BEGAN, BEGAN)
+    assert (found.began, RunHistory(fields(found)).began) == (BEGAN, BEGAN)

@@ -11,7 +11,7 @@ import pytest
 
 from anabranch.orchestrator.core.status.view import ledger_rows, view
 from anabranch.orchestrator.reporting import metrics as module
-from anabranch.orchestrator.reporting.history import History
+from anabranch.orchestrator.reporting.history import RunHistory
 from anabranch.orchestrator.reporting.metrics import MOST_MEMBERS, PREFIX, Metrics
 from anabranch.queue.protocol import messages
 from anabranch.workers.member.metrics import _Worker
@@ -23,7 +23,7 @@ BASE_UNITS = ("_total", "_seconds", "_ratio", "_bytes", "_bytes_total")
 
 
 def shown(bench: Bench) -> dict[str, Any]:
-    found, history = view(bench.state, bench.now), History()
+    found, history = view(bench.state, bench.now), RunHistory()
     history.take(found, 1.7e9)
     return {**found, "leader": True, "epoch": 3, "pace": history.pace(), "ledger": ledger_rows(found)}
 

@@ -28,7 +28,7 @@ from anabranch.merge.fragments import Layout
 from anabranch.model import unflatten
 from anabranch.orchestrator.core.events import Event, Saved
 from anabranch.orchestrator.storage.checkpoint_schedule import NO_PLACE, CheckpointSchedule
-from anabranch.orchestrator.storage.checkpoints import Checkpoints, Snapshot, take_snapshot
+from anabranch.orchestrator.storage.checkpoints import Checkpoints, RunSnapshot, take_snapshot
 from anabranch.orchestrator.web.answers import current_status
 from anabranch.queue.client.streams import send_command
 from anabranch.spec import parse_spec
@@ -303,13 +303,13 @@ def writing_with(write: Any) -> Checkpoints:
 
 
 async def test_a_slow_place_does_not_pile_up_models() -> None:
-    taken, done, tasks = list[Snapshot](), asyncio.Event(), list[asyncio.Task[None]]()
+    taken, done, tasks = list[RunSnapshot](), asyncio.Event(), list[asyncio.Task[None]]()
 
-    def take() -> Snapshot:
+    def take() -> RunSnapshot:
         taken.append(snapshot(1))
         return taken[-1]
 
-    async def write(moment: Snapshot) -> str:
+    async def write(moment: RunSnapshot) -> str:
         await done.wait()
         return "there"
 
@@ -334,7 +334,7 @@ async def test_whoever_asked_is_told_why_there_is_no_checkpoint(
 ) -> None:
     """Where one was due, and nobody asked, only trouble is said."""
 
-    async def write(moment: Snapshot) -> str:
+    async def write(moment: RunSnapshot) -> str:
         raise CommandRefused("no right") if missing == "right" else OSError("no room")
 
     why = {"model": "there is no model yet", "place": NO_PLACE}.get(missing, f"no {missing}")

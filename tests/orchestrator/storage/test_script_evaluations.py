@@ -9,7 +9,7 @@ from tests.support.harness import bench, make_spec
 from tests.support.wait import wait_until
 
 JOB = {
-    "items": 64, "fingerprint": "a" * 16, "wanted": 1, "after": 0, "recipe": messages.Recipe(steps=1000, batch=4),
+    "items": 64, "fingerprint": "a" * 16, "wanted": 1, "after": 0, "recipe": messages.JobRecipe(steps=1000, batch=4),
     "capacity": messages.Capacity(least=1, most=4, grain=1, items_per_s=1.0, alone_per_s=1.0),
 }  # fmt: skip
 

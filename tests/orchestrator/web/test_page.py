@@ -17,15 +17,15 @@ from playwright.async_api import Browser
 
 from anabranch.errors import MemberRefused
 from anabranch.model import Float32
-from anabranch.orchestrator.core.rounds.grace import Averages
-from anabranch.orchestrator.core.state import DataQueue, JobState, Sample
+from anabranch.orchestrator.core.rounds.grace import RoundTimes
+from anabranch.orchestrator.core.state import DataQueue, JobState, TextSample
 from anabranch.orchestrator.core.status import diagnosis, goodput
 from anabranch.orchestrator.options import PageOptions
 from anabranch.orchestrator.reporting import history
 from anabranch.orchestrator.web import answers
 from anabranch.orchestrator.web.app import serve_page
 from anabranch.queue.client.streams import send_command
-from anabranch.queue.protocol.messages import Recipe
+from anabranch.queue.protocol.messages import JobRecipe
 from anabranch.serving.readings import Source
 from anabranch.spec import RunSpec
 from anabranch.workers.member.client import Client
@@ -298,7 +298,9 @@ async def test_what_is_wrong_stands_out(
             await shown.until("#events li[data-level=bad]", "dies: no heartbeat")
             member = next(m for m in run.state.members.values() if m.name == "stays")
             monkeypatch.setattr(goodput, "shares", lambda _: {"merged": 0.1, "rejected": 0.2, "discarded": 0.7})
-            monkeypatch.setattr(Averages, "steps_needed", lambda *_: None)  # however slow this machine's rounds were
+            monkeypatch.setattr(
+                RoundTimes, "steps_needed", lambda *_: None
+            )  # however slow this machine's rounds were
             await shown.until("#members tr[data-wasted=true]", "10 %")
             await shown.until("#findings li", "10% of stays's recent tokens were merged: 70% were discarded")
             member.account.add("applied", 0, 64)  # the books are wrong now
@@ -579,7 +581,7 @@ async def test_the_first_view_shows_the_job_and_the_second_the_rounds(browser, r
             vitals = run.add(name, data=SharedItems(100_000, 4, lambda epoch, indices: None)).client.vitals
             vitals.learning_rate, vitals.logged = 2e-4, {"accuracy": accuracy}
         await run.reach(1)
-        run.state.scores.samples = [Sample(10, EVIL, "x" * 900 + EVIL)]
+        run.state.scores.samples = [TextSample(10, EVIL, "x" * 900 + EVIL)]
         for words in ("epoch 1 of 2", "2.00e-4", "0.625"):
             await shown.until("#job", words)
         await shown.until("#samples", EVIL)
@@ -602,7 +604,7 @@ async def test_a_finished_job_stays_a_success_after_the_host_has_exited(browser,
         address = await serving.enter_async_context(serve_page(run.synchronizer, PageOptions()))
         async with opened(browser, address) as shown:
             run.state.data, run.state.heldout = DataQueue(8, "a" * 16, 4, in_order=True), [(1, 2.0)]
-            run.state.job = JobState(Recipe(steps=2, batch=4), 8, 8.0, 8.0, stage="trained", closed=True)
+            run.state.job = JobState(JobRecipe(steps=2, batch=4), 8, 8.0, 8.0, stage="trained", closed=True)
             await shown.until("#phase", "the job is finished")
             run.state.heldout.append((2, 0.25))
             await serving.aclose()

@@ -18,7 +18,7 @@ from redis.exceptions import NoPermissionError
 
 from anabranch.errors import ServerChanged, ServerError, ServerUnreachable, UnsuitableServer
 from anabranch.queue.client import connection as module
-from anabranch.queue.client.connection import OUTAGE, Limit, ServerInstance, connect, value_limit
+from anabranch.queue.client.connection import OUTAGE, ServerInstance, ValueSizeLimit, connect, value_limit
 from anabranch.queue.client.preflight import check_server, judge_server
 from anabranch.queue.client.url import RunUrl
 from anabranch.workers.member.synthetic import Pace
@@ -244,15 +244,15 @@ async def test_who_may_not_name_a_connection_has_one_without(plainly: bool) -> N
 @pytest.mark.parametrize(
     ("said", "limit"),
     [
-        ({b"proto-max-bulk-len": b"1000000"}, Limit(1_000_000, "proto-max-bulk-len")),
+        ({b"proto-max-bulk-len": b"1000000"}, ValueSizeLimit(1_000_000, "proto-max-bulk-len")),
         ({"proto-max-bulk-len": "1000000", "client-query-buffer-limit": "1000000"},
-         Limit(1_000_000 - 64 * 1024, "client-query-buffer-limit")),
+         ValueSizeLimit(1_000_000 - 64 * 1024, "client-query-buffer-limit")),
         ({"proto-max-bulk-len": "0"}, None),
         ({}, None),
         (OSError(), None),
     ],
 )  # fmt: skip
-async def test_the_longest_value_that_a_server_takes(said: Any, limit: Limit | None) -> None:
+async def test_the_longest_value_that_a_server_takes(said: Any, limit: ValueSizeLimit | None) -> None:
     class Server:
         async def config_get(self, *names: str) -> Any:
             if isinstance(said, Exception):

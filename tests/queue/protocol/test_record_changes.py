@@ -8,7 +8,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from anabranch.queue.protocol.messages import pack, unpack
-from anabranch.queue.protocol.record_changes import NEW_PREFIX, WHOLE_EVERY_S, Records, applied, difference, latest
+from anabranch.queue.protocol.record_changes import (
+    NEW_PREFIX,
+    WHOLE_EVERY_S,
+    RecordChanges,
+    applied,
+    difference,
+    latest,
+)
 
 LEAVES = st.none() | st.integers(-9, 9) | st.text(max_size=2)
 VALUES = st.recursive(
@@ -42,7 +49,7 @@ def test_what_changed_and_what_was_give_what_is(old: Any, new: Any) -> None:
 
 
 def test_little_is_stored_while_little_changes() -> None:
-    held, records = Hash(), Records(pack)
+    held, records = Hash(), RecordChanges(pack)
     whole = held.put(records.fields("core", LONG, 0.0, whole=True))
     for second in range(1, int(WHOLE_EVERY_S)):
         value = {**LONG, "now": float(second), "members": {7: {"steps": second}}}
@@ -53,7 +60,7 @@ def test_little_is_stored_while_little_changes() -> None:
 
 
 def test_much_that_is_new_is_stored_as_a_whole() -> None:
-    held, records = Hash(), Records(pack)
+    held, records = Hash(), RecordChanges(pack)
     held.put(records.fields("core", LONG, 0.0, whole=True))
     value = {**LONG, "departed": [{"name": f"x{n}", "applied": 2.0} for n in range(50)]}
     assert records.fields("core", value, 1.0, whole=False) == {"core": pack(value)}
@@ -61,7 +68,7 @@ def test_much_that_is_new_is_stored_as_a_whole() -> None:
 
 def test_changes_of_another_whole_are_left_aside() -> None:
     """A leader of the release before writes no changes, and leaves those that it finds."""
-    held, records = Hash(), Records(pack)
+    held, records = Hash(), RecordChanges(pack)
     held.put(records.fields("core", LONG, 0.0, whole=True))
     held.put(records.fields("core", {**LONG, "now": 1.0}, 1.0, whole=False))
     held.fields[b"core"] = pack({**LONG, "now": 5.0})

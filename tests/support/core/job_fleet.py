@@ -4,7 +4,7 @@ import random
 
 import torch
 
-from anabranch.queue.protocol.messages import Recipe
+from anabranch.queue.protocol.messages import JobRecipe
 from anabranch.spec import parse_spec
 from anabranch.workers.member.steps.step_sizes import StepSizes
 from anabranch.workers.model.tensors import layout_of
@@ -40,7 +40,7 @@ class Fleet:
     def __init__(self, steps=100, batch=8, start=0, layers=1, **settings):
         self.layers = layers
         self.spec = parse_spec({"merge": {"matrix": "radial"}, **settings})
-        self.recipe, self.scripts = Recipe(steps=steps, batch=batch, start=start), {}
+        self.recipe, self.scripts = JobRecipe(steps=steps, batch=batch, start=start), {}
         first = Script(self.spec, layers)
         theta = [first.store.initial(fragment.index) for fragment in first.layout.fragments]
         merge_s = [0.01] * len(theta)

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from anabranch.workers.member.versions.warm_start import Part
+from anabranch.workers.member.versions.warm_start import StateFragment
 from anabranch.workers.model.optimizer_state import (
     OptimizerState,
     StateShards,
@@ -91,5 +91,5 @@ def load_state(
     state, count = OptimizerState(model, optimizer, [], copies), None
     for number, data in enumerate(parts, 1):
         assert count is None
-        count = state.take(Part(data, first=number == 1, last=number == len(parts)))
+        count = state.take(StateFragment(data, first=number == 1, last=number == len(parts)))
     return count

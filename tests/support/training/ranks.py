@@ -40,7 +40,7 @@ from anabranch.workers.distributed.sharded_store import ShardedStore
 from anabranch.workers.distributed.shares import Shares
 from anabranch.workers.member.steps.data_ranges import DataFeed
 from anabranch.workers.member.versions.adoption import ComingDelta
-from anabranch.workers.member.versions.warm_start import Part
+from anabranch.workers.member.versions.warm_start import StateFragment
 from anabranch.workers.model.optimizer_state import OptimizerState
 from anabranch.workers.model.tensors import is_sharded, layout_of, local, names_in, reshard, trainable
 from anabranch.workers.model.torch_store import TorchStore
@@ -297,7 +297,7 @@ def give_again(url: str, rank: int) -> Result:
     def offer(parts: list[memoryview]) -> str | None:
         try:
             for number, part in enumerate(parts):
-                state.take(Part(part, first=number == 0, last=number == len(parts) - 1))
+                state.take(StateFragment(part, first=number == 0, last=number == len(parts) - 1))
         except StateUnusable as error:
             state.drop()
             return str(error)

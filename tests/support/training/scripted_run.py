@@ -10,9 +10,9 @@ from torch.utils.data import DataLoader
 from anabranch.errors import BlobMissing
 from anabranch.identity.disclosure.schema import check_fact
 from anabranch.job.optimizer.step import OptimizerStep
-from anabranch.job.worker import Place
+from anabranch.job.worker import EpochPosition
 from anabranch.queue.protocol.messages import pack, unpack
-from anabranch.workers.common.notice import Notice
+from anabranch.workers.common.notice import ShutdownNotice
 
 FINAL = 7.0  # every weight of the final model
 
@@ -78,7 +78,7 @@ class ScriptedRun:
         return self.join(model)
 
     def join(self, model):
-        self.model, self.notice = model, Notice(lambda: None)
+        self.model, self.notice = model, ShutdownNotice(lambda: None)
         if self._weights is not None:
             model.load_state_dict(self._weights)
         self._names = {name for name, one in model.named_parameters() if one.requires_grad}
@@ -132,7 +132,7 @@ class ScriptedRun:
         script = self._script
         epoch, index = divmod(step, script.epoch_steps)
         size = min(script.accumulation, script.epoch_batches - index * script.accumulation)
-        return Place(epoch, index, size, index == script.epoch_steps - 1)
+        return EpochPosition(epoch, index, size, index == script.epoch_steps - 1)
 
     def finish(self):
         self.finished = True

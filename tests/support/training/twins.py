@@ -11,7 +11,7 @@ from anabranch.workers.member.learner import Learner, NewVersion
 from anabranch.workers.member.updates.ledger import Ledger
 from anabranch.workers.member.updates.packed import PackedVersion
 from anabranch.workers.member.versions.adoption import adoption_of
-from anabranch.workers.model.optimizer_copies import Adopter, Copies
+from anabranch.workers.model.optimizer_copies import Adopter, OptimizerCopies
 from anabranch.workers.model.packed_store import PackedStore
 from anabranch.workers.model.tensors import buffers_of, layout_of
 from anabranch.workers.model.torch_store import TorchStore
@@ -30,7 +30,9 @@ class Worker:
             parameter.data.zero_()
         self.model, self.seen = model.to(device, dtype), []
         self.master = torch.zeros_like(model[0].weight)
-        adopter = Adopter(Copies(fixed={model[0].weight: [self.master]}), lambda by_name: self.see(by_name.values()))
+        adopter = Adopter(
+            OptimizerCopies(fixed={model[0].weight: [self.master]}), lambda by_name: self.see(by_name.values())
+        )
         buffers = buffers_of(model, SPEC.merge)
         layout = layout_of(SPEC, model, buffers)
         self.size, self.exact = layout.size, layout.fragments[0].exact

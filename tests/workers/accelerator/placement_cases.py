@@ -10,7 +10,7 @@ from anabranch.job.step_clock import StepClock
 from anabranch.merge.codecs import encode
 from anabranch.workers.member.updates.packed import PackedVersion
 from anabranch.workers.model.packed_store import PackedStore
-from anabranch.workers.model.placement import FIRST_STEPS, Placement
+from anabranch.workers.model.placement import FIRST_STEPS, BasePlacement
 from anabranch.workers.model.tensors import layout_of
 from anabranch.workers.model.torch_store import TorchStore
 from tests.support.training.twins import SPEC, Worker, history
@@ -92,7 +92,7 @@ def test_a_launched_base_comes_when_there_is_room_and_leaves_for_evaluations(sta
 
 @pytest.mark.parametrize(("share", "is_resident"), [(1, True), (1 / 4, False)])
 def test_room_is_kept_for_the_whole_micro_batch(standin, launched, share, is_resident):
-    placement = Placement([torch.ones(1000, device="standin")], 3, lambda: None, offload=False, cautious=True)
+    placement = BasePlacement([torch.ones(1000, device="standin")], 3, lambda: None, offload=False, cautious=True)
     standin.capacity, standin.peak, placement.batch_share = 1_000_000, 260_000, share
     for _ in range(FIRST_STEPS):
         placement.stepped()

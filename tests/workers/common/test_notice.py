@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from anabranch.workers.common.notice import Notice
+from anabranch.workers.common.notice import ShutdownNotice
 from anabranch.workers.session import Session
 from tests.support.harness import bench, make_spec
 from tests.support.signals import left_by
@@ -52,7 +52,7 @@ def _without_handlers() -> Iterator[None]:
 @pytest.mark.parametrize("number", ENDING)
 def test_the_first_signal_is_noted_and_the_second_ends_the_process(number: signal.Signals) -> None:
     hurried = threading.Event()
-    notice = Notice(hurried.set)
+    notice = ShutdownNotice(hurried.set)
     with notice.heeded():
         with notice.heeded():  # as an island's rank 0 does
             pass
@@ -69,7 +69,7 @@ def test_the_first_reason_stays_and_is_told_once(monkeypatch, caplog):
 
     monkeypatch.setattr(threading, "Thread", AtOnce)
     told = []
-    notice = Notice(lambda: told.append(notice.reason))
+    notice = ShutdownNotice(lambda: told.append(notice.reason))
     with caplog.at_level(logging.INFO, logger="anabranch"):
         notice.give("the machine is taken back")
         notice.give("SIGTERM")
@@ -95,7 +95,7 @@ def test_after_a_session_signals_mean_what_they_did(nobody: str) -> None:
 @pytest.mark.usefixtures("_without_handlers")
 def test_a_pool_can_end_its_workers_meanwhile() -> None:
     """It sends SIGTERM once, and then waits for them. What a terminal sends they leave to us."""
-    notice = Notice(lambda: None)
+    notice = ShutdownNotice(lambda: None)
     with notice.heeded():
         assert [left_by(number, lambda: notice.reason is not None) for number in ENDING] == [-signal.SIGTERM, 0]
 
@@ -106,7 +106,7 @@ def test_a_loop_in_a_thread_goes_without_handlers() -> None:
     seen: list[object] = []
 
     def loop() -> None:
-        with Notice(lambda: None).heeded():
+        with ShutdownNotice(lambda: None).heeded():
             seen.extend(signal.getsignal(number) for number in ENDING)
 
     thread = threading.Thread(target=loop)
@@ -116,7 +116,7 @@ def test_a_loop_in_a_thread_goes_without_handlers() -> None:
 
 
 def test_another_thread_may_let_go_and_changes_nothing():
-    notice, raised = Notice(lambda: None), []
+    notice, raised = ShutdownNotice(lambda: None), []
 
     def let_go() -> None:
         try:
@@ -136,7 +136,7 @@ def test_handlers_of_ones_own_stay() -> None:
     heard: list[int] = []
     before = signal.signal(signal.SIGTERM, lambda number, _: heard.append(number))
     try:
-        notice = Notice(lambda: None)
+        notice = ShutdownNotice(lambda: None)
         with notice.heeded():
             os.kill(os.getpid(), signal.SIGTERM)
         assert (heard, notice.reason) == ([signal.SIGTERM], None)

@@ -11,7 +11,7 @@ import trl
 from trl.chat_template_utils import get_training_chat_template
 
 from anabranch.workers.data.chat_templates import DAY
-from anabranch.workers.data.chat_tokens import Source, tokenize
+from anabranch.workers.data.chat_tokens import ChatSource, tokenize
 from tests.support.training.tokenizer import tokenizer
 
 pytestmark = pytest.mark.filterwarnings("ignore:The opentelemetry:DeprecationWarning")  # TRL imports wandb
@@ -24,7 +24,7 @@ CALL = {"type": "function", "function": {"name": "add", "arguments": {"a": 1}}}
 
 def ours(row, reads, folder):
     (path := folder / f"{len(list(folder.iterdir()))}.jsonl").write_text(json.dumps(row))
-    found = tokenize(Source(path, 10**6), reads)
+    found = tokenize(ChatSource(path, 10**6), reads)
     return found.ids.tolist(), np.where(found.trained, found.ids, -100).tolist()
 
 

@@ -15,13 +15,13 @@ import torch
 from pyarrow import parquet as pq
 
 from anabranch.errors import UsageError
-from anabranch.workers.data.chat_tokens import Source
+from anabranch.workers.data.chat_tokens import ChatSource
 from anabranch.workers.data.conversations import IGNORED, load_conversations
 from tests.support.training.tokenizer import TEMPLATE, tokenizer
 
 
 def load(place, reads, context, max_bytes):
-    return load_conversations(Source(place, max_bytes), reads, context)
+    return load_conversations(ChatSource(place, max_bytes), reads, context)
 
 
 def write(path: Path, *records: dict[str, Any]) -> Path:

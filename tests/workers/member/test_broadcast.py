@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from anabranch.queue.client.streams import Entry
+from anabranch.queue.client.streams import StreamEntry
 from anabranch.queue.protocol import messages
 from anabranch.workers.member.broadcast import Broadcast
 
@@ -18,7 +18,7 @@ class RunConnection:
     keys = SimpleNamespace(run="run", broadcast="b")
 
     def __init__(self, *entries: dict[bytes, bytes], lost: bool = False) -> None:
-        self._entries = [Entry("b", b"%d-0" % number, fields) for number, fields in enumerate(entries)]
+        self._entries = [StreamEntry("b", b"%d-0" % number, fields) for number, fields in enumerate(entries)]
         self._lost = lost
 
     async def persist(self, action: Any, what: str, on_state: Any = None) -> Any:

@@ -22,7 +22,7 @@ from anabranch.merge.fragments import Layout
 from anabranch.model import Float32, layout_for
 from anabranch.orchestrator.web.answers import current_status
 from anabranch.queue.client.connection import extra_slots_of
-from anabranch.queue.client.streams import Entry, StreamReader, send_command
+from anabranch.queue.client.streams import StreamEntry, StreamReader, send_command
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol import messages
@@ -51,7 +51,7 @@ class Gate:
         self.waiting = asyncio.Event()
         read = worker.client.connection.read
 
-        async def gated(broadcast: StreamReader, block_ms: int) -> list[Entry]:
+        async def gated(broadcast: StreamReader, block_ms: int) -> list[StreamEntry]:
             if not self.open.is_set():
                 self.waiting.set()
                 await self.open.wait()

@@ -13,7 +13,7 @@ import pytest
 
 from anabranch.queue.client.runs import holdings
 from anabranch.queue.client.url import RunUrl
-from anabranch.queue.protocol.messages import Held, Load, Progress, decode
+from anabranch.queue.protocol.messages import Load, Progress, RangeProgress, decode
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.workers.member import heartbeat
 from anabranch.workers.member.client import Client
@@ -79,7 +79,7 @@ def test_a_heartbeat_has_all_that_was_measured() -> None:
     )  # fmt: skip
     books = {
         "steps": 14, "processed": 1400, "adopted": [3], "held": [100], "discarded": [5], "pending": [95], "read": 9,
-        "leased": 2, "leases": [Held(number=2, delivered=10, settled=5)],
+        "leased": 2, "leases": [RangeProgress(number=2, delivered=10, settled=5)],
     }  # fmt: skip
     learner: Any = SimpleNamespace(timeline="0-a", ledger=SimpleNamespace(report=lambda: books))
     process = {"bytes_sent": 800, "memory_bytes": 900, "transfer_s": 0.25}

@@ -17,9 +17,9 @@ from anabranch.queue.payloads.blobs import make_claim
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.records import FragmentRecord, RunRecord, RunView
 from anabranch.workers.member.connection import RunConnection
-from anabranch.workers.member.incarnation import Incarnation, Over, Process
+from anabranch.workers.member.incarnation import Incarnation, LastingState, Over
 from anabranch.workers.member.learner import NewVersion
-from anabranch.workers.member.registration import Admission
+from anabranch.workers.member.registration import AcceptedRegistration
 from anabranch.workers.member.synthetic import NumpyStore, SyntheticOptions
 from tests.support.harness import make_spec
 from tests.support.wait import PATIENCE_S
@@ -34,8 +34,8 @@ class Bench:
     def __init__(self, url: str) -> None:
         spec, nobody = make_spec("run"), SimpleNamespace()
         layout = SyntheticOptions(2, 4).layout(spec)
-        self.process, self.wanted, self.said = Process(lambda: None, False), list[tuple[int, int]](), list[Any]()
-        admission: Any = Admission(US, NONCE, RunRecord(spec, layout), nobody)
+        self.process, self.wanted, self.said = LastingState(lambda: None, False), list[tuple[int, int]](), list[Any]()
+        admission: Any = AcceptedRegistration(US, NONCE, RunRecord(spec, layout), nobody)
         connection = RunConnection.to(RunUrl.parse(url), "w")
         object.__setattr__(connection, "read_run", self._nothing)
         tasks: Any = asyncio  # starts them as a group does

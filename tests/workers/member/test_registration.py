@@ -155,7 +155,7 @@ async def test_it_asks_until_it_is_let_in_or_the_run_is_over(monkeypatch, caplog
     asks._connection, asks._ask = connection, ask
     asks._broadcast = SimpleNamespace(to_end=lambda: answer(None))
     found = await asks.answer()
-    assert found == (registration.Admission(9, nonce, asks._record, asks._broadcast) if let_in else last)
+    assert found == (registration.AcceptedRegistration(9, nonce, asks._record, asks._broadcast) if let_in else last)
     once, twice = ["asks", "listens"], ["asks", "listens", "listens"]
     assert did == [*twice, *twice, *once, *twice], "once a heartbeat, to a full run when somebody has left"
     assert caplog.messages == ["joined run r as w, incarnation 9"] * let_in

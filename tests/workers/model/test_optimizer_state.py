@@ -12,7 +12,7 @@ import torch
 from safetensors.torch import load, save
 
 from anabranch.errors import StateUnusable
-from anabranch.workers.member.versions.warm_start import Part
+from anabranch.workers.member.versions.warm_start import StateFragment
 from anabranch.workers.model.optimizer_state import (
     ABOUT,
     OptimizerState,
@@ -284,9 +284,9 @@ def test_a_bad_part_spoils_those_before_it() -> None:
 def test_what_one_peer_did_not_finish_is_not_mixed_with_anothers() -> None:
     first, rest = OptimizerState(*warmed(), [["0.weight", "0.bias"], ["2.weight", "2.bias"]]).parts()
     state = OptimizerState(*made(), [])
-    state.take(Part(first, first=True, last=False))
+    state.take(StateFragment(first, first=True, last=False))
     with pytest.raises(StateUnusable, match="covers only"):
-        state.take(Part(rest, first=True, last=True))
+        state.take(StateFragment(rest, first=True, last=True))
 
 
 def test_a_state_of_our_own_is_not_replaced() -> None:
@@ -298,10 +298,10 @@ def test_steps_between_two_parts_are_kept() -> None:
     model, optimizer = made()
     state = OptimizerState(model, optimizer, [])
     part = pack(copy_state(*warmed()))
-    assert state.take(Part(part, first=True, last=False)) is None
+    assert state.take(StateFragment(part, first=True, last=False)) is None
     train(model, optimizer, steps=1)
     with pytest.raises(StateUnusable, match="already has state"):
-        state.take(Part(part, first=False, last=True))
+        state.take(StateFragment(part, first=False, last=True))
     state.undo()
     assert {float(kept["step"]) for kept in optimizer.state.values()} == {1.0}
 
@@ -309,7 +309,10 @@ def test_steps_between_two_parts_are_kept() -> None:
 def test_what_was_taken_over_can_be_given_up_until_it_steps():
     """As the ranks of a sharded model do, if one of them could not."""
     model, optimizer = made()
-    state, part = OptimizerState(model, optimizer, []), Part(pack(copy_state(*warmed())), first=True, last=True)
+    state, part = (
+        OptimizerState(model, optimizer, []),
+        StateFragment(pack(copy_state(*warmed())), first=True, last=True),
+    )
     assert state.take(part) == 3
     state.undo()
     assert not optimizer.state

@@ -10,12 +10,12 @@ from torch.utils.data import DataLoader, DistributedSampler, WeightedRandomSampl
 from anabranch.errors import UsageError
 from anabranch.job.optimizer.fixed_scaling import fixed_factors
 from anabranch.job.splitting import choose
-from anabranch.queue.protocol.messages import Recipe
+from anabranch.queue.protocol.messages import JobRecipe
 from anabranch.workers.sampling.order import BatchOrder
 from anabranch.workers.sampling.sources import DatasetSource
 
 DATA = list(range(22))
-RECIPE = Recipe(steps=12, batch=4, epoch_steps=6)
+RECIPE = JobRecipe(steps=12, batch=4, epoch_steps=6)
 LOADERS = {
     "shuffled": lambda: DataLoader(DATA, 4, shuffle=True),
     "own generator": lambda: DataLoader(DATA, 4, shuffle=True, generator=torch.Generator()),
@@ -39,7 +39,7 @@ def test_machines_with_different_seeds_agree_on_each_epoch(name):
 
 def test_a_dropped_last_batch_stays_dropped():
     order = BatchOrder(DataLoader(DATA, 4, drop_last=True), 1)
-    assert order.at(Recipe(steps=3, batch=8, epoch_steps=3), 0, np.arange(24)) == DATA[:20]
+    assert order.at(JobRecipe(steps=3, batch=8, epoch_steps=3), 0, np.arange(24)) == DATA[:20]
 
 
 def test_a_sampler_that_yields_only_one_ranks_part_is_refused():
@@ -83,12 +83,12 @@ def test_the_start_up_message_says_why_a_batch_samplers_batches_stay_whole():
     loader = DataLoader(DATA, batch_sampler=[[0, 1, 2], [3, 4]])
     source = DatasetSource(loader, BatchOrder(loader, 1), 0, 1, None)
     splitting = choose(source, 1, torch.nn.Linear(1, 1), "auto", True, whole_steps=False)
-    assert "the script forms its own micro-batches" in splitting.describe(Recipe(steps=2, batch=1), source.unit, 0)
+    assert "the script forms its own micro-batches" in splitting.describe(JobRecipe(steps=2, batch=1), source.unit, 0)
 
 
 def test_the_start_up_message_says_how_many_workers_can_split_a_batch_and_what_limits_them():
     loader = DataLoader(DATA, 32)
-    source, recipe = DatasetSource(loader, BatchOrder(loader, 1), 0, 1, None), Recipe(steps=1200, batch=32)
+    source, recipe = DatasetSource(loader, BatchOrder(loader, 1), 0, 1, None), JobRecipe(steps=1200, batch=32)
     limited = choose(source, 32, torch.nn.BatchNorm1d(1), "auto", True, whole_steps=False)
     assert limited.describe(recipe, "example", others=0) == (
         "training a job of 1,200 steps with a batch of 32. Up to 2 workers can split each batch "

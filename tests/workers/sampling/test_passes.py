@@ -10,14 +10,14 @@ import torch
 from torch.utils.data import DataLoader, RandomSampler, Sampler
 
 from anabranch.job.verification import check_order
-from anabranch.queue.protocol.messages import Recipe
+from anabranch.queue.protocol.messages import JobRecipe
 from anabranch.workers.sampling import passes
 from anabranch.workers.sampling.order import BatchOrder, is_stream
 from anabranch.workers.sampling.streams import StreamSource
 
 SIZE = 24
 DATA = list(range(SIZE))
-RECIPE = Recipe(steps=60, batch=4, epoch_steps=6, seed=7)
+RECIPE = JobRecipe(steps=60, batch=4, epoch_steps=6, seed=7)
 UNSEEDED = {
     "numpy": np.random.default_rng,
     "legacy numpy": np.random.RandomState,
@@ -156,7 +156,7 @@ class Watched(RandomSampler):
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", [None, 10**10 // 4])
 def test_a_huge_sampler_is_read_only_as_far_as_the_job_has_come(limit):
-    recipe = Recipe(steps=5000, batch=4, epoch_steps=10**10 // 4)
+    recipe = JobRecipe(steps=5000, batch=4, epoch_steps=10**10 // 4)
     listed = order_of(RandomSampler(DATA, replacement=True, num_samples=64))
     first, late = (order_of(Watched(DATA, replacement=True, num_samples=10**10), limit=limit) for _ in range(2))
     drawn = first.at(recipe, 7, np.arange(20_000))
@@ -170,7 +170,7 @@ def test_a_huge_sampler_is_read_only_as_far_as_the_job_has_come(limit):
 
 def test_a_long_pass_ends_without_its_dropped_last_batch():
     loader = DataLoader(DATA, 4, sampler=RandomSampler(DATA, replacement=True, num_samples=1003), drop_last=True)
-    recipe = Recipe(steps=126, batch=8, epoch_steps=126)
+    recipe = JobRecipe(steps=126, batch=8, epoch_steps=126)
     assert len(BatchOrder(loader, 1).at(recipe, 0, np.arange(1008))) == 1000
 
 
@@ -204,7 +204,7 @@ def test_a_sampler_without_a_length_is_a_stream_that_all_workers_read_alike():
         loader = DataLoader(DATA, 4, sampler=Lengthless())
         assert is_stream(loader)
         source = StreamSource(loader, 4, own_seed=None, limit=None)
-        source.begin(Recipe(steps=12, batch=1), 1)
+        source.begin(JobRecipe(steps=12, batch=1), 1)
         source.expect(np.arange(12))
         read.append(torch.cat(source.load()).tolist())
     assert read[0] == read[1]

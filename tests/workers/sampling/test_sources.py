@@ -7,12 +7,12 @@ import pytest
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, SequentialSampler
 
 from anabranch.errors import UsageError
-from anabranch.queue.protocol.messages import Recipe
+from anabranch.queue.protocol.messages import JobRecipe
 from anabranch.workers.sampling.order import BatchOrder
 from anabranch.workers.sampling.sources import DatasetSource
 from anabranch.workers.sampling.streams import Epoch, StreamSource
 
-RECIPE = Recipe(steps=9, batch=32, epoch_steps=3)
+RECIPE = JobRecipe(steps=9, batch=32, epoch_steps=3)
 
 
 def source_of(loader, least=1):
@@ -133,7 +133,7 @@ class Shuffled(IterableDataset):
 def stream(global_seed):
     random.seed(global_seed)
     source = StreamSource(DataLoader(Shuffled(), None), 1, own_seed=None, limit=None)
-    source.begin(Recipe(steps=9, batch=2), 1)
+    source.begin(JobRecipe(steps=9, batch=2), 1)
     return source
 
 

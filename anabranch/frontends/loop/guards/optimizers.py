@@ -11,7 +11,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from anabranch.frontends.loop.guards.script_line import script_line
-from anabranch.frontends.loop.step import Step
+from anabranch.frontends.loop.step import LoopStep
 from anabranch.job.refusal import refuse
 from anabranch.job.worker import JobWorker
 from anabranch.workers.model.tensors import plain_name, reshard, unwrapped
@@ -19,7 +19,7 @@ from anabranch.workers.model.tensors import plain_name, reshard, unwrapped
 
 class Optimizers:
     def __init__(
-        self, model: torch.nn.Module, worker: JobWorker, step: Callable[[], Step | None], stack: ExitStack
+        self, model: torch.nn.Module, worker: JobWorker, step: Callable[[], LoopStep | None], stack: ExitStack
     ) -> None:
         """`step` returns the step whose body is running."""
         self._model = unwrapped(model)
@@ -31,7 +31,7 @@ class Optimizers:
         synchronized: list[Any] = [one for name, one in named if one.requires_grad or plain_name(name) in names]
         synchronized += [one for one in self._ours.parameters() if one.requires_grad]
         self._synchronized = {id(one): one for one in synchronized}
-        self._first_steps: weakref.WeakKeyDictionary[Any, Step] = weakref.WeakKeyDictionary()
+        self._first_steps: weakref.WeakKeyDictionary[Any, LoopStep] = weakref.WeakKeyDictionary()
         self._made = 0
         stack.enter_context(register_optimizer_step_pre_hook(self._before_step))
         stack.enter_context(register_optimizer_step_post_hook(self._after_step))

@@ -12,8 +12,8 @@ from contextlib import contextmanager
 from operator import is_not
 from typing import Any
 
-from anabranch.frontends.loop.plan import Plan
-from anabranch.frontends.loop.step import Step
+from anabranch.frontends.loop.plan import LoopPlan
+from anabranch.frontends.loop.step import LoopStep
 from anabranch.identity.disclosure.values import decoded, encoded
 from anabranch.job.refusal import refuse
 from anabranch.job.worker import JobWorker
@@ -39,7 +39,7 @@ class Settings:
         wants_probe: Whether the last step should be rehearsed once more.
     """
 
-    def __init__(self, plan: Plan, worker: JobWorker) -> None:
+    def __init__(self, plan: LoopPlan, worker: JobWorker) -> None:
         self._worker = worker
         self._optimizers = worker.optimizer_step.optimizers
         self._parameters = list(plan.model.parameters())
@@ -104,7 +104,7 @@ class Settings:
 
     # --- a step -------------------------------------------------------------------------------------------
 
-    def begin(self, step: Step) -> None:
+    def begin(self, step: LoopStep) -> None:
         groups = self._groups()
         self._renewed = list(self._watched)
         self._assigned_before = self._assigned
@@ -120,7 +120,7 @@ class Settings:
         self._assigned = set()
         self._at_start, self._shape, self.wants_probe = self._marks, self.shape(), False
 
-    def end(self, step: Step) -> bool:
+    def end(self, step: LoopStep) -> bool:
         """Returns whether the step has changed which parameters are trained."""
         self.collect()
         changed = self._changed
@@ -145,7 +145,7 @@ class Settings:
         self._last = changed
         return shape != self._shape
 
-    def _compare(self, step: Step) -> None:
+    def _compare(self, step: LoopStep) -> None:
         self._probes += 1
         self._probed.update(self._last)
         for key, value in self._changed.items():
@@ -155,7 +155,7 @@ class Settings:
                     f"that step was repeated. Workers skip and repeat steps, so theirs would differ. {_FROM_THE_STEP}"
                 )
 
-    def _check_assignments(self, step: Step) -> None:
+    def _check_assignments(self, step: LoopStep) -> None:
         left = [key for key in self._watched if key not in self._assigned]
         for key in self._sudden.intersection(left) if step.follows else ():
             refuse(
@@ -168,7 +168,7 @@ class Settings:
         self._watched = {key: at for key, at in self._watched.items() if key in self._assigned}
         self._sudden = {key for key in self._sudden if step.number <= self._watched.get(key, -2) + 1}
 
-    def _reshaped(self, step: Step, shape: tuple[list[int], list[bool]]) -> None:
+    def _reshaped(self, step: LoopStep, shape: tuple[list[int], list[bool]]) -> None:
         if shape[0] != self._shape[0]:
             refuse(
                 f"the script changes its parameter groups in step {step.number:,}, which workers may skip or repeat: "

@@ -17,7 +17,7 @@ import torch
 from anabranch.frontends.loop.samples import on_host, sample
 from anabranch.frontends.loop.state.inventory import Inventory
 from anabranch.frontends.loop.state.variables import Path
-from anabranch.frontends.loop.step import Step
+from anabranch.frontends.loop.step import LoopStep
 from anabranch.identity.disclosure.references import References
 from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notes import is_rank_0
@@ -44,7 +44,7 @@ class _Average:
     lacking: int = 0  # updates; negative after repeated steps
 
 
-class Averages:
+class WeightAverages:
     """All ranks call `begin` and `end` around every step. `handover.py` repairs gaps of more than `most_skipped`."""
 
     def __init__(self, worker: JobWorker, inventory: Inventory, references: References, most_skipped: int) -> None:
@@ -56,7 +56,7 @@ class Averages:
         self._before: dict[Path, dict[str, torch.Tensor]] = {}
         self._trained = self._next = 0
 
-    def begin(self, step: Step) -> None:
+    def begin(self, step: LoopStep) -> None:
         if step.is_rehearsal:
             return
         skipped = step.number - self._next
@@ -69,7 +69,7 @@ class Averages:
                 path: {name: sample(own) for name, (own, _) in pairs.items()} for path, pairs in self._find().items()
             }
 
-    def end(self, step: Step) -> None:
+    def end(self, step: LoopStep) -> None:
         """Call this before a global update changes the weights."""
         if step.is_rehearsal or self._worker.finished:
             return

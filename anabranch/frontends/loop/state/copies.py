@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from anabranch.errors import UsageError
-from anabranch.frontends.loop.plan import Plan
+from anabranch.frontends.loop.plan import LoopPlan
 from anabranch.frontends.loop.samples import is_dense, on_host, overwrite, sample, spread
 from anabranch.frontends.loop.state.variables import Found, Path, Variables, shown
 from anabranch.queue.protocol.messages import pack, unpack
@@ -26,7 +26,7 @@ SAMPLED = 16  # tensors of each holder
 
 
 @dataclass
-class Holder:
+class TensorContainer:
     """A module, dictionary or list of tensors."""
 
     kind: str
@@ -67,17 +67,17 @@ def _paired(own: Tensors, model: Tensors) -> dict[str, str]:
     return dict(zip(own, model, strict=True))
 
 
-class Copies:
+class WeightCopies:
     """`synchronized` has the names of the run's tensors, once the worker has joined."""
 
-    def __init__(self, plan: Plan, variables: Variables) -> None:
+    def __init__(self, plan: LoopPlan, variables: Variables) -> None:
         self._plan = plan
         self._variables = variables
         self._trained = [name for name, one in _parameters(plan.model).items() if one.requires_grad]
         self.synchronized: Container[str] = ()
         self.weights: Tensors = {}  # the model's, as of the last search
 
-    def holders(self, found: Found) -> dict[Path, Holder]:
+    def holders(self, found: Found) -> dict[Path, TensorContainer]:
         model = self._plan.model
         reshard(model)
         parameters = _parameters(model)
@@ -104,8 +104,8 @@ class Copies:
                     holder.attributes = getattr(found[path[:2]], "__dict__", {})
         return holders
 
-    def _modules(self, found: Found, parameters: Tensors, buffers: Tensors) -> dict[Path, Holder]:
-        holders = dict[Path, Holder]()
+    def _modules(self, found: Found, parameters: Tensors, buffers: Tensors) -> dict[Path, TensorContainer]:
+        holders = dict[Path, TensorContainer]()
         covered = set[int]()
         ours = set(map(id, self.weights.values()))
         for path, module in found.items():
@@ -113,7 +113,7 @@ class Copies:
                 continue
             covered.update(map(id, module.modules()))
             if path == ("model",):
-                holders[path] = Holder("module", dict(self.weights), {})
+                holders[path] = TensorContainer("module", dict(self.weights), {})
                 continue
             own = _parameters(module)
             theirs = _buffers(module)
@@ -122,10 +122,10 @@ class Copies:
             originals = _paired(own, parameters) or _paired(others, parameters)
             if originals:
                 originals |= _paired(dict(list(theirs.items())[len(theirs) - len(buffers) :]), buffers)
-            holders[path] = Holder("module", own | theirs, originals, module.__dict__ if originals else {})
+            holders[path] = TensorContainer("module", own | theirs, originals, module.__dict__ if originals else {})
         return holders
 
-    def _container(self, value: Any, orders: list[Tensors]) -> Holder | None:
+    def _container(self, value: Any, orders: list[Tensors]) -> TensorContainer | None:
         items = dict.values(value) if isinstance(value, dict) else value
         if not 0 < len(items) <= 8 * len(self.weights) or not all(isinstance(one, torch.Tensor) for one in items):
             return None
@@ -134,7 +134,7 @@ class Copies:
             originals = next(filter(None, (_paired(tensors, order) for order in orders)), {})
             if not originals:
                 return None
-            return Holder("list", tensors, originals)
+            return TensorContainer("list", tensors, originals)
         tensors = {key: one for key, one in value.items() if isinstance(key, str)}
         originals = {
             key: name
@@ -145,21 +145,21 @@ class Copies:
         originals = originals or _paired(tensors, orders[0])
         if not originals:
             return None
-        return Holder("dict", tensors, originals)
+        return TensorContainer("dict", tensors, originals)
 
-    def sample(self, holder: Holder, *, of_model: bool = False) -> torch.Tensor:
+    def sample(self, holder: TensorContainer, *, of_model: bool = False) -> torch.Tensor:
         """Sample a copy where the model is trained, or the model at the same places."""
         own = {original: name for name, original in holder.originals.items()}
         names = spread([name for name in self._trained if name in own] or list(own), SAMPLED)
         return on_host([sample(self.weights[name] if of_model else holder.tensors[own[name]]) for name in names])
 
-    def pairs(self, holder: Holder) -> list[tuple[torch.Tensor, torch.Tensor]]:
+    def pairs(self, holder: TensorContainer) -> list[tuple[torch.Tensor, torch.Tensor]]:
         """Return each tensor of a copy with the model's."""
         return [(holder.tensors[name], self.weights[original]) for name, original in holder.originals.items()]
 
     # --- transfer -----------------------------------------------------------------------------------------
 
-    def packed(self, holder: Holder, *, only_buffers: bool) -> bytes:
+    def packed(self, holder: TensorContainer, *, only_buffers: bool) -> bytes:
         """Leave out what every worker has, such as a frozen base model."""
         entries = dict[str, Any]()
         trained = set(self._trained)

@@ -15,7 +15,7 @@ from typing import Any
 
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.frontends.loop.samples import overwrite
-from anabranch.frontends.loop.state.inventory import Entry, Inventory
+from anabranch.frontends.loop.state.inventory import Inventory, VariableEntry
 from anabranch.frontends.loop.state.variables import Path, Variables, shown
 from anabranch.identity.disclosure.references import References
 from anabranch.job.refusal import refuse
@@ -81,7 +81,7 @@ class Handover:
         """All ranks call this with the kept holders of a record that they replay, and whether each accumulates."""
         for path, accumulates in holders:
             self._is_waiting = True
-            entry = self._entries.setdefault(self._revealed(path), Entry())
+            entry = self._entries.setdefault(self._revealed(path), VariableEntry())
             if not entry.is_moving:
                 entry.lacks = step
                 entry.has_gap = True
@@ -158,7 +158,7 @@ class Handover:
                 self._claimed.add(number)
                 facts.propose(f"donor {number}", self._name)
 
-    def _can_answer(self, entry: Entry, step: int, needed: int, missed: int) -> bool:
+    def _can_answer(self, entry: VariableEntry, step: int, needed: int, missed: int) -> bool:
         stored = sum(time.monotonic() - at < ANSWER_TTL_S for at in self._answered_at)
         return self._as_of(entry, step) >= needed and entry.missed < max(1, missed) and stored < ANSWERS
 
@@ -167,7 +167,7 @@ class Handover:
             self._announced.add(path)
             self._worker.facts.append(MOVING, self._hidden(path))
 
-    def _as_of(self, entry: Entry, step: int) -> int:
+    def _as_of(self, entry: VariableEntry, step: int) -> int:
         if entry.is_moving:
             return step
         if entry.lacks is None:
@@ -286,7 +286,7 @@ class Handover:
             return None
         return facts.attachments.download(found[0])
 
-    def _check_complete(self, path: Path, entry: Entry) -> None:
+    def _check_complete(self, path: Path, entry: VariableEntry) -> None:
         name = shown(path)
         holder = self._inventory.holders().get(path)
         if not self._worker.has_trained and (entry.lacks is not None or not self._worker.facts.are_shared):

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 import torch
 
 from anabranch.errors import UsageError
-from anabranch.frontends.loop.plan import Plan
+from anabranch.frontends.loop.plan import LoopPlan
 from anabranch.frontends.loop.samples import distance, on_host, overwrite, preserved, sample, spread
-from anabranch.frontends.loop.state.copies import SAMPLED, Copies, Holder
+from anabranch.frontends.loop.state.copies import SAMPLED, TensorContainer, WeightCopies
 from anabranch.frontends.loop.state.variables import Found, Path, Variables, shown
 from anabranch.job.refusal import refuse
 
@@ -22,7 +22,7 @@ ROUNDING = 0.01  # the relative change that casting a frozen module, or merging 
 
 
 @dataclass
-class Entry:
+class VariableEntry:
     is_moving: bool = False
     has_changed: bool = False  # on this worker
     has_trained_parameters: bool = False  # It is no copy, and more than its buffers have changed.
@@ -41,9 +41,9 @@ class Inventory:
         unrecorded: The kept holders that have changed since the last record.
     """
 
-    def __init__(self, plan: Plan, variables: Variables) -> None:
+    def __init__(self, plan: LoopPlan, variables: Variables) -> None:
         self._variables = variables
-        self.copies = Copies(plan, variables)
+        self.copies = WeightCopies(plan, variables)
         holders = self.holders()
         for number, average in enumerate(plan.averages):
             own = [one for path, one in holders.items() if path[:2] == ("ema", number) and one.originals]
@@ -56,7 +56,7 @@ class Inventory:
                 raise UsageError(
                     "ema: workers cannot exchange the average of a sharded model, so use DDP or no average"
                 )
-        self.entries = {path: Entry() for path, one in holders.items() if path[0] == "ema" and one.originals}
+        self.entries = {path: VariableEntry() for path, one in holders.items() if path[0] == "ema" and one.originals}
         self.unrecorded: set[Path] = set()
         self._new = {_identity(one) for one in holders.values() if self.equals_model(one)}
         self._outdated: set[Path] = set()  # new copies of weights that the run's have replaced
@@ -64,10 +64,10 @@ class Inventory:
         self._parameters: dict[Path, tuple[int, torch.Tensor]] = {}  # of modules that are no copies
         self._weights: list[torch.Tensor] = []  # samples of the model at the last look
 
-    def holders(self) -> dict[Path, Holder]:
+    def holders(self) -> dict[Path, TensorContainer]:
         return self.copies.holders(self._variables.find())
 
-    def equals_model(self, holder: Holder) -> bool:
+    def equals_model(self, holder: TensorContainer) -> bool:
         own = self.copies.sample(holder)
         weights = self.copies.sample(holder, of_model=True)
         return bool(holder.originals) and _is_copy(own, weights)
@@ -87,12 +87,12 @@ class Inventory:
             if _identity(holder) in self._new and (is_late or is_far):
                 self._outdated.add(path)
 
-    def set_moving(self, path: Path) -> Entry:
+    def set_moving(self, path: Path) -> VariableEntry:
         if path in self._outdated and (holder := self.holders().get(path)):
             self._outdated.remove(path)
             overwrite(self.copies.pairs(holder))
             self._samples[path] = self._sample(holder)
-        entry = self.entries.setdefault(path, Entry())
+        entry = self.entries.setdefault(path, VariableEntry())
         entry.is_moving = True
         return entry
 
@@ -105,12 +105,12 @@ class Inventory:
                     self._parameters[path] = id(found[path]), _sample_of(holder, parameters=True)
         self._outdated -= {only}
 
-    def _sample(self, holder: Holder) -> torch.Tensor:
+    def _sample(self, holder: TensorContainer) -> torch.Tensor:
         if holder.originals:
             return self.copies.sample(holder)
         return _sample_of(holder, parameters=False)
 
-    def look(self, found: Found, step: int, *, after_steps: bool) -> dict[Path, Holder]:
+    def look(self, found: Found, step: int, *, after_steps: bool) -> dict[Path, TensorContainer]:
         """Note what has changed since the last look, either in ordinary steps or at a point that gets a record."""
         holders = self.copies.holders(found)
         before = self._samples
@@ -132,7 +132,7 @@ class Inventory:
             if after_steps:
                 entry = self.set_moving(path)
             else:
-                entry = self.entries.setdefault(path, Entry())
+                entry = self.entries.setdefault(path, VariableEntry())
             entry.has_changed = True
             if entry.is_moving and not holder.is_sendable:
                 refuse(
@@ -145,7 +145,7 @@ class Inventory:
                 entry.lacks = step if entry.has_gap and entry.accumulates else None
         return holders
 
-    def _is_trained(self, path: Path, holder: Holder, *, after_steps: bool) -> bool:
+    def _is_trained(self, path: Path, holder: TensorContainer, *, after_steps: bool) -> bool:
         identity, before = self._parameters[path]
         now = _sample_of(holder, parameters=True)
         if before.shape != now.shape or distance(before, now) <= ROUNDING:
@@ -157,7 +157,7 @@ class Inventory:
                 "would have its own. Pass share one module that contains them all, such as a torch.nn.ModuleList, "
                 "and name those that need no gradients with also_sync="
             )
-        self.entries.setdefault(path, Entry()).has_trained_parameters = True
+        self.entries.setdefault(path, VariableEntry()).has_trained_parameters = True
         return True
 
     def preserved(self) -> Callable[[], None]:
@@ -185,11 +185,11 @@ class Inventory:
         return restore
 
 
-def _identity(holder: Holder) -> int:
+def _identity(holder: TensorContainer) -> int:
     return id(next(iter(holder.tensors.values())))
 
 
-def _sample_of(holder: Holder, *, parameters: bool) -> torch.Tensor:
+def _sample_of(holder: TensorContainer, *, parameters: bool) -> torch.Tensor:
     chosen = [one for one in holder.tensors.values() if isinstance(one, torch.nn.Parameter) == parameters]
     return on_host([sample(one) for one in spread(chosen, SAMPLED)])
 

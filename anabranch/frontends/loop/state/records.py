@@ -11,15 +11,15 @@ import zlib
 from typing import Any
 
 from anabranch.frontends.loop.guards.settings import Settings
-from anabranch.frontends.loop.plan import Plan
+from anabranch.frontends.loop.plan import LoopPlan
 from anabranch.frontends.loop.schedules import Schedules
-from anabranch.frontends.loop.state.copies import Holder
+from anabranch.frontends.loop.state.copies import TensorContainer
 from anabranch.frontends.loop.state.files import Files
 from anabranch.frontends.loop.state.handover import Handover
 from anabranch.frontends.loop.state.inventory import Inventory
 from anabranch.frontends.loop.state.values import Values, complete, device_of
 from anabranch.frontends.loop.state.variables import Found, Path, Variables, shown
-from anabranch.frontends.loop.step import Step
+from anabranch.frontends.loop.step import LoopStep
 from anabranch.identity.disclosure.references import References, is_reference
 from anabranch.identity.disclosure.values import described_state, restore_state
 from anabranch.job.worker import JobWorker
@@ -35,17 +35,17 @@ NAMED = 8  # variables in a message
 _SETTINGS = ("optimizer", "scheduler", "ema")  # A site with its own data describes only these.
 
 
-def plain_state(plan: Plan, holders: dict[Path, Holder]) -> Any:
+def plain_state(plan: LoopPlan, holders: dict[Path, TensorContainer]) -> Any:
     """Describe `state` without the copies of the weights, which are sent separately."""
     return described_state(plan.state, {path: one.tensors.values() for path, one in holders.items()})
 
 
-class Records:
+class StepRecords:
     _values: Values
 
     def __init__(
         self,
-        plan: Plan,
+        plan: LoopPlan,
         worker: JobWorker,
         schedules: Schedules,
         settings: Settings,
@@ -92,13 +92,13 @@ class Records:
 
     # --- a worker that passes a point ---------------------------------------------------------------------
 
-    def look(self, step: int, found: Found | None = None) -> dict[Path, Holder]:
+    def look(self, step: int, found: Found | None = None) -> dict[Path, TensorContainer]:
         """Call this where ordinary steps begin or end, so that each change is charged to the right part."""
         after_steps = self._has_stepped
         self._has_stepped = False
         return self._inventory.look(found or self._variables.find(), step, after_steps=after_steps)
 
-    def begin_step(self, step: Step) -> None:
+    def begin_step(self, step: LoopStep) -> None:
         if step.is_marked or (step.is_probe and self._has_stepped):
             self.look(step.number)
         self._has_stepped = not step.is_marked

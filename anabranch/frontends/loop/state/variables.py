@@ -23,11 +23,11 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
-from anabranch.frontends.loop.plan import Plan
+from anabranch.frontends.loop.plan import LoopPlan
 from anabranch.identity.captured_values import attributes, slots
 from anabranch.identity.disclosure.references import DictKey, is_reference
 from anabranch.identity.disclosure.values import MOST_ITEMS
-from anabranch.identity.names import Names, names_in, project_names
+from anabranch.identity.names import SourceNames, names_in, project_names
 from anabranch.workers.model.optimizer_copies import inner
 from anabranch.workers.model.tensors import unwrapped
 
@@ -45,7 +45,7 @@ _MODULE_INTERNALS = frozenset(vars(torch.nn.Module())) - {"training"}
 class Variables:
     """`frame` contains the loop, or else it consumes the `generator` that does."""
 
-    def __init__(self, plan: Plan, frame: FrameType) -> None:
+    def __init__(self, plan: LoopPlan, frame: FrameType) -> None:
         self._plan = plan
         self.frame = frame
         self.generator: FrameType | None = None
@@ -70,7 +70,7 @@ class Variables:
         return self._file
 
     @property
-    def names(self) -> Names:
+    def names(self) -> SourceNames:
         return project_names(self.file)
 
     def dictionary_keys(self) -> set[str]:

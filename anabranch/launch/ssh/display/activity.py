@@ -18,7 +18,7 @@ NOTE_LENGTH = 60
 
 
 @dataclass
-class Task:
+class MachineTask:
     stage: MachineStage
     subject: str
     note: str = ""  # the latest sign of progress
@@ -31,20 +31,20 @@ class Task:
         return self.subject
 
 
-class Activity:
+class MachineActivity:
     def __init__(self, hide_secrets: Callable[[str], str] = str) -> None:
         self._hide_secrets = hide_secrets
-        self._tasks: list[Task] = []
+        self._tasks: list[MachineTask] = []
 
     @property
-    def current(self) -> Task | None:
+    def current(self) -> MachineTask | None:
         if not self._tasks:
             return None
         return self._tasks[-1]
 
     @contextmanager
-    def doing(self, stage: MachineStage, subject: str = "") -> Iterator[Task]:
-        task = Task(stage, subject)
+    def doing(self, stage: MachineStage, subject: str = "") -> Iterator[MachineTask]:
+        task = MachineTask(stage, subject)
         self._tasks.append(task)
         try:
             yield task

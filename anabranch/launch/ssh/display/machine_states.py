@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Iterable
 
-from anabranch.launch.ssh.machines.machine_setup import Site
+from anabranch.launch.ssh.machines.machine_setup import MachineSetup
 from anabranch.launch.ssh.plan.project import counted
-from anabranch.launch.ssh.workers.worker import Worker
+from anabranch.launch.ssh.workers.worker import RemoteWorker
 from anabranch.queue.protocol.host import MachineStage, MachineState
 
 
@@ -20,7 +20,7 @@ class Board:
         self._idle[machine] = (stage, reason)
 
     def describe(
-        self, sites: Iterable[Site], workers: Collection[Worker], joined: Collection[str]
+        self, sites: Iterable[MachineSetup], workers: Collection[RemoteWorker], joined: Collection[str]
     ) -> list[MachineState]:
         """`joined` names the workers that are in the run."""
         now = time.monotonic()
@@ -42,7 +42,7 @@ class Board:
         return states
 
 
-def _of_workers(workers: list[Worker], joined: Collection[str]) -> tuple[MachineStage, str]:
+def _of_workers(workers: list[RemoteWorker], joined: Collection[str]) -> tuple[MachineStage, str]:
     states = {worker.state for worker in workers}
     training = [worker for worker in workers if worker.state == "running" and worker.name in joined]
     if training and len(workers) > 1:

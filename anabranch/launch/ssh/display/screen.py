@@ -25,7 +25,7 @@ MOST_ROWS = 12
 _MOVES = re.compile(r"\x1b\[\d*[A-K]|\x1b\[\?25[hl]")
 
 
-class Lines:
+class LineSplitter:
     """Cuts output into lines, without a script's own progress bars, which the log keeps."""
 
     def __init__(self) -> None:

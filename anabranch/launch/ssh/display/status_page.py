@@ -14,7 +14,7 @@ from importlib import import_module
 
 from anabranch.errors import AnabranchError
 from anabranch.host.run_setup.run_directory import RunDirectory
-from anabranch.launch.ssh.launch_folder import Record
+from anabranch.launch.ssh.launch_folder import LaunchFolder
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.host import MACHINES_ANNOUNCED, Announcement, MachineState
 from anabranch.queue.protocol.keys import Keys
@@ -28,7 +28,9 @@ _LOOK_S = 0.2  # for a host that is starting
 
 
 async def announce(
-    record: Record, current_url: Callable[[], Awaitable[RunUrl | None]], machines: Callable[[], list[MachineState]]
+    record: LaunchFolder,
+    current_url: Callable[[], Awaitable[RunUrl | None]],
+    machines: Callable[[], list[MachineState]],
 ) -> None:
     """Run until cancelled. The host may be absent, fail or change at any time."""
     is_own_host = not record.plan().url
@@ -58,7 +60,7 @@ async def announce(
         _store(record, None)
 
 
-def _store(record: Record, url: RunUrl | None) -> None:
+def _store(record: LaunchFolder, url: RunUrl | None) -> None:
     try:
         if url is None:
             (record.path / URL_FILE).unlink(missing_ok=True)

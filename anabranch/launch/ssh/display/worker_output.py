@@ -8,10 +8,10 @@ from collections import deque
 from pathlib import PurePosixPath
 
 from anabranch.launch.ssh.machines.environment import OTHER_WAYS
-from anabranch.launch.ssh.machines.machine_setup import Launch, Site
+from anabranch.launch.ssh.machines.machine_setup import Launch, MachineSetup
 from anabranch.launch.ssh.machines.remote_process import RECENT_LINES
 from anabranch.launch.ssh.plan.project import some
-from anabranch.launch.ssh.workers.worker import Worker
+from anabranch.launch.ssh.workers.worker import RemoteWorker
 
 TAIL_LINES = 10  # of a script that has failed without a traceback
 _TRACEBACK = "Traceback (most recent call last)"
@@ -21,12 +21,12 @@ class Reporter:
     def __init__(self, launch: Launch) -> None:
         self._launch = launch
         self._screen = launch.screen
-        self._shown: Worker | None = None
+        self._shown: RemoteWorker | None = None
         self._printed = deque[str](maxlen=5 * RECENT_LINES)
         self._of_errors: set[str] = set()  # lines that another worker need not repeat
         self._of_gpus: set[str] = set()  # the machines whose unusable GPU has been named
 
-    def line(self, worker: Worker, line: str) -> None:
+    def line(self, worker: RemoteWorker, line: str) -> None:
         if self._shown is None or self._shown.state not in ("running", "finished"):
             if self._shown is not worker:
                 self._screen.say(
@@ -40,7 +40,7 @@ class Reporter:
         self._printed.append(line)
         self._screen.output(line)
 
-    def ended(self, worker: Worker) -> None:
+    def ended(self, worker: RemoteWorker) -> None:
         if worker.state == "lost":
             self._screen.say(f"{worker.name} cannot be used: {worker.problem}")
         elif worker.state == "unfinished":
@@ -63,7 +63,7 @@ class Reporter:
                 for hint in self._hints(worker, error):
                     self._screen.say(hint)
 
-    def _hints(self, worker: Worker, error: list[str]) -> list[str]:
+    def _hints(self, worker: RemoteWorker, error: list[str]) -> list[str]:
         """Name what the script has here but not on the machine, since any of it may explain the failure."""
         project = self._launch.project
         plan = self._launch.plan
@@ -96,7 +96,7 @@ class Reporter:
             )
         return hints
 
-    def unusable_gpu(self, site: Site, *, trains: bool) -> None:
+    def unusable_gpu(self, site: MachineSetup, *, trains: bool) -> None:
         if site.name in self._of_gpus:
             return
         self._of_gpus.add(site.name)
@@ -109,7 +109,7 @@ class Reporter:
             remedy += ". --extra chooses among the lock's builds, and with `--packages installed` uv chooses one"
         site.say(f"{site.gpu_problem}, {outcome}. {remedy}")
 
-    def results_from(self, worker: Worker) -> None:
+    def results_from(self, worker: RemoteWorker) -> None:
         """Its last notes may concern its files."""
         if worker.restarts:
             self._screen.say(

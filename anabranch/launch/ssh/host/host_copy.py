@@ -22,7 +22,7 @@ from anabranch.checkpoints.location import MANIFEST
 from anabranch.errors import MachineFailed
 from anabranch.launch.ssh.host.routes import read_news
 from anabranch.launch.ssh.machines.machine import write
-from anabranch.launch.ssh.machines.machine_setup import Site
+from anabranch.launch.ssh.machines.machine_setup import MachineSetup
 from anabranch.launch.ssh.remote import host_files
 
 SPARE_BYTES = 200e6  # of this machine's disk, which a copy leaves free
@@ -34,7 +34,7 @@ class HostCopy:
         self._folder = folder
         self._link = folder / _COPY
 
-    async def update(self, site: Site, run: str, is_wanted: Callable[[], bool]) -> None:
+    async def update(self, site: MachineSetup, run: str, is_wanted: Callable[[], bool]) -> None:
         """Copy what is needed of the run directory `run`. If this fails or is given up, the previous copy stays."""
         new = self._folder / f"{_COPY}-{secrets.token_hex(4)}"
         try:

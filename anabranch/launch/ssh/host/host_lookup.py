@@ -7,7 +7,7 @@ from pathlib import Path
 
 from anabranch.errors import UsageError
 from anabranch.launch.ssh.display.status_page import URL_FILE
-from anabranch.launch.ssh.launch_folder import Plan, Record
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.queue.client.url import RunUrl
 
 _RUN_DIRECTORY = Path("host", "run")  # of a host that runs on this machine
@@ -16,7 +16,7 @@ _COPY = Path("host", "copy")  # of a remote host's latest checkpoint (`host_copy
 
 def newest_launch(project: Path) -> str:
     """Return the folder of the project's newest launch, or "". One whose launcher is running comes first."""
-    records = Record.all_in(project)
+    records = LaunchFolder.all_in(project)
     if not records:
         return ""
     return str(next((one for one in records if one.has_launcher()), records[0]))
@@ -27,7 +27,7 @@ def host_of(folder: Path) -> str:
 
     Raises `UsageError` with the remedy if the host cannot be reached.
     """
-    record = Record(folder.absolute())
+    record = LaunchFolder(folder.absolute())
     has_launcher = record.has_launcher()
     announced = None
     if has_launcher:  # A launcher that was killed has left its file behind.
@@ -52,7 +52,7 @@ def _url_in(file: Path) -> RunUrl | None:
     return None
 
 
-def _why_unreachable(plan: Plan, folder: Path) -> str:
+def _why_unreachable(plan: LaunchPlan, folder: Path) -> str:
     if plan.state == "finished":
         if plan.url:
             return "is finished, and the script's files are in the project. To reach its host, give the run's URL"

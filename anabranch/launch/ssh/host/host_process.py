@@ -21,8 +21,8 @@ from anabranch.host.services import local_socket
 from anabranch.launch.ssh.host.routes import free_port
 from anabranch.launch.ssh.machines.environment import Installation
 from anabranch.launch.ssh.machines.machine import DISK_FULL, LOCAL
-from anabranch.launch.ssh.machines.machine_setup import Launch, Site
-from anabranch.launch.ssh.machines.remote_process import HEALTHY_S, RESTARTS, SETTLE_S, Exit, Program, Start
+from anabranch.launch.ssh.machines.machine_setup import Launch, MachineSetup
+from anabranch.launch.ssh.machines.remote_process import HEALTHY_S, RESTARTS, SETTLE_S, Exit, RemoteProcess, Start
 from anabranch.queue.client.url import RunUrl
 
 NAME = "the-host"
@@ -38,12 +38,12 @@ _ROUTINE = re.compile(
 )
 
 
-class HostProgram:
+class HostProcess:
     """`site` is None for the launching machine. With `may_run`, another launcher may have started the host."""
 
-    def __init__(self, launch: Launch, site: Site | None, *, may_run: bool = False) -> None:
+    def __init__(self, launch: Launch, site: MachineSetup | None, *, may_run: bool = False) -> None:
         self._launch = launch
-        self.site = site or Site(launch, NAME, LOCAL)
+        self.site = site or MachineSetup(launch, NAME, LOCAL)
         self.is_remote = not self.site.machine.is_local
         self.own: RunUrl | None = None  # as the host has written it
         self.here: RunUrl | None = None  # for this machine, unless the host's forwards no ports
@@ -52,7 +52,7 @@ class HostProgram:
         self._is_here = site is None
         # A log holds one keeper's output, and the host may move here.
         log_name = f"{NAME}.{self.site.name}" if self.is_remote else NAME
-        self._program = Program(launch, self.site, log_name, self._read)
+        self._program = RemoteProcess(launch, self.site, log_name, self._read)
         self._folder = "run" if site is None else f"run-{launch.plan.id}"
         self._may_run = may_run
         self._has_begun = may_run or launch.plan.state != "starting"

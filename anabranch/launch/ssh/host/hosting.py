@@ -26,8 +26,8 @@ from anabranch.errors import ConnectionLost, MachineFailed, ServerError, UsageEr
 from anabranch.host.run_setup.run_directory import LOOPBACK, RunDirectory
 from anabranch.launch.ssh.host import routes
 from anabranch.launch.ssh.host.host_copy import HostCopy
-from anabranch.launch.ssh.host.host_process import HostProgram
-from anabranch.launch.ssh.machines.machine_setup import Launch, Site
+from anabranch.launch.ssh.host.host_process import HostProcess
+from anabranch.launch.ssh.machines.machine_setup import Launch, MachineSetup
 from anabranch.launch.ssh.machines.remote_process import SETTLE_S
 from anabranch.launch.ssh.remote import host_files
 from anabranch.queue.client.url import RunUrl
@@ -78,7 +78,7 @@ class Hosting:
     async def end(self, *, stops: bool) -> None:
         """Stop the host, or only stop following it."""
 
-    async def _direct(self, site: Site, url: RunUrl) -> RunUrl | None:
+    async def _direct(self, site: MachineSetup, url: RunUrl) -> RunUrl | None:
         host, port = url.hosts[0]
         if site.machine.is_local:
             return url
@@ -86,7 +86,7 @@ class Hosting:
             return url
         return None
 
-    async def route(self, site: Site) -> tuple[RunUrl, bool]:
+    async def route(self, site: MachineSetup) -> tuple[RunUrl, bool]:
         """Return a machine's URL, and whether it leads through the launcher's SSH connection."""
         url = await self.url()
         if url.gateway or len(url.hosts) != 1 or (url.server.startswith("rediss") and not url.cert):
@@ -105,7 +105,7 @@ class Hosting:
 class OwnHosting(Hosting):
     """Runs `anabranch up` here or on one of the machines, and starts it again if it is needed again."""
 
-    def __init__(self, launch: Launch, sites: Mapping[str, Site], *, attaches: bool) -> None:
+    def __init__(self, launch: Launch, sites: Mapping[str, MachineSetup], *, attaches: bool) -> None:
         super().__init__(launch)
         self._plan = launch.plan
         self._sites = sites
@@ -113,7 +113,7 @@ class OwnHosting(Hosting):
         self._copy = HostCopy(self._folder)
         if (self._folder / _MOVED).exists():  # The same command may name the lost machine with --host-on.
             self._place_on("")
-        self._host = HostProgram(launch, sites.get(self._plan.host_on), may_run=attaches)
+        self._host = HostProcess(launch, sites.get(self._plan.host_on), may_run=attaches)
         self._chooses = self._plan.chooses_host and self._plan.state == "starting" and not attaches
         self._measured = asyncio.Event()
         self._has_left_here = False  # This launcher has given the host to a machine.
@@ -121,7 +121,7 @@ class OwnHosting(Hosting):
         self._task: asyncio.Task[None] | None = None
         self._others: list[asyncio.Task[Any]] = []
         self._retiring: asyncio.Task[None] | None = None  # ends the host here that has given way
-        self._routed: dict[str, Site] = {}  # the machines that have the host's URL
+        self._routed: dict[str, MachineSetup] = {}  # the machines that have the host's URL
         self._recalls: dict[str, asyncio.Task[None]] = {}  # Each ends a machine's workers of the former host.
         self._compiling: set[str] = set()  # the machines that were asked to
         self._said: set[str] = set()
@@ -171,7 +171,7 @@ class OwnHosting(Hosting):
             self._said.add(text)
             self._launch.screen.say(text)
 
-    async def route(self, site: Site) -> tuple[RunUrl, bool]:
+    async def route(self, site: MachineSetup) -> tuple[RunUrl, bool]:
         if self._has_left_here and site.name not in self._compiling:
             self._compiling.add(site.name)
             self._spawn(_compile_kernels(site), f"compile the kernels on {site.name}")
@@ -185,7 +185,7 @@ class OwnHosting(Hosting):
                 self._routed[site.name] = site
                 return found
 
-    async def _direct(self, site: Site, url: RunUrl) -> RunUrl | None:
+    async def _direct(self, site: MachineSetup, url: RunUrl) -> RunUrl | None:
         host = self._host
         own = host.own or url
         port = own.hosts[0][1]
@@ -276,11 +276,11 @@ class OwnHosting(Hosting):
             f"the host runs on {chosen.machine}: {chosen.reason}. --host-on local keeps it on this machine"
         )
         self._place_on(chosen.machine)
-        self._host = HostProgram(self._launch, self._sites[chosen.machine])
+        self._host = HostProcess(self._launch, self._sites[chosen.machine])
         self._has_left_here = True
         return True
 
-    def _prepare(self, site: Site) -> asyncio.Task[bool]:
+    def _prepare(self, site: MachineSetup) -> asyncio.Task[bool]:
         return self._spawn(_is_ready(site), f"prepare {site.name}")
 
     async def _run_remotely(self, *, is_ready: bool) -> str:
@@ -332,7 +332,7 @@ class OwnHosting(Hosting):
         """Run the host here from now on."""
         self._is_settled = False
         self._launch.screen.say(f"{problem}. The host moves to this machine")
-        self._host = HostProgram(self._launch, None)
+        self._host = HostProcess(self._launch, None)
         for name, site in self._routed.items():
             self._recalls[name] = self._spawn(_recall(site), f"end the workers of {name}")
         if self._retiring is not None:
@@ -355,7 +355,7 @@ class OwnHosting(Hosting):
 
     # --- a remote host's progress -------------------------------------------------------------------------
 
-    async def _note_progress(self, host: HostProgram) -> None:
+    async def _note_progress(self, host: HostProcess) -> None:
         while True:
             await asyncio.sleep(STATUS_S)
             if not host.is_up or (host.here is None and self._plan.state != "starting"):
@@ -368,7 +368,7 @@ class OwnHosting(Hosting):
                 with suppress(UsageError):  # The disk is full.
                     RunDirectory(self._folder).write(_REACHED, str(_step(status)))
 
-    async def _keep_copy(self, host: HostProgram) -> None:
+    async def _keep_copy(self, host: HostProcess) -> None:
         def is_wanted() -> bool:
             return self._plan.state == "training" and not self._is_ending
 
@@ -394,7 +394,7 @@ class OwnHosting(Hosting):
                     self._launch.screen.say(f"the host's checkpoint cannot be copied to this machine: {error}")
                 has_warned = True
             except (MachineFailed, asyncio.IncompleteReadError, zlib.error):
-                pass  # `HostProgram` notices a lost connection, and the next copy begins anew.
+                pass  # `HostProcess` notices a lost connection, and the next copy begins anew.
             copied_in_s = time.monotonic() - began
 
 
@@ -410,7 +410,7 @@ def lost_work(restored: int | None, reached: int) -> str:
     return text
 
 
-async def _restored_step(host: HostProgram) -> int:
+async def _restored_step(host: HostProcess) -> int:
     """The step includes the unmerged work of the checkpoint's workers, until the host has given them up."""
     host.is_quiet = True
     give_up_at = math.inf
@@ -425,7 +425,7 @@ async def _restored_step(host: HostProgram) -> int:
             return _step(status)
 
 
-async def _has_merged(host: HostProgram) -> bool:
+async def _has_merged(host: HostProcess) -> bool:
     """Without a forwarded port, no checkpoint is asked for, so the answer does not matter."""
     return host.here is None or bool((await host.status()).get("tokens"))
 
@@ -434,26 +434,26 @@ def _step(status: Mapping[str, Any]) -> int:
     return int((status.get("job") or {}).get("step") or 0)
 
 
-async def _is_ready(site: Site) -> bool:
+async def _is_ready(site: MachineSetup) -> bool:
     with suppress(MachineFailed):  # Its worker reports that.
         await site.ready()
         return True
     return False
 
 
-async def _compile_kernels(site: Site) -> None:
+async def _compile_kernels(site: MachineSetup) -> None:
     """Fill numba's cache while the scripts load. A new installation would otherwise hold up the first merge."""
     with suppress(MachineFailed):  # The host and the workers compile whatever is missing.
         await site.machine.run(site.installation.command("anabranch.merge.kernels.compiled"))
 
 
-async def _retire(host: HostProgram, running: asyncio.Task[None]) -> None:
+async def _retire(host: HostProcess, running: asyncio.Task[None]) -> None:
     """End a host that has had no workers."""
     await host.stop()
     await end_tasks(running)
 
 
-async def _recall(site: Site) -> None:
+async def _recall(site: MachineSetup) -> None:
     """End a machine's workers, which would wait for the former host forever. The launcher starts them again."""
     while True:
         try:

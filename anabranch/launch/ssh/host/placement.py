@@ -39,7 +39,7 @@ class Candidate:
 
 
 @dataclass(frozen=True)
-class Placement:
+class HostPlacement:
     machine: str  # or "" for the launching machine
     reason: str
 
@@ -49,17 +49,19 @@ def is_fast(links: Mapping[str, Link]) -> bool:
     return _seconds_here(links) <= UPDATE_BYTES / ENOUGH_BYTES_PER_S
 
 
-def decide(links: Mapping[str, Link], candidates: Collection[Candidate], *, trains_here: bool = False) -> Placement:
+def decide(
+    links: Mapping[str, Link], candidates: Collection[Candidate], *, trains_here: bool = False
+) -> HostPlacement:
     """`links` has the other machines that train, which include the candidates."""
     if is_fast(links):
-        return Placement("", "this machine's links are fast")
+        return HostPlacement("", "this machine's links are fast")
     usable = [one for one in candidates if one.forwards_ports]
     if not usable:
-        return Placement("", "no machine that is ready forwards ports")
+        return HostPlacement("", "no machine that is ready forwards ports")
     best = min(usable, key=lambda one: _seconds_on(one, links, trains_here))
     if CLEARLY * _seconds_on(best, links, trains_here) > _seconds_here(links):
-        return Placement("", "no machine has clearly better links to the others")
-    return Placement(best.name, _figures(best, links[best.name]))
+        return HostPlacement("", "no machine has clearly better links to the others")
+    return HostPlacement(best.name, _figures(best, links[best.name]))
 
 
 def _seconds_here(links: Mapping[str, Link]) -> float:

@@ -24,9 +24,9 @@ from anabranch._util.loops import end_tasks
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.host.run_setup.run_directory import LOOPBACK
 from anabranch.launch.ssh.host import placement
-from anabranch.launch.ssh.host.placement import Candidate, Link, Placement
+from anabranch.launch.ssh.host.placement import Candidate, HostPlacement, Link
 from anabranch.launch.ssh.machines.machine import Machine, write
-from anabranch.launch.ssh.machines.machine_setup import Site
+from anabranch.launch.ssh.machines.machine_setup import MachineSetup
 from anabranch.launch.ssh.remote import filler
 
 LATE_S = 1.0  # for the other machines to answer, after the first
@@ -54,10 +54,10 @@ done"""
 _FAILURES = (MachineFailed, TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError)
 
 #: Starts a machine's installation, or waits for it, in a task that outlives the measurement.
-Prepare = Callable[[Site], asyncio.Task[bool]]
+Prepare = Callable[[MachineSetup], asyncio.Task[bool]]
 
 
-async def choose(sites: Mapping[str, Site], prepare: Prepare, measured: asyncio.Event) -> Placement:
+async def choose(sites: Mapping[str, MachineSetup], prepare: Prepare, measured: asyncio.Event) -> HostPlacement:
     """`measured` is set once the machines that have answered so far are measured."""
     links = await _measure_links(list(sites.values()), measured)
     measured.set()
@@ -85,12 +85,12 @@ async def choose(sites: Mapping[str, Site], prepare: Prepare, measured: asyncio.
     return placement.decide(links, candidates, trains_here=trains_here)
 
 
-def _is_busy(site: Site) -> bool:
+def _is_busy(site: MachineSetup) -> bool:
     """Such a machine gets no worker, and should get no installation either."""
     return bool(site.survey.gpus) and not site.survey.free_gpus
 
 
-async def _measure_links(sites: Sequence[Site], measured: asyncio.Event) -> dict[str, Link]:
+async def _measure_links(sites: Sequence[MachineSetup], measured: asyncio.Event) -> dict[str, Link]:
     """Measure one machine at a time, because they share this machine's link."""
     links: dict[str, Link] = {}
     waiting = [site for site in sites if not site.machine.is_local]
@@ -159,7 +159,7 @@ async def _transfer(process: Process, way: str, count: int) -> float:
     return time.monotonic() - began
 
 
-async def measure_candidate(site: Site, others: Sequence[Site]) -> Candidate:
+async def measure_candidate(site: MachineSetup, others: Sequence[MachineSetup]) -> Candidate:
     token = secrets.token_hex(8)
     rates: dict[str, float] = {}
     command = site.installation.command(filler.__name__)
@@ -192,7 +192,7 @@ async def _forwards(machine: Machine, port: int, token: str) -> bool:
     return False
 
 
-async def _echo(site: Site, hosts: Sequence[str], port: int, token: str) -> None:
+async def _echo(site: MachineSetup, hosts: Sequence[str], port: int, token: str) -> None:
     """Bash can open a connection, and a machine may have neither Python nor netcat."""
     script = f"""export HELLO={shlex.quote(f"{token} {site.name}")}
         for host in {shlex.join(hosts)}; do
@@ -214,7 +214,7 @@ async def read_news(process: Process, key: str) -> dict[str, Any]:
     raise ConnectionLost("the connection has ended")
 
 
-async def addresses_of(site: Site) -> list[str]:
+async def addresses_of(site: MachineSetup) -> list[str]:
     """Return the addresses at which other machines may reach this one."""
     hosts = dict.fromkeys([await site.machine.host_name(), *site.survey.addresses])
     return [host for host in hosts if not is_loopback(host)]

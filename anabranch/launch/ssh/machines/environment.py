@@ -23,11 +23,11 @@ from shlex import quote
 from typing import Any
 
 from anabranch.errors import ConnectionLost, MachineFailed
-from anabranch.launch.ssh.display.activity import Activity
+from anabranch.launch.ssh.display.activity import MachineActivity
 from anabranch.launch.ssh.machines.login import expanded
 from anabranch.launch.ssh.machines.machine import Machine, last_line, output_of
-from anabranch.launch.ssh.machines.probe import Survey
-from anabranch.launch.ssh.plan.local_environment import PROBE, Environment
+from anabranch.launch.ssh.machines.probe import MachineFacts
+from anabranch.launch.ssh.plan.local_environment import PROBE, PythonEnvironment
 from anabranch.launch.ssh.plan.packages import OLDEST_PYTHON, Packages
 from anabranch.launch.ssh.plan.project import some
 from anabranch.launch.ssh.remote import gpu_probe, install
@@ -62,12 +62,12 @@ def _digest(*parts: object) -> str:
 @dataclass
 class Installer:
     machine: Machine
-    survey: Survey
+    survey: MachineFacts
     packages: Packages
     variables: Callable[[], Mapping[str, str]]  # that uv gets too, such as a proxy or an index
     say: Callable[[str], None]
     store_log: Callable[[str], Path]
-    activity: Activity = field(default_factory=Activity)
+    activity: MachineActivity = field(default_factory=MachineActivity)
     has_setup: bool = False  # The user's command may install what uv cannot.
     _anabranch: str = ""  # the folder with this release
 
@@ -110,9 +110,11 @@ class Installer:
             await self._made(name, ":")
         return ""
 
-    async def _describe(self, python: str, typed: str) -> Environment:
+    async def _describe(self, python: str, typed: str) -> PythonEnvironment:
         try:
-            found = Environment.model_validate_json(last_line(await self.machine.run(f"{python} -c {quote(PROBE)}")))
+            found = PythonEnvironment.model_validate_json(
+                last_line(await self.machine.run(f"{python} -c {quote(PROBE)}"))
+            )
         except ConnectionLost:
             raise
         except (MachineFailed, ValueError):
@@ -122,7 +124,7 @@ class Installer:
             raise MachineFailed("{} is Python {}.{}, and Anabranch needs 3.11".format(found.python, *found.version))
         return found
 
-    def _report(self, found: Environment, folder: str) -> tuple[tuple[str, ...], list[str]]:
+    def _report(self, found: PythonEnvironment, folder: str) -> tuple[tuple[str, ...], list[str]]:
         """Say at every launch how the environment differs from the local one. Returns the missing and the changed."""
         packages = self.packages
         versions = found.versions()
@@ -217,7 +219,7 @@ class Installer:
                 env/bin/python -c {quote(_HAS_HEADERS)} || {create} {quote(packages.version)} --managed-python || :"""
         return await self._with_uv(name, f"the packages of {packages.source}", request, "env/bin/python", before)
 
-    async def _with_additions(self, found: Environment) -> Installation:
+    async def _with_additions(self, found: PythonEnvironment) -> Installation:
         """Install beside an environment what uv would add to it for Anabranch."""
         if not found.lacks(self.packages.own):
             return Installation(found.python, (self._anabranch,))

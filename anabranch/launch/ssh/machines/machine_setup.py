@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import ConnectionLost, MachineFailed
-from anabranch.launch.ssh.display.activity import Activity
+from anabranch.launch.ssh.display.activity import MachineActivity
 from anabranch.launch.ssh.display.screen import Screen
-from anabranch.launch.ssh.launch_folder import DEFAULT_REMOTE_DIR, Plan, Record
+from anabranch.launch.ssh.launch_folder import DEFAULT_REMOTE_DIR, LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.machines import login, probe
 from anabranch.launch.ssh.machines.environment import Installation, Installer
 from anabranch.launch.ssh.machines.machine import Machine, last_line
@@ -32,8 +32,8 @@ SHORTEST_SECRET = 8  # Hiding a shorter value would garble the output.
 class Launch:
     """What all parts of a launcher share."""
 
-    record: Record
-    plan: Plan
+    record: LaunchFolder
+    plan: LaunchPlan
     project: Project
     screen: Screen
     sockets: Path  # a private folder with a short path
@@ -57,8 +57,8 @@ class Launch:
         return re.sub(self.secrets(), "***", text)
 
 
-class Site:
-    survey: probe.Survey
+class MachineSetup:
+    survey: probe.MachineFacts
     installation: Installation
 
     def __init__(self, launch: Launch, name: str, address: str) -> None:
@@ -67,7 +67,7 @@ class Site:
         self.machine = Machine(address, launch.sockets / os.urandom(4).hex())
         self.connections = 0  # that have been made. Each has its own forwarded ports.
         self.waits_for_return = True  # after a lost connection
-        self.activity = Activity(launch.hide_secrets)
+        self.activity = MachineActivity(launch.hide_secrets)
         self.gpu_problem: str | None = (
             None  # why torch cannot use its GPU; "" if it can, and None until that is known
         )

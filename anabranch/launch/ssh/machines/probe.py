@@ -29,7 +29,7 @@ nvidia-smi --query-gpu={gpus.QUERY} --format=csv,noheader,nounits 2>/dev/null | 
 
 
 @dataclass(frozen=True)
-class Survey:
+class MachineFacts:
     folder: str  # in which Anabranch keeps everything
     system: str  # `uname -sm`
     client: str  # the address from which the machine sees the SSH connection come
@@ -53,7 +53,7 @@ def script(folder: str, *, logs_in: bool = False, conda_environment: str = "") -
     return _BEFORE_LOGIN.replace("FOLDER", login.expanded(folder)) + capture + _AFTER_LOGIN
 
 
-def read(output: str, chosen_gpus: str | None = None) -> Survey:
+def read(output: str, chosen_gpus: str | None = None) -> MachineFacts:
     """Raises `MachineFailed` for a full disk.
 
     `chosen_gpus` is the user's CUDA_VISIBLE_DEVICES for all machines. Those GPUs are used even if they are busy.
@@ -71,7 +71,7 @@ def read(output: str, chosen_gpus: str | None = None) -> Survey:
         assigned = gpus.assigned(installed_gpus, chosen_gpus)
         busy = {}
     connection = said["connection"].split() or ["", "", ""]
-    return Survey(
+    return MachineFacts(
         folder=said["folder"],
         system=said["system"],
         client=connection[0],

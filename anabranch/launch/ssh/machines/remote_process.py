@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from anabranch._util.loops import end_tasks
-from anabranch.launch.ssh.display.screen import Lines
+from anabranch.launch.ssh.display.screen import LineSplitter
 from anabranch.launch.ssh.machines.machine import write
-from anabranch.launch.ssh.machines.machine_setup import Launch, Site
+from anabranch.launch.ssh.machines.machine_setup import Launch, MachineSetup
 from anabranch.launch.ssh.remote import keeper
 
 RESTARTS = 3
@@ -41,8 +41,8 @@ class Exit:
     marks: Sequence[str] = ()  # that the script has left (`launch/hook/marks.py`)
 
 
-class Program:
-    def __init__(self, launch: Launch, site: Site, name: str, on_line: Callable[[str], None]) -> None:
+class RemoteProcess:
+    def __init__(self, launch: Launch, site: MachineSetup, name: str, on_line: Callable[[str], None]) -> None:
         self.log = launch.record.log(name)
         self.recent = deque[str](maxlen=RECENT_LINES)
         self.running = asyncio.Event()
@@ -51,7 +51,7 @@ class Program:
         self._name = name
         self._on_line = on_line
         self._offset = self.log.stat().st_size if self.log.exists() else 0
-        self._lines = Lines()
+        self._lines = LineSplitter()
         self._stopping = asyncio.Event()
 
     def stop(self) -> None:

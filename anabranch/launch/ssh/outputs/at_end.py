@@ -7,12 +7,12 @@ from collections.abc import Iterable
 from shlex import quote
 
 from anabranch.errors import ConnectionLost, MachineFailed
-from anabranch.launch.ssh.machines.machine_setup import Site
+from anabranch.launch.ssh.machines.machine_setup import MachineSetup
 
 LIMIT_S = 120.0
 
 
-async def run(command: str, sites: Iterable[Site], status: int) -> bool:
+async def run(command: str, sites: Iterable[MachineSetup], status: int) -> bool:
     """Return whether it has run everywhere. `status` is the launcher's. The launching machine is left out."""
     remote = [site for site in sites if not site.machine.is_local]
     for site in remote:  # One machine may be the way to another, so all connections are made first.
@@ -24,7 +24,7 @@ async def run(command: str, sites: Iterable[Site], status: int) -> bool:
     return all(outcomes)
 
 
-async def _connect(site: Site) -> str:
+async def _connect(site: MachineSetup) -> str:
     try:
         if not site.machine.is_connected:
             await site.ready(installs=False)
@@ -34,7 +34,7 @@ async def _connect(site: Site) -> str:
     return ""
 
 
-async def _run_on(site: Site, problem: str, command: str, status: int) -> bool:
+async def _run_on(site: MachineSetup, problem: str, command: str, status: int) -> bool:
     # The command outlives the connection, which it may well end itself.
     script = f"cd; trap '' HUP PIPE; LAUNCH_STATUS={status} $(command -v bash || echo sh) -c {quote(command)} >&2"
     outcome = "has run"

@@ -13,10 +13,10 @@ from anabranch.launch.ssh.machines.remote_process import RESTARTS, SETTLE_S
 from anabranch.launch.ssh.outputs import results, returned
 from anabranch.launch.ssh.plan.command import paths_in
 from anabranch.launch.ssh.plan.project import counted, some
-from anabranch.launch.ssh.workers.worker import Worker
+from anabranch.launch.ssh.workers.worker import RemoteWorker
 
 
-async def fetch(launch: Launch, worker: Worker) -> list[str]:
+async def fetch(launch: Launch, worker: RemoteWorker) -> list[str]:
     """Copy them to the launch's `results/`, and return their names."""
     site = worker.site
     folder = launch.record.path / "results"
@@ -39,7 +39,7 @@ async def fetch(launch: Launch, worker: Worker) -> list[str]:
     raise MachineFailed("its connection keeps failing")
 
 
-async def _transfer(launch: Launch, worker: Worker, names: list[str], size: int, folder: Path) -> None:
+async def _transfer(launch: Launch, worker: RemoteWorker, names: list[str], size: int, folder: Path) -> None:
     subject = counted(len(names), "file")
     launch.screen.say(f"{worker.name}: fetching {subject} ({size_text(size)})")
 

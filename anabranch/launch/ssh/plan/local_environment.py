@@ -50,7 +50,7 @@ _RUNS = re.compile(rf"\b(?:{'|'.join(runners.TOOLS)})\s+run\b[^\n;&|$]*")
 _WRAPPER_BYTES = 1 << 18
 
 
-class Environment(BaseModel):
+class PythonEnvironment(BaseModel):
     """The output of `PROBE`."""
 
     python: str
@@ -89,7 +89,7 @@ class Environment(BaseModel):
         return None
 
 
-def find(root: Path, command: Sequence[str], variables: Mapping[str, str]) -> Environment:
+def find(root: Path, command: Sequence[str], variables: Mapping[str, str]) -> PythonEnvironment:
     """`variables` are those that the command sets for itself, such as PYTHONPATH."""
     run = runners.split(list(command))
     if run is not None and shutil.which(run.tool[0]):
@@ -106,7 +106,7 @@ def find(root: Path, command: Sequence[str], variables: Mapping[str, str]) -> En
     return describe([shutil.which("python") or shutil.which("python3") or sys.executable], variables)
 
 
-def describe(python: Sequence[str], variables: Mapping[str, str]) -> Environment:
+def describe(python: Sequence[str], variables: Mapping[str, str]) -> PythonEnvironment:
     """`python` is a command that starts an interpreter."""
     try:
         done = subprocess.run(
@@ -118,7 +118,7 @@ def describe(python: Sequence[str], variables: Mapping[str, str]) -> Environment
     else:
         for line in reversed(done.stdout.splitlines()):
             with suppress(ValueError):
-                return Environment.model_validate(json.loads(line))
+                return PythonEnvironment.model_validate(json.loads(line))
     raise UsageError(f"`{shlex.join(python)}` cannot list its packages ({reason}): check that it runs here")
 
 

@@ -22,7 +22,7 @@ from pydantic import BaseModel
 from anabranch.errors import UsageError
 from anabranch.launch.ssh import release
 from anabranch.launch.ssh.plan import requirements
-from anabranch.launch.ssh.plan.local_environment import Environment
+from anabranch.launch.ssh.plan.local_environment import PythonEnvironment
 from anabranch.launch.ssh.plan.project import some
 from anabranch.launch.ssh.plan.requirements import Requirements, table_of, text_of
 from anabranch.launch.ssh.plan.uv_lock import Lock
@@ -82,7 +82,9 @@ class Wishes:
     groups: Sequence[str] = ()
 
 
-def choose(root: Path, here: Environment, wishes: Wishes, say: Callable[[str], None], *, installs: bool) -> Packages:
+def choose(
+    root: Path, here: PythonEnvironment, wishes: Wishes, say: Callable[[str], None], *, installs: bool
+) -> Packages:
     packages = Packages(local_python=here.python, own=release.requirements())
     packages.local_version = "{}.{}".format(*here.version)
     packages.version = "{}.{}".format(*max(here.version, OLDEST_PYTHON))
@@ -93,7 +95,7 @@ def choose(root: Path, here: Environment, wishes: Wishes, say: Callable[[str], N
     return packages
 
 
-def check_local_only(packages: Packages, here: Environment, is_imported: Callable[[str], bool]) -> None:
+def check_local_only(packages: Packages, here: PythonEnvironment, is_imported: Callable[[str], bool]) -> None:
     """Stop if the project imports a package that exists only in another folder of this machine."""
     for written_name in here.packages:
         name = canonicalize_name(written_name)
@@ -109,7 +111,7 @@ class _Choice:
     """Fills in `packages`."""
 
     def __init__(
-        self, root: Path, here: Environment, wishes: Wishes, packages: Packages, say: Callable[[str], None]
+        self, root: Path, here: PythonEnvironment, wishes: Wishes, packages: Packages, say: Callable[[str], None]
     ) -> None:
         self._root = root
         self._here = here
@@ -279,7 +281,7 @@ class _Choice:
         self._packages.expected = {name: self._versions[name] for name in self._pins}
 
 
-def _pins(root: Path, here: Environment) -> tuple[dict[str, str], list[str]]:
+def _pins(root: Path, here: PythonEnvironment) -> tuple[dict[str, str], list[str]]:
     """Return the installed versions as requirements, and the packages that exist only in a folder of this machine."""
     pins: dict[str, str] = {}
     local_only: list[str] = []
@@ -304,7 +306,7 @@ def _pins(root: Path, here: Environment) -> tuple[dict[str, str], list[str]]:
     return pins, local_only
 
 
-def _import_paths(root: Path, here: Environment) -> list[str]:
+def _import_paths(root: Path, here: PythonEnvironment) -> list[str]:
     folders = [Path(entry).resolve() for entry in here.path if entry]
     for folder in filter(None, map(here.source_folder, here.packages)):
         folders.append(folder / "src" if (folder / "src").is_dir() else folder)
@@ -315,7 +317,7 @@ def _import_paths(root: Path, here: Environment) -> list[str]:
     return list(dict.fromkeys(str(one.relative_to(root)) for one in ours))
 
 
-def _distributions(root: Path, here: Environment) -> list[Distribution]:
+def _distributions(root: Path, here: PythonEnvironment) -> list[Distribution]:
     found = []
     for name, metadata_folder in here.metadata_folders.items():
         folder = here.source_folder(name)
@@ -329,7 +331,7 @@ def _distributions(root: Path, here: Environment) -> list[Distribution]:
     return found
 
 
-def _modules_of(here: Environment, name: str) -> list[str]:
+def _modules_of(here: PythonEnvironment, name: str) -> list[str]:
     with suppress(OSError, KeyError):
         return [name, *Path(here.metadata_folders[name], "top_level.txt").read_text(encoding="utf-8").split()]
     return [name]

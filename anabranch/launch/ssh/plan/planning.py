@@ -15,10 +15,10 @@ from anabranch.errors import UsageError
 from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.hook.file_stamps import stamp
 from anabranch.launch.ssh import release
-from anabranch.launch.ssh.launch_folder import Plan, Record
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.machines.machine import LOCAL, Address
 from anabranch.launch.ssh.plan import command, git_files, local_environment, packages, project, variables
-from anabranch.launch.ssh.plan.local_environment import Environment
+from anabranch.launch.ssh.plan.local_environment import PythonEnvironment
 
 #: An interrupted launch is continued only if these are the same.
 _DEFINING = ("command", "options", "python", "conda", "setup", "remote_dir")
@@ -42,14 +42,14 @@ def machines_in(texts: Iterable[str], known: Mapping[str, str] | None = None) ->
 
 def begin(
     root: Path,
-    plan: Plan,
+    plan: LaunchPlan,
     say: Callable[[str], None],
     *,
     sent: Sequence[str] = (),
     wishes: packages.Wishes | None = None,
     ignored: Collection[str] = (),
     sends_logins: bool = False,
-) -> Record:
+) -> LaunchFolder:
     """Return the record, locked."""
     assigned, plan.command = command.split_variables(plan.command)
     plan.variables |= variables.assigned(assigned)
@@ -62,7 +62,7 @@ def begin(
     plan.packages = packages.choose(root, here, wishes or packages.Wishes(), say, installs=installs)
     files = project.choose(root, [*plan.command, *(f"{name}={value}" for name, value in _paths(assigned))], sent)
     with locks.held(RunDirectory(root / project.OURS).path / "lock"):  # Two launches must not choose one place.
-        earlier = [(record, record.plan()) for record in Record.all_in(root)]
+        earlier = [(record, record.plan()) for record in LaunchFolder.all_in(root)]
         if earlier and _continues(plan, files, *earlier[0]):
             record, before = earlier[0]
             for name in ("id", "key", "place", "state", "sends_outputs"):
@@ -91,7 +91,7 @@ def _paths(assigned: Mapping[str, str]) -> list[tuple[str, str]]:
     return [(name, value) for name, value in assigned.items() if not re.search("PATH$|HOME$|CACHE|TMP", name)]
 
 
-def _add_services(root: Path, plan: Plan, *, sends_logins: bool) -> None:
+def _add_services(root: Path, plan: LaunchPlan, *, sends_logins: bool) -> None:
     plan.settings = {
         name: value for name, value in variables.service_settings(root).items() if name not in plan.variables
     }
@@ -102,7 +102,7 @@ def _add_services(root: Path, plan: Plan, *, sends_logins: bool) -> None:
         plan.withheld_logins = logins
 
 
-def _notes(record: Record, plan: Plan) -> list[str]:
+def _notes(record: LaunchFolder, plan: LaunchPlan) -> list[str]:
     """Say what the script has here but not on the machines."""
     files = record.project()
     notes = []
@@ -138,7 +138,7 @@ def _notes(record: Record, plan: Plan) -> list[str]:
     return notes
 
 
-def _continues(plan: Plan, files: project.Project, record: Record, before: Plan) -> bool:
+def _continues(plan: LaunchPlan, files: project.Project, record: LaunchFolder, before: LaunchPlan) -> bool:
     if plan.again or plan.url or before.url or before.state != "training":
         return False
     if any(getattr(plan, name) != getattr(before, name) for name in _DEFINING):
@@ -157,7 +157,7 @@ def _without_secrets(values: Mapping[str, str | None]) -> dict[str, str]:
     return {name: value for name, value in values.items() if value is not None}
 
 
-def _create(root: Path, plan: Plan, earlier: list[tuple[Record, Plan]]) -> Record:
+def _create(root: Path, plan: LaunchPlan, earlier: list[tuple[LaunchFolder, LaunchPlan]]) -> LaunchFolder:
     # A copy of the project, with this folder in it, must not get the original's folders on the machines.
     salt = RunDirectory(root / project.OURS).secret("salt")
     digest = hashlib.sha256(ascii([salt, root]).encode()).hexdigest()[:8]
@@ -165,14 +165,14 @@ def _create(root: Path, plan: Plan, earlier: list[tuple[Record, Plan]]) -> Recor
     taken = {before.place for record, before in earlier if record.is_active(before)}
     plan.place = next(place for number in itertools.count(1) if (place := f"{stem}/{number}") not in taken)
     plan.id, plan.key = secrets.token_hex(8), secrets.token_urlsafe(24)
-    return Record.create(root)
+    return LaunchFolder.create(root)
 
 
 def _fill(
-    record: Record,
-    plan: Plan,
+    record: LaunchFolder,
+    plan: LaunchPlan,
     files: project.Project,
-    here: Environment,
+    here: PythonEnvironment,
     sent: Sequence[str],
     ignored: Collection[str],
 ) -> None:

@@ -11,7 +11,7 @@ from packaging.markers import Marker
 from packaging.utils import canonicalize_name
 
 from anabranch.errors import UsageError
-from anabranch.launch.ssh.plan.local_environment import Environment
+from anabranch.launch.ssh.plan.local_environment import PythonEnvironment
 from anabranch.launch.ssh.plan.requirements import table_of
 
 _Dependency = Mapping[str, Any]
@@ -40,7 +40,7 @@ class Lock:
         """A lock without torch describes only the project's tools or tests."""
         return any(one.get("name") == "torch" for one in self._packages)
 
-    def is_installed_in(self, here: Environment) -> bool:
+    def is_installed_in(self, here: PythonEnvironment) -> bool:
         return _are_installed(self._project.get("dependencies", ()), here)
 
     def check(self, option: str, names: Sequence[str], available: Mapping[str, Any]) -> list[str]:
@@ -50,7 +50,9 @@ class Lock:
                 raise UsageError(f"{option} {name}: {self._file} has no such list. It has {choices}")
         return [canonicalize_name(name) for name in names]
 
-    def installed(self, lists: Mapping[str, list[_Dependency]], here: Environment, chosen: list[str]) -> list[str]:
+    def installed(
+        self, lists: Mapping[str, list[_Dependency]], here: PythonEnvironment, chosen: list[str]
+    ) -> list[str]:
         """Add to the `chosen` extras or groups those that are installed here, and conflict with none before them."""
         names = list(chosen)
         # On a Mac, the extras for the CPU and for CUDA may have the same torch.
@@ -87,7 +89,7 @@ class Lock:
         return any(key[0] == "torch" for key in seen)
 
 
-def _applicable(dependencies: Iterable[_Dependency], here: Environment) -> list[_Dependency]:
+def _applicable(dependencies: Iterable[_Dependency], here: PythonEnvironment) -> list[_Dependency]:
     found = []
     for dependency in dependencies:
         with suppress(ValueError):  # uv's own markers for conflicts are not standard.
@@ -97,12 +99,12 @@ def _applicable(dependencies: Iterable[_Dependency], here: Environment) -> list[
     return found
 
 
-def _are_installed(dependencies: Iterable[_Dependency], here: Environment) -> bool:
+def _are_installed(dependencies: Iterable[_Dependency], here: PythonEnvironment) -> bool:
     versions = here.versions()
     return all(one["name"] in versions for one in _applicable(dependencies, here))
 
 
-def _have_their_builds(dependencies: Iterable[_Dependency], here: Environment) -> bool:
+def _have_their_builds(dependencies: Iterable[_Dependency], here: PythonEnvironment) -> bool:
     """A dependency has a version only if the lock has several, such as 2.9.0+cpu and 2.9.0+cu128."""
     versions = here.versions()
     applicable = _applicable(dependencies, here)

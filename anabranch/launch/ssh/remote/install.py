@@ -110,7 +110,7 @@ class Uv:
         return self.pip("install", lines, "--dry-run", "--no-deps", "--only-binary", ":all:", shows=False)
 
 
-class Environment:
+class EnvironmentBuilder:
     """Builds a script's environment. `packages.py` explains the fields of the request."""
 
     def __init__(self, uv: Uv, request: dict[str, Any]) -> None:
@@ -263,7 +263,7 @@ def main() -> None:
         if "beside" in request:
             add_beside(uv, request["beside"])
         else:
-            Environment(uv, request).build()
+            EnvironmentBuilder(uv, request).build()
     except Failure as failure:
         sys.exit(str(failure))
 

@@ -15,8 +15,8 @@ from anabranch.errors import ConnectionLost, MachineFailed, ServerError
 from anabranch.launch.hook import marks
 from anabranch.launch.ssh.host.hosting import Hosting
 from anabranch.launch.ssh.machines.machine import DISK_FULL
-from anabranch.launch.ssh.machines.machine_setup import Launch, Site
-from anabranch.launch.ssh.machines.remote_process import HEALTHY_S, RESTARTS, SETTLE_S, Exit, Program, Start
+from anabranch.launch.ssh.machines.machine_setup import Launch, MachineSetup
+from anabranch.launch.ssh.machines.remote_process import HEALTHY_S, RESTARTS, SETTLE_S, Exit, RemoteProcess, Start
 from anabranch.launch.ssh.workers.worker_folder import WorkerFolder
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 
@@ -45,15 +45,15 @@ class Seat:
     is_tentative: bool = False  # The launcher has given it one GPU, although the script may need them all.
 
 
-class Worker:
+class RemoteWorker:
     def __init__(
         self,
         launch: Launch,
-        site: Site,
+        site: MachineSetup,
         hosting: Hosting,
         seat: Seat,
-        on_line: Callable[[Worker, str], None],
-        may_train: Callable[[Site], Awaitable[bool]],
+        on_line: Callable[[RemoteWorker, str], None],
+        may_train: Callable[[MachineSetup], Awaitable[bool]],
     ) -> None:
         """`may_train` is asked before each start, once the machine has its environment."""
         self.site = site
@@ -66,7 +66,7 @@ class Worker:
         self.has_trained = False  # The script had its last job's result when it ended.
         self.is_tunneled = False
         self.may_run = False  # A script was started, perhaps by another launcher, and its end is not known.
-        self.program = Program(launch, site, self.name, lambda line: on_line(self, self._localized(line)))
+        self.program = RemoteProcess(launch, site, self.name, lambda line: on_line(self, self._localized(line)))
         self._launch = launch
         self._hosting = hosting
         self._may_train = may_train

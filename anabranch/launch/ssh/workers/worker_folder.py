@@ -9,7 +9,7 @@ from anabranch._util.values import size_text
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.launch.hook.file_stamps import PROJECT
 from anabranch.launch.ssh.machines import probe
-from anabranch.launch.ssh.machines.machine_setup import Launch, Site
+from anabranch.launch.ssh.machines.machine_setup import Launch, MachineSetup
 from anabranch.launch.ssh.plan import command, variables
 from anabranch.launch.ssh.plan.project import counted, some
 from anabranch.launch.ssh.remote.overlay import ENVIRONMENT
@@ -18,7 +18,7 @@ _KNOWN_THERE = {"files", "folders", "links", "required", "linked", "outputs", "o
 
 
 class WorkerFolder:
-    def __init__(self, launch: Launch, site: Site, worker: str) -> None:
+    def __init__(self, launch: Launch, site: MachineSetup, worker: str) -> None:
         self.has_placeholders = False
         self._launch = launch
         self._site = site

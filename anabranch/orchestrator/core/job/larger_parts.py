@@ -77,7 +77,7 @@ def factor(job: JobState) -> int:
     return max(job.link_factor, FACTOR if job.larger_parts else 1)
 
 
-class Fleet(NamedTuple):
+class EqualFleet(NamedTuple):
     """So many equal workers merge every `inner_steps` if their parts add up to the recipe's batch."""
 
     workers: float
@@ -100,7 +100,7 @@ class Fleet(NamedTuple):
 
 def _on_slow_links(
     state: State, job: JobState, fleet: Mapping[int, Capacity], room: float
-) -> tuple[Fleet, float] | None:
+) -> tuple[EqualFleet, float] | None:
     """Describe the fleet on links that are `room` times slower, and give the oversize of its smallest parts."""
     if state.revision < 10 or job.larger_parts is None or state.spec.job.exact_epochs or len(fleet) < 2:
         return None
@@ -110,7 +110,7 @@ def _on_slow_links(
     workers = equal_loss.equal_workers(list(division.shares(fleet).values()))
     inner_steps = room * links.period_s(state, fleet) * sum(one.items_per_s for one in fleet.values()) / batch
     oversize = division.oversize(batch, fleet, division.divide(batch, fleet, {}))
-    return Fleet(workers, max(1.0, inner_steps), job.recipe.steps), max(1.0, oversize)
+    return EqualFleet(workers, max(1.0, inner_steps), job.recipe.steps), max(1.0, oversize)
 
 
 def _link_factor(state: State, job: JobState, fleet: Mapping[int, Capacity], room: float) -> int:

@@ -14,7 +14,14 @@ from anabranch.orchestrator.core.instructions import Instruction, Note, Send
 from anabranch.orchestrator.core.job import division, larger_parts, links
 from anabranch.orchestrator.core.job.equal_loss import END_CYCLES
 from anabranch.orchestrator.core.state import DataQueue, JobState, Member, State
-from anabranch.queue.protocol.messages import BEGUN_STEPS, JOB_RESOLUTION, Capacity, JobStatus, RangeRequest, Recipe
+from anabranch.queue.protocol.messages import (
+    BEGUN_STEPS,
+    JOB_RESOLUTION,
+    Capacity,
+    JobRecipe,
+    JobStatus,
+    RangeRequest,
+)
 
 RANGES = 1024  # per job, up to twice as many; a range has a whole number of the recipe's steps
 AHEAD_SHARE = 1 / 16  # of a worker's remaining work that it may hold, so that all workers end together
@@ -29,7 +36,7 @@ REST_CYCLES = 4
 REST_S = 1.0  # A model's second half takes so many cycles to download, which matters from this time.
 
 
-def declare_script(state: State, member: Member, request: RangeRequest, recipe: Recipe) -> Iterator[Instruction]:
+def declare_script(state: State, member: Member, request: RangeRequest, recipe: JobRecipe) -> Iterator[Instruction]:
     """Make a script's recipe the run's job."""
     range_steps = max(1, recipe.steps // RANGES)
     data = DataQueue(recipe.steps * recipe.batch, request.fingerprint, range_steps * recipe.batch, in_order=True)

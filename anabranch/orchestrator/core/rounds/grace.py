@@ -21,7 +21,7 @@ def average(old: float | None, value: float) -> float:
 
 
 @dataclass
-class Averages:
+class RoundTimes:
     """Average seconds per pacing step, from opening to quorum, from closing to broadcast, and between merges."""
 
     step_s: float | None = None

@@ -12,7 +12,7 @@ from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.instructions import Book, Consume, Drop, Instruction, Note, Send
 from anabranch.orchestrator.core.ledger import Column
 from anabranch.orchestrator.core.rounds import eligibility
-from anabranch.orchestrator.core.state import FragmentState, Member, Refusal, Round, State
+from anabranch.orchestrator.core.state import FragmentState, Member, RefusedAnswer, Round, State
 from anabranch.queue.protocol.messages import (
     VERDICT_REASON_LIMIT,
     Closed,
@@ -51,7 +51,7 @@ def refuse(state: State, member: Member, fragment: FragmentState, offer: Offer, 
         return
     round_ = state.round_of(fragment.index)
     number = round_.number if round_ is not None else 0
-    fragment.refused[member.incarnation] = Refusal(offer.message.tokens, reason, number)
+    fragment.refused[member.incarnation] = RefusedAnswer(offer.message.tokens, reason, number)
 
 
 def unknown_base(state: State, member: Member, fragment: FragmentState, offer: Offer) -> Iterator[Instruction]:

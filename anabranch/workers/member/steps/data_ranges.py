@@ -50,7 +50,7 @@ class Items:
 class JobRequest:
     """The part of a range request with which a worker shares a job."""
 
-    recipe: messages.Recipe
+    recipe: messages.JobRecipe
     capacity: messages.Capacity
     own_data: bool = False
 

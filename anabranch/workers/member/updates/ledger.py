@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from threading import Lock
 from typing import Any, NamedTuple
 
-from anabranch.queue.protocol.messages import OUTCOMES_KEPT, Figures, Held, Lease, Outcome, Verdict
+from anabranch.queue.protocol.messages import OUTCOMES_KEPT, Figures, Lease, Outcome, RangeProgress, Verdict
 
 
 class _Sent(NamedTuple):
@@ -431,7 +431,7 @@ class Ledger:
                 "leases": self._settle_leases(),
             }
 
-    def _settle_leases(self) -> list[Held]:
+    def _settle_leases(self) -> list[RangeProgress]:
         """Return each range's progress, dropping fully settled ranges."""
         settled = min((page.oldest_pending(self.processed) for page in self._pages), default=self.processed)
         held = []
@@ -441,13 +441,15 @@ class Ledger:
             if lease.settled >= lease.stop:
                 del self._leases[number]
             else:
-                held.append(Held(number=number, delivered=lease.delivered, settled=lease.settled))
+                held.append(RangeProgress(number=number, delivered=lease.delivered, settled=lease.settled))
         return held
 
-    def parting(self) -> list[Held]:
+    def parting(self) -> list[RangeProgress]:
         """How far each range will be settled once everything that was sent has its outcome. Called when leaving."""
         with self._lock:
-            return [Held(number=n, delivered=h.delivered, settled=h.stepped) for n, h in self._leases.items()]
+            return [
+                RangeProgress(number=n, delivered=h.delivered, settled=h.stepped) for n, h in self._leases.items()
+            ]
 
     def farewell(self) -> list[Figures]:
         """Discard unsent work and return each fragment's final counters."""

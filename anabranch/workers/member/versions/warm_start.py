@@ -36,7 +36,7 @@ Parts = Iterator[memoryview]
 
 
 @dataclass(frozen=True)
-class Part:
+class StateFragment:
     """One fragment of a peer's state, for the training thread."""
 
     data: memoryview
@@ -50,7 +50,7 @@ class StateStore(Protocol):
     def parts(self) -> Parts:
         """Snapshot the state. Another thread serializes the parts lazily. Raises `StateUnusable`."""
 
-    def take(self, part: Part) -> int | None:
+    def take(self, part: StateFragment) -> int | None:
         """Accept a part. The last one loads the state and returns the number of parameters covered. Raises
         `StateUnusable`, leaving the optimizer unchanged."""
 
@@ -74,7 +74,7 @@ class WarmStart:
         self._incarnation = incarnation
         self._post = post
         self.wanted = False  # the next boundary must snapshot the local state
-        self.arrived: Part | None = None  # the next boundary must load this part
+        self.arrived: StateFragment | None = None  # the next boundary must load this part
         self.over = not wished  # nothing will arrive any more
         self.discard_parts = False  # the next boundary must drop the parts received so far
         self._on_change = on_change
@@ -146,7 +146,9 @@ class WarmStart:
                 for number, claim in enumerate(claims, 1):
                     first = number == 1
                     last = number == len(claims)
-                    self.arrived = Part(await self._fetch(claim, limit_bytes(fragments)), first=first, last=last)
+                    self.arrived = StateFragment(
+                        await self._fetch(claim, limit_bytes(fragments)), first=first, last=last
+                    )
                     self._on_change()
                     reason = await self._tried.get()
                     if reason is not None:

@@ -6,7 +6,15 @@ from anabranch.orchestrator.core.events import InitReady
 from anabranch.orchestrator.core.job import head_start, progress
 from anabranch.orchestrator.core.members.initial_model import ASK_ANOTHER_S
 from anabranch.orchestrator.core.status.view import view
-from anabranch.queue.protocol.messages import Capacity, Held, JobStatus, Leases, RangeRequest, Recipe, SendInit
+from anabranch.queue.protocol.messages import (
+    Capacity,
+    JobRecipe,
+    JobStatus,
+    Leases,
+    RangeProgress,
+    RangeRequest,
+    SendInit,
+)
 from tests.support.core.bench import Bench, digest, notes, told
 
 BATCH = 8
@@ -25,14 +33,14 @@ def ask(bench, name, start=0, initial=None):
     """Return the leases that a request gets."""
     request = RangeRequest(
         incarnation=bench.puppets[name].incarnation, items=800, fingerprint="0" * 16, wanted=64, after=0,
-        recipe=Recipe(steps=100, batch=BATCH, start=start), capacity=CAPACITY, initial=initial,
+        recipe=JobRecipe(steps=100, batch=BATCH, start=start), capacity=CAPACITY, initial=initial,
     )  # fmt: skip
     return [lease for message in told(Leases, bench.say(name, request)) for lease in message.leases]
 
 
 def train(bench, name, leases):
     """Report these leases as trained, and wrongly as settled too."""
-    held = [Held(number=lease.number, delivered=lease.stop, settled=lease.stop) for lease in leases]
+    held = [RangeProgress(number=lease.number, delivered=lease.stop, settled=lease.stop) for lease in leases]
     bench.puppets[name].extra = {"leases": held, "leased": leases[-1].number, "adopted": [0, 0], "capacity": CAPACITY}
     return bench.elapse(1.5)
 

@@ -10,7 +10,7 @@ from anabranch.orchestrator.core import stored_state
 from anabranch.orchestrator.core.job import division, progress
 from anabranch.orchestrator.core.state import Member
 from anabranch.orchestrator.core.status.view import view
-from anabranch.queue.protocol.messages import Capacity, JobStatus, Recipe
+from anabranch.queue.protocol.messages import Capacity, JobRecipe, JobStatus
 from anabranch.workers.member.steps.data_ranges import Items
 from anabranch.workers.member.steps.planner import StepPlanner
 from anabranch.workers.member.steps.step_sizes import StepSizes
@@ -202,7 +202,7 @@ def test_extreme_reports_leave_the_job_finite():
     assert max(told.message.gains) < 1e30
     assert view(state, 2)["job"]["discount"] == division.LEAST_DISCOUNT
     with pytest.raises(ValueError, match="a start within the job"):
-        Recipe(steps=1, batch=1, start=2**53)
+        JobRecipe(steps=1, batch=1, start=2**53)
 
 
 @pytest.mark.slow
@@ -220,7 +220,7 @@ def test_an_evaluation_that_hangs_holds_up_the_end_only_in_old_journals(revision
 
 @pytest.mark.parametrize(("steps", "reached"), [(100, 1.4), (409_600, 36)])
 def test_a_slow_worker_counts_the_others_work_only_as_far_as_the_run_may_have_left_it_unannounced(steps, reached):
-    status = JobStatus(recipe=Recipe(steps=steps, batch=8), done=0.0, incarnations=[1], batches=[1], gains=[96.0])
+    status = JobStatus(recipe=JobRecipe(steps=steps, batch=8), done=0.0, incarnations=[1], batches=[1], gains=[96.0])
     share = StepPlanner(None, StepSizes(1, 8, 1, 8), lambda: status, lambda: 1)
     for _ in range(3):
         share.end(Items(0, np.arange(1)), None)

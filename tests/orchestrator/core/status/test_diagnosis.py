@@ -15,7 +15,7 @@ from anabranch.orchestrator.core.rounds import eligibility, standstill
 from anabranch.orchestrator.core.state import LeasedRange
 from anabranch.orchestrator.core.status import diagnosis, findings, goodput
 from anabranch.orchestrator.core.status.findings import KINDS, Finding
-from anabranch.orchestrator.reporting.history import History
+from anabranch.orchestrator.reporting.history import RunHistory
 from anabranch.orchestrator.reporting.overview import status_snapshot
 from anabranch.orchestrator.reporting.replicas import Replicas
 from anabranch.orchestrator.reporting.tape import Tape
@@ -733,6 +733,6 @@ def test_what_the_core_cannot_see_stands_before_what_is_only_worth_knowing() -> 
     bench = pair()
     bench.state.counts["all arrived"] = diagnosis.EVALUATED
     shown = status_snapshot(
-        bench.state, bench.now, Tape(None), History(), Replicas(), findings.lost_merger(["box"], 1)
+        bench.state, bench.now, Tape(None), RunHistory(), Replicas(), findings.lost_merger(["box"], 1)
     )
     assert [finding["kind"] for finding in shown["findings"]] == ["lost merger", "no evaluator"]

@@ -9,7 +9,7 @@ import pytest
 from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core.state import DataQueue, Serving
 from anabranch.orchestrator.core.status.view import ledger_rows, view
-from anabranch.orchestrator.reporting.history import History
+from anabranch.orchestrator.reporting.history import RunHistory
 from anabranch.orchestrator.reporting.metrics import Metrics
 from tests.support.core.bench import TOKENS, Bench, make_spec, only
 from tests.support.core.metrics import scraped
@@ -107,7 +107,7 @@ def test_the_books_of_who_has_left_stay_in_the_ledger(bench: Bench) -> None:
 
 
 def test_prometheus_is_told_the_same(bench: Bench) -> None:
-    shown, history = view(bench.state, bench.now), History()
+    shown, history = view(bench.state, bench.now), RunHistory()
     history.take(shown, 1.7e9)
     history.take({**shown, "tokens": 1225}, 1.7e9 + 10)
     picture: dict[str, Any] = {**shown, "leader": True, "epoch": 3, "pace": history.pace()}
@@ -133,7 +133,7 @@ def test_prometheus_is_told_the_same(bench: Bench) -> None:
 
 
 def test_how_fast_a_run_goes(bench: Bench) -> None:
-    shown, history = view(bench.state, bench.now), History()
+    shown, history = view(bench.state, bench.now), RunHistory()
     history.take({**shown, "progress": 0.1}, 1.7e9)
     members = [{**member, "processed": member["processed"] + 600, "bytes_sent": 1000} for member in shown["members"]]
     members = [{**member, "steps": member["steps"] + 15} for member in members]

@@ -6,7 +6,7 @@ import numpy as np
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from anabranch.queue.protocol.messages import JobStatus, Recipe
+from anabranch.queue.protocol.messages import JobRecipe, JobStatus
 from anabranch.workers.member.steps.data_ranges import Items
 from anabranch.workers.member.steps.planner import StepPlanner
 from anabranch.workers.member.steps.step_sizes import StepSizes
@@ -25,7 +25,7 @@ class Worker:
     def announce(self, steps, *others):
         live = [OURS, *others]
         self.status = JobStatus(
-            recipe=Recipe(steps=1000, batch=BATCH),
+            recipe=JobRecipe(steps=1000, batch=BATCH),
             done=float(steps * BATCH),
             incarnations=live,
             batches=[BATCH] * len(live),

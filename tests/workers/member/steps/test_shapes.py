@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from anabranch.queue.protocol.messages import JobStatus, Lease, Recipe
+from anabranch.queue.protocol.messages import JobRecipe, JobStatus, Lease
 from anabranch.workers.member.steps.data_ranges import DataFeed, JobRequest
 from anabranch.workers.member.steps.planner import StepPlanner
 from anabranch.workers.member.steps.step_sizes import StepSizes
@@ -70,7 +70,7 @@ def test_a_lasting_slowdown_changes_the_speed():
 
 
 def test_the_rest_of_a_departed_worker_gets_a_known_shape_and_a_short_last_batch_stays_whole():
-    recipe, sizes = Recipe(steps=9, batch=8), StepSizes(1, 8, 1, 8)
+    recipe, sizes = JobRecipe(steps=9, batch=8), StepSizes(1, 8, 1, 8)
     status = JobStatus(recipe=recipe, done=0.0, incarnations=[1], batches=[4], gains=[2.0])
     feed = DataFeed(1, "", 0, SimpleNamespace(lease=bool), lambda: None, JobRequest(recipe, sizes.capacity))
     feed.take([Lease(number=1, epoch=0, range=0, first=0, start=5, stop=24)])

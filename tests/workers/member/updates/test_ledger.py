@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invariant, multiple, rule
 
-from anabranch.queue.protocol.messages import Figures, Held, Lease, Verdict
+from anabranch.queue.protocol.messages import Figures, Lease, RangeProgress, Verdict
 from anabranch.workers.member.updates.ledger import Ledger, UnmergedWork
 
 FRAGMENTS = 2
@@ -317,8 +317,8 @@ def lease(number: int = 1, start: int = 0, stop: int = 10) -> Lease:
     return Lease(number=number, epoch=0, range=0, first=0, start=start, stop=stop)
 
 
-def held(ledger: Ledger) -> list[Held]:
-    items: list[Held] = ledger.report()["leases"]
+def held(ledger: Ledger) -> list[RangeProgress]:
+    items: list[RangeProgress] = ledger.report()["leases"]
     return items
 
 
@@ -326,12 +326,12 @@ def test_a_position_is_settled_when_its_tokens_are_no_longer_pending(ledger: Led
     assert ledger.lease(lease())
     ledger.deliver(1, 4)
     ledger.step(100)
-    assert held(ledger) == [Held(number=1, delivered=4, settled=0)]
+    assert held(ledger) == [RangeProgress(number=1, delivered=4, settled=0)]
     send(ledger)
     ledger.deliver(1, 6)
     ledger.step(50)
     ledger.outcome(verdict(0, 100))
-    assert held(ledger) == [Held(number=1, delivered=6, settled=4)]
+    assert held(ledger) == [RangeProgress(number=1, delivered=6, settled=4)]
 
 
 def test_the_slowest_fragment_decides() -> None:
@@ -343,9 +343,9 @@ def test_the_slowest_fragment_decides() -> None:
     ledger.step(100)
     send(ledger, 0)
     ledger.outcome(verdict(0, 100))
-    assert held(ledger) == [Held(number=1, delivered=4, settled=0)]
+    assert held(ledger) == [RangeProgress(number=1, delivered=4, settled=0)]
     ledger.adopt(1, 1)
-    assert held(ledger) == [Held(number=1, delivered=4, settled=4)], "discarded is an outcome, too"
+    assert held(ledger) == [RangeProgress(number=1, delivered=4, settled=4)], "discarded is an outcome, too"
 
 
 def test_what_is_in_flight_is_pending_after_an_adoption(ledger: Ledger) -> None:
@@ -356,9 +356,9 @@ def test_what_is_in_flight_is_pending_after_an_adoption(ledger: Ledger) -> None:
     ledger.adopt(0, 1)
     ledger.deliver(1, 6)
     ledger.step(50)
-    assert held(ledger) == [Held(number=1, delivered=6, settled=0)]
+    assert held(ledger) == [RangeProgress(number=1, delivered=6, settled=0)]
     ledger.outcome(verdict(0, 100, applied=False))
-    assert held(ledger) == [Held(number=1, delivered=6, settled=4)]
+    assert held(ledger) == [RangeProgress(number=1, delivered=6, settled=4)]
 
 
 def test_work_that_is_kept_while_its_outcome_is_awaited_is_pending_with_its_own_data(ledger: Ledger) -> None:
@@ -370,14 +370,14 @@ def test_work_that_is_kept_while_its_outcome_is_awaited_is_pending_with_its_own_
     ledger.step(50)
     send(ledger)
     ledger.adopt(0, 2, keep=True)
-    assert held(ledger) == [Held(number=1, delivered=6, settled=4)]
+    assert held(ledger) == [RangeProgress(number=1, delivered=6, settled=4)]
 
 
 def test_a_batch_that_was_delivered_but_not_stepped_on_is_not_settled(ledger: Ledger) -> None:
     ledger.lease(lease())
     ledger.deliver(1, 4)
-    assert held(ledger) == [Held(number=1, delivered=4, settled=0)]
-    assert ledger.parting() == [Held(number=1, delivered=4, settled=0)]
+    assert held(ledger) == [RangeProgress(number=1, delivered=4, settled=0)]
+    assert ledger.parting() == [RangeProgress(number=1, delivered=4, settled=0)]
 
 
 def test_a_settled_range_is_no_longer_listed_but_counts_as_taken(ledger: Ledger) -> None:
@@ -510,12 +510,12 @@ def test_data_of_a_parcel_is_settled_with_its_outcome(ledger: Ledger) -> None:
     ledger.deliver(1, 6)
     ledger.step(50)
     for version in (1, 2):
-        assert held(ledger) == [Held(number=1, delivered=6, settled=0)]
+        assert held(ledger) == [RangeProgress(number=1, delivered=6, settled=0)]
         ledger.adopt(0, version, keep=True)
     assert (ledger.snapshot(0).tokens, ledger.snapshot(0).steps) == (50, 1), "the rest is on its way"
-    assert ledger.parting() == [Held(number=1, delivered=6, settled=6)], "once everything has its outcome"
+    assert ledger.parting() == [RangeProgress(number=1, delivered=6, settled=6)], "once everything has its outcome"
     ledger.outcome(Verdict(incarnation=1, fragment=0, base=0, applied=True, tokens=100, parcel=work.push))
-    assert held(ledger) == [Held(number=1, delivered=6, settled=4)]
+    assert held(ledger) == [RangeProgress(number=1, delivered=6, settled=4)]
 
 
 def test_who_withdraws_a_contribution_waits_no_more_for_it(ledger: Ledger) -> None:

@@ -21,7 +21,7 @@ from anabranch.queue.payloads.blobs import RedisBlobs, make_claim
 from anabranch.queue.protocol import messages
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.versions import warm_start
-from anabranch.workers.member.versions.warm_start import PART, PARTS, TRIES, Part, WarmStart
+from anabranch.workers.member.versions.warm_start import PART, PARTS, TRIES, StateFragment, WarmStart
 from anabranch.workers.muon import Muon
 from anabranch.workers.session.local_model import LocalModel
 from tests.support.harness import bench
@@ -164,7 +164,7 @@ class Desk:
     def receive(self, message: messages.SendState | messages.PeerState) -> None:
         self.warm.receive(message)
 
-    def taken(self) -> Part | None:
+    def taken(self) -> StateFragment | None:
         """What arrived, as the training thread takes it."""
         arrived, self.warm.arrived = self.warm.arrived, None
         return arrived
@@ -211,11 +211,11 @@ async def test_a_state_that_nobody_was_asked_for_is_not_taken() -> None:
     desk.receive(messages.SendState(incarnation=PEER, to=OURS))
     desk.receive(messages.PeerState(to=OURS, incarnation=PEER, claim=good))
     await wait_until(lambda: desk.warm.arrived is not None, "a state arrived")
-    assert desk.taken() == Part(memoryview(b"good"), first=True, last=False)
+    assert desk.taken() == StateFragment(memoryview(b"good"), first=True, last=False)
     assert [bytes(desk.blobs.held[part.id]) for part in desk.blobs.kept] == [b"good", b"better"]
     desk.warm.tried(None)
     await wait_until(lambda: desk.warm.arrived is not None, "the other part arrived")
-    assert desk.taken() == Part(memoryview(b"better"), first=False, last=True)
+    assert desk.taken() == StateFragment(memoryview(b"better"), first=False, last=True)
     desk.warm.tried(None)
     await seeking
     assert desk.warm.over
