@@ -1,7 +1,7 @@
 """The stored and broadcast forms of a fragment version.
 
 Θ is stored in two halves: bfloat16 for workers, and the remainder that restores float32. Training from the rounded Θ
-costs no quality (docs/defaults.md). Δ is relative to the workers' copy, so it contains no rounding error.
+costs no quality. Δ is relative to the workers' copy, so it contains no rounding error.
 
 With `workers.broadcast = "int4"`, workers receive a quantized difference from their previous copy, with error
 feedback. The resulting copy (`worker_weights`) is bfloat16, identical everywhere and verified by its digest. A worker

@@ -25,6 +25,7 @@ from benchmarks.common.tables import rewrite
 
 RESULTS = ROOT / "docs" / "results" / "clock.json"
 LAPTOP_RESULTS = RESULTS.with_name("laptop.json")
+NOTES = Path(__file__).with_name("README.md")
 JOB = "full"
 REPETITIONS = 3
 ACCOUNT_STEPS = 50
@@ -46,7 +47,7 @@ def publish() -> None:
     rows = json.loads(RESULTS.read_text())["rows"]
     from_laptop = json.loads(LAPTOP_RESULTS.read_text())["rows"]
     rewrite(ROOT / "docs" / "speed.md", tables.complete(rows), "clock")
-    rewrite(ROOT / "docs" / "speed.md", tables.account(rows), "account")
+    rewrite(NOTES, tables.account(rows), "account")
     rewrite(ROOT / "README.md", tables.headline(rows, from_laptop), "clock")
     rewrite(ROOT / "docs" / "speed.md", tables.from_laptop(from_laptop), "laptop")
 

@@ -2,7 +2,7 @@
 
     python -m benchmarks.clock.advice
 
-Nothing is trained. The formulas are those with which the host chooses a small H and its spares. docs/speed.md lists
+Nothing is trained. The formulas are those with which the host chooses a small H and its spares. README.md lists
 the sources and the assumptions.
 """
 

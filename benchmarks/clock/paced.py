@@ -1,4 +1,4 @@
-"""Measure H and the speed of real processes with the tensors and step times of GPU jobs, and update docs/speed.md.
+"""Measure H and the speed of real processes with the tensors and step times of GPU jobs, and update README.md.
 
     python -m benchmarks.clock.paced [CASE ...]
 
@@ -118,7 +118,7 @@ def main() -> None:
     for name in options.cases:
         rows[name] = measure(CASES[name], options.keep)
         RESULTS.write_text(json.dumps(rows, indent=1) + "\n")
-    rewrite(DOCS / "speed.md", table(rows), "paced")
+    rewrite(Path(__file__).with_name("README.md"), table(rows), "paced")
     sys.stdout.write(table(rows) + "\n")
 
 

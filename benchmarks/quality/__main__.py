@@ -1,4 +1,4 @@
-"""Run the trials that docs/results/quality.jsonl lacks, and rewrite the tables of docs/quality.md.
+"""Run the trials that docs/results/quality.jsonl lacks, and rewrite the tables of docs/quality.md and README.md.
 
     python -m benchmarks.quality --data FOLDER
     python -m benchmarks.quality --only skew poisoning
@@ -26,6 +26,13 @@ from benchmarks.quality.workloads import WORKLOADS, Folders
 
 PAGE = Path(__file__).parents[2] / "docs" / "quality.md"
 RESULTS = PAGE.parent / "results" / "quality.jsonl"
+NOTES = Path(__file__).with_name("README.md")
+IN_NOTES = ("rates", "drift", "staleness")
+
+
+def page_of(study: str) -> Path:
+    """Return the page that shows a published study."""
+    return NOTES if study in IN_NOTES else PAGE
 
 
 def parse_trial(text: str) -> Trial:
@@ -62,7 +69,7 @@ def main() -> None:
     for name in options.only:
         table = STUDIES[name].table(records)
         if name in PUBLISHED:
-            rewrite(PAGE, table, name)
+            rewrite(page_of(name), table, name)
         sys.stdout.write(f"\n{name}\n{table}\n")
 
 

@@ -31,7 +31,7 @@ STEPS = {130: 50, 30: 100, 10: 200}  # by milliseconds, in this order
 WARM_UP = 15  # steps at each pace
 TENSORS = 64
 RARELY = ["--set", "rounds.inner_steps=128"]  # By default, nearly every step synchronizes one of eight fragments.
-PAGE = Path(__file__).parents[2] / "docs/gpu/README.md"
+PAGE = Path(__file__).with_name("README.md")
 
 
 class Model(torch.nn.Module):

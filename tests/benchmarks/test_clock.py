@@ -53,7 +53,7 @@ def test_a_lower_loss_than_alone_earns_nothing():
 
 def test_the_manual_shows_the_present_advice_and_the_recorded_paced_jobs():
     assert advice.table() in advice.PAGE.read_text()
-    assert paced.table(json.loads(paced.RESULTS.read_text())) in (clock.ROOT / "docs/speed.md").read_text()
+    assert paced.table(json.loads(paced.RESULTS.read_text())) in clock.NOTES.read_text()
 
 
 def test_the_manual_shows_a_whole_recorded_benchmark():
@@ -62,7 +62,7 @@ def test_the_manual_shows_a_whole_recorded_benchmark():
     from_laptop = json.loads(clock.LAPTOP_RESULTS.read_text())["rows"]
     assert tables.headline(rows, from_laptop) in (clock.ROOT / "README.md").read_text()
     assert tables.from_laptop(from_laptop) in (clock.ROOT / "docs/speed.md").read_text()
-    assert tables.account(rows) in (clock.ROOT / "docs/speed.md").read_text()
+    assert tables.account(rows) in clock.NOTES.read_text()
     (earlier,) = {one["release"] for one in rows} - {""}
     planned = [run for run in plan.whole(earlier, clock.REPETITIONS) for _ in range(run.copies)]
     assert planned == [plan.Run(*(one[key] for key in plan.Run._fields)) for one in rows]

@@ -11,7 +11,7 @@ import pytest
 from benchmarks.common import provenance
 from benchmarks.common.tables import rewrite
 from benchmarks.quality import results, workloads
-from benchmarks.quality.__main__ import PAGE, RESULTS, parse_trial
+from benchmarks.quality.__main__ import RESULTS, page_of, parse_trial
 from benchmarks.quality.definition import Trial
 from benchmarks.quality.studies import PUBLISHED, STUDIES, UNEQUAL
 from benchmarks.quality.tables import Comparison, Jobs, Row, Staleness
@@ -161,5 +161,5 @@ def test_a_table_replaces_only_its_own_block(tmp_path):
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_the_manual_shows_the_recorded_results(name):
     study, records = STUDIES[name], results.read(RESULTS)
-    block = PAGE.read_text().partition(f"<!-- {name}: begin -->\n")[2]
+    block = page_of(name).read_text().partition(f"<!-- {name}: begin -->\n")[2]
     assert block.startswith(f"{study.table(records)}\n")

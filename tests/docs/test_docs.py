@@ -21,6 +21,9 @@ from anabranch.workers.tasks.hf import HFConfig
 
 ROOT = Path(__file__).parents[2]
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")])
+NOTES = sorted(
+    path for folder in ("benchmarks", "deploy", "docs/gpu", "examples") for path in (ROOT / folder).rglob("*.md")
+)
 
 
 def _settings(model: type[BaseModel], prefix: str = "") -> dict[str, object]:
@@ -101,7 +104,7 @@ def test_the_loop_in_the_readme_is_that_of_the_example() -> None:
     assert code in (ROOT / "examples/shared_loop.py").read_text()
 
 
-@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.name)
+@pytest.mark.parametrize("document", [*DOCUMENTS, *NOTES], ids=lambda path: str(path.relative_to(ROOT)))
 def test_links_between_documents_lead_somewhere(document: Path) -> None:
     for target in re.findall(r"\]\((?!https?:)([^)#]+)\)", document.read_text()):
         assert (document.parent / target).exists(), f"{document.name}: {target}"
@@ -121,11 +124,18 @@ def _anchors(document: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.name)
+@pytest.mark.parametrize("document", [*DOCUMENTS, *NOTES], ids=lambda path: str(path.relative_to(ROOT)))
 def test_links_to_a_heading_lead_to_one(document: Path) -> None:
     for target, anchor in re.findall(r"\]\((?!https?:)([^)#]*)#([^)]+)\)", document.read_text()):
         there = document.parent / target if target else document
         assert anchor in _anchors(there), f"{document.name}: {target}#{anchor}"
+
+
+def test_the_source_names_only_pages_that_exist() -> None:
+    files = [*ROOT.glob("anabranch/**/*.py"), *ROOT.glob("benchmarks/**/*.py"), *ROOT.glob("deploy/*.*")]
+    for path in files:
+        for page in re.findall(r"\bdocs/[\w/-]+\.md", path.read_text()):
+            assert (ROOT / page).exists(), f"{path}: {page}"
 
 
 def test_the_readme_links_every_page() -> None:

@@ -40,28 +40,29 @@ LONG_S = 240.0  # several processes that each import torch, on a busy machine
 NOT_RUN = {  # the beginning of a line: why it is not run here
     "make ": "the suite runs inside of one, the others take minutes; test_docs.py knows the targets",
     "python3 -m venv": "test_quick_start.py installs the package",
+    "pip install": "the same",
     ".venv/bin/pip install": "the same",
     "export PATH=": "the same",
     "anabranch launch --on": "tests/launch/ssh/test_over_ssh.py types them, or test_quick_start.py",
     "anabranch attach": "the same",
+    "anabranch launch --per-gpu": "test_qlora.py types it",
     "ssh ": "there is nobody to log in at",
     "anabranch calibrate": "it needs ten minutes of a recording; tests/simulate/test_calibrate.py has simulated ones",
     "anabranch status --watch": "it goes on until Ctrl-C; tests/terminal/test_terminal.py has what it shows",
 }
 GRANTED = {  # document, beginning of a line: what is typed before it, since the text takes it for granted
-    ("operating.md", "anabranch stop"): [
-        "anabranch stop runs/mine",
+    ("operating.md", "anabranch stop redis:"): [
         "anabranch orchestrator redis://host/0?run=NAME --spec run.toml --dir runs/name --no-page",
         "anabranch worker redis://host/0?run=NAME",
     ],
-    ("scale.md", "anabranch doctor"): [
+    ("deployment.md", "anabranch doctor"): [
         "anabranch orchestrator redis://host/0?run=NAME --spec run.toml --dir runs/name --no-page",
     ],
     ("upgrade.md", "anabranch status"): [
         "anabranch orchestrator redis://host/0?run=NAME --spec run.toml --dir runs/old --no-page",
         "anabranch worker redis://host/0?run=NAME",
     ],
-    ("fine-tuning.md", "anabranch sample runs/own"): ["anabranch checkpoint URL"],
+    ("tasks.md", "anabranch sample runs/own"): ["anabranch checkpoint URL"],
     ("examples/README.md", "anabranch sample"): ["anabranch checkpoint URL"],
     ("examples/README.md", "anabranch export"): ["anabranch checkpoint URL"],
 }
@@ -343,8 +344,8 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Path:
     tasks = (ROOT / "docs/tasks.md").read_text()
     [squares] = [code for code in re.findall(r"```python\n(.*?)```", tasks, re.DOTALL) if "squares.py" in code]
     (made / "squares.py").write_text(squares)
-    goodput = (ROOT / "docs/goodput.md").read_text()
-    [fleet] = [code for code in re.findall(r"```toml\n(.*?)```", goodput, re.DOTALL) if "fleet.toml" in code]
+    speed = (ROOT / "docs/speed.md").read_text()
+    [fleet] = [code for code in re.findall(r"```toml\n(.*?)```", speed, re.DOTALL) if "fleet.toml" in code]
     (made / "fleet.toml").write_text(fleet)
     (made / "examples").symlink_to(ROOT / "examples")
     return made
@@ -375,6 +376,7 @@ STORIES = {
     name_of(one): one for one in DOCUMENTS if any(not line.startswith(tuple(NOT_RUN)) for line in lines_of(one))
 }
 del STORIES["join.md"]  # test_quick_start.py types it
+del STORIES["qlora.md"]  # test_qlora.py types it
 
 
 class _Told:
@@ -420,6 +422,11 @@ class TestNetworking(_Told):
 class TestDeployment(_Told):
     document = "deployment.md"
 
+    @contextmanager
+    def around(self, story: Story) -> Iterator[None]:
+        story.elsewhere["--parameters 7B"] = "--parameters 7M"  # of which it says that this machine is too small
+        yield
+
 
 class TestSecurity(_Told):
     document = "security.md"
@@ -429,20 +436,12 @@ class TestTasks(_Told):
     document = "tasks.md"
 
 
-class TestFineTuning(_Told):
-    document = "fine-tuning.md"
-
-
 class TestUpgrade(_Told):
     document = "upgrade.md"
 
 
-class TestReplay(_Told):
-    document = "replay.md"
-
-
-class TestGoodput(_Told):
-    document = "goodput.md"
+class TestSpeed(_Told):
+    document = "speed.md"
 
 
 class TestServing(_Told):
@@ -479,15 +478,6 @@ class TestServing(_Told):
 
     def text(self) -> str:
         return STORIES[self.document].read_text()
-
-
-class TestScale(_Told):
-    document = "scale.md"
-
-    @contextmanager
-    def around(self, story: Story) -> Iterator[None]:
-        story.elsewhere["--parameters 7B"] = "--parameters 7M"  # of which it says that this machine is too small
-        yield
 
 
 class TestOperating(_Told):

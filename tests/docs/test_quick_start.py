@@ -71,10 +71,9 @@ def _kill(process: subprocess.Popen[bytes]) -> None:
 @pytest.mark.processes
 @pytest.mark.timeout(900)
 def test_the_quick_start_trains_two_experiments_from_an_installed_wheel(tmp_path):
-    lines = lines_of(ROOT / "docs/join.md")
-    venv, install, path, up, launch, torchrun, _ssh, status, export, second, jobs, export_first = lines
-    *installation, over_ssh, locally = lines_of(ROOT / "docs/quick-start.md")
-    assert lines_of(ROOT / "README.md")[:4] == [over_ssh, *installation] == [over_ssh, *lines[:3]]
+    up, launch, torchrun, _ssh, status, export, second, jobs, export_first = lines_of(ROOT / "docs/join.md")
+    short_install, venv, install, path, over_ssh, _per_gpu, locally = lines_of(ROOT / "docs/quick-start.md")
+    assert lines_of(ROOT / "README.md")[:2] == [over_ssh, short_install]
     subprocess.run(["git", "clone", "--quiet", ROOT, clone := tmp_path / "clone"], check=True)
     with ExitStack() as stack:
         terminals = Terminals(clone, stack)

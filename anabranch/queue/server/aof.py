@@ -22,7 +22,7 @@ _PARAMETER_BYTES = 80  # ten times the server's memory per parameter
 
 def rewritten_from(parameters: int) -> int:
     """Return the minimum file size for a rewrite (it must also have doubled). Each rewrite forks and delays rounds,
-    so the threshold grows with the model (docs/defaults.md)."""
+    so the threshold grows with the model."""
     return max(_LEAST_BYTES, min(MOST_BYTES, _PARAMETER_BYTES * parameters))
 
 

@@ -2,7 +2,7 @@
 
 Each worker gets a part in proportion to its speed, so all make about the recipe's number of steps. Where the parts
 cannot be small enough, the fleet's batch is k times the recipe's. Its step then counts as √k steps, or as fewer if
-the gradients have too little noise for a larger batch to remove (docs/defaults.md).
+the gradients have too little noise for a larger batch to remove (docs/algorithm.md).
 """
 
 from __future__ import annotations

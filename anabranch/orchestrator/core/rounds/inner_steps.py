@@ -2,7 +2,7 @@
 
 A smaller H makes a better model of the same work. But a round should end before the next ones are due, and the
 updates of a worker on a slow link help less the more often the model changes while they are in transit. The
-controller weighs these effects (docs/defaults.md) and chooses the H with the lowest expected loss at equal time.
+controller weighs these effects (docs/algorithm.md) and chooses the H with the lowest expected loss at equal time.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ RESERVE = 1.5  # headroom required to lower H, so that the next slow rounds do n
 CLEAR = 2  # the smallest factor by which a new run raises H: its first measurements are noisy
 LEAST_GAIN = 0.05  # minimum gain for a change, in doublings of total work
 
-#: Transfer time in sync periods, and the relative value of a pushed update with that staleness (docs/quality.md).
+#: Transfer time in sync periods, and the relative value of a pushed update with that staleness (benchmarks/quality).
 #: The tail is measured as zero, but must keep falling, or no H would look better than another.
 STALE_VALUES = ((0.0, 1.0), (0.15, 0.69), (0.5, 0.23), (1.5, 0.02), (4.0, 0.008), (16.0, 0.002))
 STALE_VALUES_4 = ((0.0, 1.0), (0.15, 0.84), (0.5, 0.44), (1.5, 0.14), (4.0, 0.07), (16.0, 0.02))  # up to revision 4
