@@ -148,10 +148,11 @@ def _meant(name: str) -> str | None:
 def _variables() -> Iterator[tuple[str, str]]:
     """Yield (misspelling, correct name) pairs: a single underscore, or a missing section."""
     for section, values in RunSpec().model_dump().items():
-        for key in values if isinstance(values, dict) else ():
-            parts = section.upper(), key.upper()
-            yield ENVIRONMENT_PREFIX + parts[1], ENVIRONMENT_PREFIX + "__".join(parts)
-            yield ENVIRONMENT_PREFIX + "_".join(parts), ENVIRONMENT_PREFIX + "__".join(parts)
+        if isinstance(values, dict):
+            for key in values:
+                parts = section.upper(), key.upper()
+                yield ENVIRONMENT_PREFIX + parts[1], ENVIRONMENT_PREFIX + "__".join(parts)
+                yield ENVIRONMENT_PREFIX + "_".join(parts), ENVIRONMENT_PREFIX + "__".join(parts)
     yield f"{ENVIRONMENT_PREFIX}NAME", f"{ENVIRONMENT_PREFIX}_NAME"
 
 

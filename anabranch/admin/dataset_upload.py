@@ -47,7 +47,8 @@ async def share(url: RunUrl, data: Path | None = None, task: TaskSpec | None = N
         places = _places(task, data)
         selected = {key: await asyncio.to_thread(_select, task, key, place) for key, place in places.items()}
         for key, files in selected.items():
-            manifest[key] = archive = await _upload(redis, keys, str(task.options.get(key)), places[key], files)
+            archive = await _upload(redis, keys, str(task.options.get(key)), places[key], files)
+            manifest[key] = archive
             count = f"{len(files):,} file{'s' * (len(files) != 1)}"
             lines.append(
                 f"sharing {places[key]} with all members: {count}, {size_text(archive.size_bytes)} compressed"

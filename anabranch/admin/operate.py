@@ -102,16 +102,17 @@ async def obeyed(
         while True:
             # Block instead of polling: the server may exit right after a stop.
             found: Any = await redis.xread({keys.tape: after}, block=LOOK_MS)
-            for entry, fields in found[0][1] if found else ():
-                after = entry.decode()
-                event = read_event(fields)
-                if event is None or event.get("command") != identity:
-                    continue
-                await _check_outcome(redis, action, event)
-                report(event["reason"] if event["kind"] != "checkpoint" else f"checkpoint: {event['reason']}")
-                expected = expected - 1
-                if not expected:
-                    return event
+            if found:
+                for entry, fields in found[0][1]:
+                    after = entry.decode()
+                    event = read_event(fields)
+                    if event is None or event.get("command") != identity:
+                        continue
+                    await _check_outcome(redis, action, event)
+                    report(event["reason"] if event["kind"] != "checkpoint" else f"checkpoint: {event['reason']}")
+                    expected = expected - 1
+                    if not expected:
+                        return event
             if time.monotonic() - reported_at >= PROGRESS_EVERY_S:
                 reported_at = time.monotonic()
                 report(f"{await _waits_for(redis, keys)} (for {reported_at - started:.0f} s; Ctrl-C stops waiting)")
@@ -253,11 +254,12 @@ async def tape(url: RunUrl, *, follow: bool = False) -> AsyncIterator[dict[str, 
         while follow or order(after) < order(newest):
             options = {"block": FOLLOW_MS} if follow else {}
             found: Any = await redis.xread({keys.tape: after}, count=PAGE, **options)
-            for entry, fields in found[0][1] if found else ():
-                after = entry
-                event = read_event(fields)
-                if event is not None:
-                    yield event
+            if found:
+                for entry, fields in found[0][1]:
+                    after = entry
+                    event = read_event(fields)
+                    if event is not None:
+                        yield event
             if not found and not follow:
                 return
 

@@ -24,7 +24,9 @@ class Away(NamedTuple):
 
 def rigid(away: Sequence[Away], seconds: float) -> float:
     """Goodput if all workers take part in each step, and begin again from the last checkpoint when one was lost."""
-    useful = since_checkpoint = now = 0.0
+    useful = 0.0
+    since_checkpoint = 0.0
+    now = 0.0
     for fault in sorted(away):
         if fault.since > now:
             since_checkpoint += fault.since - now
@@ -54,7 +56,8 @@ def elastic(away: Sequence[Away], workers: int, seconds: float) -> float:
 
 def _covered(spans: Sequence[tuple[float, float]], end: float) -> float:
     """Return the length of the spans' union before `end`."""
-    total = reached = 0.0
+    total = 0.0
+    reached = 0.0
     for since, until in sorted(spans):
         since = max(since, reached)
         until = min(until, end)

@@ -60,8 +60,8 @@ def listed(place: Place, directory: str | Path | None = None) -> list[Listed]:
     for at, name, manifest in found:
         loss, score = _evaluation(at, name)
         rows.append(Listed(name, at.location(name), manifest["tokens"], loss, score=score))
-    best = min(((one.rank, n) for n, one in enumerate(rows) if one.rank is not None), default=(0.0, -1))[1]
-    return [one._replace(best=number == best) for number, one in enumerate(rows)]
+    best = min(((row.rank, n) for n, row in enumerate(rows) if row.rank is not None), default=(0.0, -1))[1]
+    return [row._replace(best=number == best) for number, row in enumerate(rows)]
 
 
 def list_checkpoints(where: str | Path) -> list[Listed]:
@@ -85,7 +85,7 @@ def best_checkpoint(where: str | Path) -> Listed:
 
 
 def best_of(checkpoints: list[Listed], where: str) -> Listed:
-    best = next((one for one in checkpoints if one.best), None)
+    best = next((checkpoint for checkpoint in checkpoints if checkpoint.best), None)
     if best is None:
         raise CheckpointError(f"{where}: no checkpoint has a held-out loss; leave out --best to use the newest")
     return best

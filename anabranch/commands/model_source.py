@@ -73,7 +73,7 @@ async def current(url: RunUrl, directory: str, scratch: Path) -> str | Path:
     try:
         if shown["leader"]:
             written = await _checkpoint(url)
-            if any(one.location == written for one in list_checkpoints(directory)):
+            if any(checkpoint.location == written for checkpoint in list_checkpoints(directory)):
                 return directory
         elif _saved(directory) >= (number_of(shown["timeline"]), shown["tokens"]):
             return directory
@@ -103,7 +103,10 @@ async def current_at_rest(folder: Path, run: str, scratch: Path) -> str | Path:
 def _saved(directory: str) -> Progress:
     """Return how far the newest checkpoint is. A checkpoint's name ends with its timeline."""
     try:
-        return max((number_of(one.name.partition("-")[2]), one.tokens) for one in list_checkpoints(directory))
+        return max(
+            (number_of(checkpoint.name.partition("-")[2]), checkpoint.tokens)
+            for checkpoint in list_checkpoints(directory)
+        )
     except (CheckpointError, ValueError):
         return -1, 0
 

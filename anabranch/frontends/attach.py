@@ -70,7 +70,7 @@ def _callback_in(owner: Any, integration: str) -> Iterator[Any]:
     from anabranch.frontends.trainers.membership import Membership
 
     note_start()
-    callback = next((one for one in owner.callbacks if isinstance(one, Membership)), None)
+    callback = next((callback for callback in owner.callbacks if isinstance(callback, Membership)), None)
     with ExitStack() as stack:
         if callback is None:
             callback = import_module(f"anabranch.frontends.{integration}.callback").AnabranchCallback(None)
@@ -84,4 +84,4 @@ def _callback_in(owner: Any, integration: str) -> Iterator[Any]:
 def _remove_callback(callback: Any, owner: Any, first_list: list[Any]) -> None:
     """The trainer may have made a new list by now, while the script still holds the first one."""
     for callbacks in (first_list, owner.callbacks):
-        callbacks[:] = [one for one in callbacks if one is not callback]
+        callbacks[:] = [other for other in callbacks if other is not callback]

@@ -109,7 +109,7 @@ class CapturedValues:
         self.arrays: dict[str, Any] = {}
         self.has_iterator = False
         self.is_complete = True
-        self._without = {id(one) for one in without}
+        self._without = {id(value) for value in without}
         self._seen: dict[int, Any] = {}
         self._values: dict[ValueLocation, list[str]] = defaultdict(list)
         self._tensors: dict[ValueLocation, list[float]] = defaultdict(list)
@@ -182,7 +182,7 @@ class CapturedValues:
             self.mutable.append(value)
         elif issubclass(kind, _CONTAINERS):
             self._visit_container(place, value)
-            self._waiting.extend((place, one) for one in [kind] if is_own_class(kind))
+            self._waiting.extend((place, cls) for cls in [kind] if is_own_class(kind))
         elif issubclass(kind, torch.nn.parallel.DistributedDataParallel):  # It lists the model's buffers as its own.
             self._waiting.appendleft((place, value.module))
         elif kind is _Callers:
@@ -219,7 +219,7 @@ class CapturedValues:
             self.arrays.setdefault(place.key, value)
         for hooks in ("_backward_hooks", "_post_accumulate_grad_hooks"):
             self._waiting.extend(
-                (ValueLocation("a gradient hook"), one) for one in (getattr(value, hooks, None) or {}).values()
+                (ValueLocation("a gradient hook"), hook) for hook in (getattr(value, hooks, None) or {}).values()
             )
 
     def _visit_container(self, place: ValueLocation, value: Any) -> None:
@@ -314,7 +314,7 @@ class CapturedValues:
                 self.mutable += [cell] * is_own
         if is_own:
             self._waiting.extend(
-                (inside, one) for one in (function.__defaults__, function.__kwdefaults__, vars(function))
+                (inside, value) for value in (function.__defaults__, function.__kwdefaults__, vars(function))
             )
             self._visit_code(code, 0, function.__globals__, {})
 
@@ -341,7 +341,11 @@ class CapturedValues:
                     self._seen[mark] = scope
                     self._waiting.append((ValueLocation(name, name), scope[name]))
         if not os.path.isfile(code.co_filename):  # `source.py` cannot read a notebook's cells.
-            words = [(one.opname, one.argrepr) for one in _instructions(code, 0) if isinstance(one.argval, SCALARS)]
+            words = [
+                (instruction.opname, instruction.argrepr)
+                for instruction in _instructions(code, 0)
+                if isinstance(instruction.argval, SCALARS)
+            ]
             self._names.add(code.co_name)
             self._values[ValueLocation(f"the code of {code.co_name}", code.co_name)].append(
                 str(int(short_digest(str(words)), 16))

@@ -54,14 +54,17 @@ class ScriptDifference:
 
 def differences(ours: Outline, theirs: Outline, job: str) -> list[ScriptDifference]:
     """Compare a script with a script of `job`, such as "job 3". The decisive differences come first."""
-    found = sorted(_Comparison(ours, theirs).found, key=lambda one: one.kind != "experiment")
+    found = sorted(_Comparison(ours, theirs).found, key=lambda difference: difference.kind != "experiment")
     return list(
-        dict.fromkeys(ScriptDifference(one.kind, one.aspect, job.join(one.text.rsplit("JOB", 1))) for one in found)
+        dict.fromkeys(
+            ScriptDifference(difference.kind, difference.aspect, job.join(difference.text.rsplit("JOB", 1)))
+            for difference in found
+        )
     )
 
 
 def decisive(found: Sequence[ScriptDifference]) -> list[ScriptDifference]:
-    return [one for one in found if one.kind == "experiment"]
+    return [difference for difference in found if difference.kind == "experiment"]
 
 
 def named(found: Sequence[ScriptDifference]) -> str:
@@ -70,7 +73,7 @@ def named(found: Sequence[ScriptDifference]) -> str:
         more = f"; and {len(found) - NAMED} more"
     else:
         more = ""
-    return "; ".join(one.text for one in found[:NAMED]) + more
+    return "; ".join(difference.text for difference in found[:NAMED]) + more
 
 
 def is_reordering(difference: ScriptDifference) -> bool:
@@ -79,7 +82,7 @@ def is_reordering(difference: ScriptDifference) -> bool:
 
 def remedy(found: Sequence[ScriptDifference]) -> str:
     """Say how a script that was meant to be a worker of the job becomes one, but never by ignoring its data."""
-    aspects = {one.aspect for one in decisive(found)}
+    aspects = {difference.aspect for difference in decisive(found)}
     if any(map(is_reordering, found)):
         return "Sort the list of files, as in sorted(os.listdir(folder)), and seed any shuffle"
     if "data" in aspects:
@@ -136,7 +139,8 @@ class _Comparison:
         self._is_other_platform = ours.platform != theirs.platform or not ours.platform
         self._is_unseeded = False  # Some weights are another random draw.
         self._is_site = False  # Its data differs, as it may.
-        self._has_same_loss = self._has_same_values = False
+        self._has_same_loss = False
+        self._has_same_values = False
         self.found = [*self._of_model(), *self._of_data(), *self._of_size(), *self._of_settings()]
         self.found += self._of_code() if self._is_current else self._of_older_outlines()
         if self._is_current and ours.key == theirs.key and not decisive(self.found):  # The rest would repeat it.
@@ -197,7 +201,9 @@ class _Comparison:
         are_close = self._is_current or "source" in _changed(ours.details, theirs.details) or _are_close(ours, theirs)
         kind: Kind = "experiment"
         if ours.examples != theirs.examples:
-            sizes = ["a stream" if one.examples is None else f"{one.examples:,} examples" for one in (ours, theirs)]
+            sizes = [
+                "a stream" if side.examples is None else f"{side.examples:,} examples" for side in (ours, theirs)
+            ]
             text = _contrast("the dataset", *sizes)
         elif changed or distance > DATA_TOLERANCES[self._is_other_platform] or not are_close:
             texts = (text for word, text in _OF_DATA.items() if any(word in name for name in changed))
@@ -233,7 +239,7 @@ class _Comparison:
             )
         if ours.batch != theirs.batch and ours.batch * theirs.devices != theirs.batch * ours.devices:
             yield ScriptDifference(kind, "size", _contrast("the batch", f"{ours.batch:,}", f"{theirs.batch:,}"))
-        here, there = (one.micro_batch * one.devices for one in (ours, theirs))
+        here, there = (side.micro_batch * side.devices for side in (ours, theirs))
         if (
             ours.examples is None and theirs.examples is None and 0 != here != there != 0
         ):  # A job deals them out whole.
@@ -243,7 +249,7 @@ class _Comparison:
 
     def _of_settings(self) -> Iterator[ScriptDifference]:
         ours, theirs = (
-            (one.configuration if self._is_current else {}) | one.settings for one in (self._ours, self._theirs)
+            (side.configuration if self._is_current else {}) | side.settings for side in (self._ours, self._theirs)
         )
         for name in _changed(ours, theirs):
             if short_name(name) not in self._ignored:
@@ -303,8 +309,8 @@ class _Comparison:
     # --- what the script was given ------------------------------------------------------------------------
 
     def _role(self, here: Input | None, there: Input | None) -> _Cause:
-        given = [one for one in (here, there) if one is not None]
-        roles = {one.role for one in given}
+        given = [side for side in (here, there) if side is not None]
+        roles = {entry.role for entry in given}
         first = given[0]
         if here and there:
             sets = set(here.sets) & set(there.sets)
@@ -320,7 +326,7 @@ class _Comparison:
             return "path"
         if ("machine" in roles and roles <= {"machine", "path"}) or sets - {"output"}:
             return "machine"
-        files = ({one.file for one in side.inputs.values()} for side in (self._ours, self._theirs))
+        files = ({entry.file for entry in side.inputs.values()} for side in (self._ours, self._theirs))
         if first.file and not all(first.file in names for names in files):
             return "machine" if self._resumes else "file"
         is_probed = self._has_same_loss or (self._resumes and bool(self._ours.losses))

@@ -47,7 +47,7 @@ def optimizer_options(optimizers: Sequence[Any]) -> dict[str, str]:
     """Describe the constructors' arguments that `optimizer_settings` leaves out."""
     options: dict[str, str] = {}
     for number, optimizer in enumerate(map(inner, optimizers), 1):
-        rest = {key: one for key, one in getattr(optimizer, "defaults", {}).items() if key not in _OF_OPTIMIZERS}
+        rest = {key: value for key, value in getattr(optimizer, "defaults", {}).items() if key not in _OF_OPTIMIZERS}
         options |= configuration_of(rest, f"optimizer {number}'s ")
     return options
 

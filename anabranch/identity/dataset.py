@@ -62,7 +62,7 @@ class Summary:
             self.digests[name] = content.digest()
         sketches = content.sketches()
         others = again.sketches()
-        self.sketches |= {f"{name}: {key}": one for key, one in sketches.items() if others.get(key) == one}
+        self.sketches |= {f"{name}: {key}": sketch for key, sketch in sketches.items() if others.get(key) == sketch}
         return is_stable and sketches == others
 
 
@@ -94,7 +94,7 @@ class _Sketch:
             self._parts = []
             self._size = 0
             self._square = self._square + float(values @ values)
-        return [float(f"{one:.10g}") for one in (math.sqrt(self._square), *self._sums)]
+        return [float(f"{number:.10g}") for number in (math.sqrt(self._square), *self._sums)]
 
 
 class Content:
@@ -230,7 +230,9 @@ def _table(dataset: Any, until: float) -> Content | None:
         content.add(np.asarray(dataset.indices))
         dataset = dataset.dataset
     if type(dataset) is TensorDataset:
-        rows = max(1, min(TABLE_ROWS, 2**22 * len(dataset) // max(1, *(one.numel() for one in dataset.tensors))))
+        rows = max(
+            1, min(TABLE_ROWS, 2**22 * len(dataset) // max(1, *(tensor.numel() for tensor in dataset.tensors)))
+        )
         parts: Iterable[Any] = (dataset[start : start + rows] for start in range(0, len(dataset), rows))
     elif is_a(dataset, "datasets.arrow_dataset.Dataset"):
         parts = dataset.with_format("arrow").iter(TABLE_ROWS // 8)
@@ -252,7 +254,7 @@ def _read_examples(dataset: Any, held: CapturedValues, summary: Summary, most: i
     size = len(dataset)
     start = 0
     is_complete = True
-    stride = next(one for one in range(int(0.618 * size), 2 * size + 2) if math.gcd(one, size) == 1)
+    stride = next(candidate for candidate in range(int(0.618 * size), 2 * size + 2) if math.gcd(candidate, size) == 1)
 
     def read(numbers: range) -> Content | None:
         content = Content()

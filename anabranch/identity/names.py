@@ -39,11 +39,13 @@ def names_in(file: str) -> SourceNames:
     nodes = []
     with suppress(SyntaxError, ValueError), warnings.catch_warnings(action="ignore"):
         nodes = list(ast.walk(ast.parse("".join(linecache.getlines(file)))))
-    literals = {"", *(_name(one) for one in nodes if isinstance(one, ast.Constant | ast.keyword))}
-    assigned = {_name(one) for one in nodes if isinstance(getattr(one, "ctx", None), ast.Store)} - {""}
+    literals = {"", *(_name(node) for node in nodes if isinstance(node, ast.Constant | ast.keyword))}
+    assigned = {_name(node) for node in nodes if isinstance(getattr(node, "ctx", None), ast.Store)} - {""}
     clocks = set(_MONOTONIC)
     for _ in range(2):  # A reading may be copied, or come from a function of the script.
-        clocks |= {_name(part) for node in nodes for one in _receivers(node, clocks) for part in ast.walk(one)} - {""}
+        clocks |= {
+            _name(part) for node in nodes for receiver in _receivers(node, clocks) for part in ast.walk(receiver)
+        } - {""}
     return SourceNames(literals, assigned, clocks)
 
 

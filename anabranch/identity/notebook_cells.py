@@ -17,8 +17,12 @@ def notebook_code() -> dict[str, ast.AST]:
     for text in getattr(getattr(shell, "history_manager", None), "input_hist_parsed", ()):
         with suppress(SyntaxError, ValueError), warnings.catch_warnings(action="ignore"):
             body = ast.parse(text).body
-            found |= {one.name: one for one in body if isinstance(one, ast.FunctionDef | ast.ClassDef)}
-            found[CELL] = ast.Module([one for one in body if not _connects(one)], [])
+            found |= {
+                statement.name: statement
+                for statement in body
+                if isinstance(statement, ast.FunctionDef | ast.ClassDef)
+            }
+            found[CELL] = ast.Module([statement for statement in body if not _connects(statement)], [])
     return found
 
 

@@ -94,15 +94,17 @@ def _configuration(script: Script, description: Mapping[str, Any], optimizers: S
     found = dict(script.configuration) | optimizer_options(optimizers)
     for name, adapter in description.get("adapters", {}).items():
         # PEFT builds some of its lists from sets.
-        options = {key: sorted(one, key=str) if isinstance(one, list) else one for key, one in adapter.items()}
+        options = {
+            key: sorted(value, key=str) if isinstance(value, list) else value for key, value in adapter.items()
+        }
         found |= configuration_of(options, "the adapter's " if name == "default" else f"adapter {name}'s ")
     return found | configuration_of(description.get("architecture", {}), "the model's ")
 
 
 def _dropout(model: torch.nn.Module) -> dict[str, str]:
     """The probe of the loss turns it off."""
-    layers = (one for one in model.modules() if isinstance(one, torch.nn.modules.dropout._DropoutNd))
-    return configuration_of({"the model's dropout": list(dict.fromkeys(one.p for one in layers if one.p)) or 0})
+    layers = (module for module in model.modules() if isinstance(module, torch.nn.modules.dropout._DropoutNd))
+    return configuration_of({"the model's dropout": list(dict.fromkeys(layer.p for layer in layers if layer.p)) or 0})
 
 
 def _weights(model: torch.nn.Module, precision: str) -> dict[str, Any]:
@@ -122,7 +124,7 @@ def _weights(model: torch.nn.Module, precision: str) -> dict[str, Any]:
         "parameters": sum(p.numel() for p in trained.values()),
         "trained": _samples(readable),
         "frozen": _samples(frozen),
-        "weights": short_digest(b"".join(sample(one).tobytes() for one in (readable | frozen).values())),
+        "weights": short_digest(b"".join(sample(tensor).tobytes() for tensor in (readable | frozen).values())),
         "quantized": any(p.element_size() == 1 or not p.is_floating_point() for p in named.values()),
         "platform": short_digest(
             str([hardware, software, precision, sorted({str(p.dtype) for p in named.values()})])
@@ -139,8 +141,10 @@ def _behavior(
     roots = {"the model": model, "the optimizer": list(optimizers), "the loader": loader, **script.holds}
     held = CapturedValues(roots, without=[dataset, *model.parameters()])
     of_data = CapturedValues({"content": script.draws or dataset}, without=model.parameters())
-    digests = held.digests() | {f"the dataset's {key}": one for key, one in of_data.digests().items()}
-    layers = [type(one).__name__ for one in model.modules() if type(one).__module__.startswith("torch.nn.modules")]
+    digests = held.digests() | {f"the dataset's {key}": digest for key, digest in of_data.digests().items()}
+    layers = [
+        type(module).__name__ for module in model.modules() if type(module).__module__.startswith("torch.nn.modules")
+    ]
     digests["the model's layers"] = f"!{short_digest(str(layers))}"
     if held.is_complete and of_data.is_complete:
         unchecked = []
@@ -186,7 +190,7 @@ def _behavior(
 
 
 def _samples(tensors: Mapping[str, torch.Tensor]) -> dict[str, Any]:
-    return {name[-2 * _TEXT :]: one for name, one in fingerprint(tensors, TENSORS).items()}
+    return {name[-2 * _TEXT :]: digest for name, digest in fingerprint(tensors, TENSORS).items()}
 
 
 def _bounded(texts: Mapping[str, str]) -> dict[str, str]:
@@ -199,8 +203,8 @@ def _bounded(texts: Mapping[str, str]) -> dict[str, str]:
 
 
 def _bounded_inputs(inputs: Mapping[str, Input]) -> dict[str, Input]:
-    entries = [(_text(name), one) for name, one in inputs.items()]
-    rest = [(name, one.digest) for name, one in entries[MOST_ENTRIES:] if one.role == "value"]
+    entries = [(_text(name), entry) for name, entry in inputs.items()]
+    rest = [(name, entry.digest) for name, entry in entries[MOST_ENTRIES:] if entry.role == "value"]
     if rest:
         entries.insert(MOST_ENTRIES, ("a further setting", Input(name="further", digest=short_digest(str(rest)))))
     return dict(entries[: MOST_ENTRIES + 1])

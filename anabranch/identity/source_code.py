@@ -50,7 +50,9 @@ class SourceCode:
         self.texts: set[str] = set()
         if files is None:
             files = _imported()
-            self.digests = {name: short_digest("\0".join(self._words(one))) for name, one in notebook_code().items()}
+            self.digests = {
+                name: short_digest("\0".join(self._words(code))) for name, code in notebook_code().items()
+            }
         large = _large_packages(files)
         waiting = list(files.items())
         for name, file in waiting:
@@ -147,14 +149,14 @@ def _imported_later(tree: ast.AST, name: str, file: Path) -> Iterator[tuple[str,
     for node in ast.walk(tree):
         names = []
         if isinstance(node, ast.Import):
-            names = [one.name.split(".") for one in node.names]
+            names = [name.name.split(".") for name in node.names]
         elif isinstance(node, ast.ImportFrom):
             if node.level:
                 base = package[: len(package) + 1 - node.level]
             else:
                 base = []
             base += node.module.split(".") if node.module else []
-            names = [base, *([*base, one.name] for one in node.names)]
+            names = [base, *([*base, name.name] for name in node.names)]
         for parts in filter(None, names):
             for path in (f"{root.joinpath(*parts)}.py", str(root.joinpath(*parts, "__init__.py"))):
                 if is_project(path) and os.path.isfile(path):

@@ -58,9 +58,12 @@ class Admission:
         least = 1
         existing, start = lead(self._look)
         setting = lead(lambda controls: _settings(controls).job.micro_batch)
-        self.groups = groups = self._groups(existing, setting)
-        self.reuse = reuse = groups.reuse if groups else 1
-        self.source = source = self._source(existing)
+        groups = self._groups(existing, setting)
+        self.groups = groups
+        reuse = groups.reuse if groups else 1
+        self.reuse = reuse
+        source = self._source(existing)
+        self.source = source
         self._own = JobRecipe(
             steps=-(-script.steps // reuse),
             batch=groups.batch if groups else source.micro * script.accumulation,
@@ -162,7 +165,7 @@ class Admission:
         sizes = splitting.sizes()
         own_data = self._script.own_data
         settings = _settings(controls)
-        optimizers = [inner(one) for one in self._session._optimizers]
+        optimizers = [inner(optimizer) for optimizer in self._session._optimizers]
         responses = [response_of(optimizer) for optimizer in optimizers]
         may_average = settings.measures_rates and not own_data and _schema(controls) >= AVERAGING_SCHEMA
         recipe = self._own.model_copy(update={"averaged": may_average and bool(responses) and all(responses)})
@@ -230,7 +233,7 @@ class Admission:
             log.warning(
                 "the run's job has %s, and this script asks for %s: the run's job applies, and this script's "
                 "schedule is stretched to it",
-                *(f"{one.steps:,} steps with a batch of {one.batch:,}" for one in (recipe, own)),
+                *(f"{side.steps:,} steps with a batch of {side.batch:,}" for side in (recipe, own)),
             )
         step = int(self.status.done / recipe.batch * own.steps / recipe.steps) * self.reuse
         if (own.steps, own.batch) == (recipe.steps, recipe.batch):

@@ -34,7 +34,7 @@ class Attachments:
                 for start in range(0, len(data), STATE_LIMIT):
                     claim = await put(memoryview(data)[start : start + STATE_LIMIT], "msgpack")
                     claims.append(claim)
-                return (await put(memoryview(pack([one.model_dump() for one in claims])), "msgpack")).model_dump()
+                return (await put(memoryview(pack([claim.model_dump() for claim in claims])), "msgpack")).model_dump()
 
         return self._transfer(work, "upload an attachment", within_s)
 
@@ -42,7 +42,7 @@ class Attachments:
         async def work(connection: RunConnection) -> bytes:
             listing = await connection.blobs.get(Claim.model_validate(reference), STATE_LIMIT)
             claims = read_claims(bytes(listing), "the parts of an attachment")
-            return b"".join([await connection.blobs.get(one, STATE_LIMIT) for one in claims])
+            return b"".join([await connection.blobs.get(claim, STATE_LIMIT) for claim in claims])
 
         data: bytes = self._transfer(work, "download an attachment", TRANSFER_S)
         return data

@@ -46,7 +46,7 @@ class JobFacts:
         """Whether another worker may still propose a fact."""
         job = self._client.job
         workers = () if job is None or not self.are_shared else job.incarnations
-        return any(one != self._client.incarnation for one in workers)
+        return any(worker != self._client.incarnation for worker in workers)
 
     def known(self, key: str) -> Any:
         """Return the value, or None if the run has none yet. Waits only once per incarnation."""

@@ -117,8 +117,10 @@ class JobLink:
         return self.planner.feed.ledger.has_all_bases()
 
     def _begin_step(self) -> tuple[int, float]:
-        self._current = items = self._reserved.popleft()
-        self._vitals.idle = self._vitals.waiting_for_data = False
+        items = self._reserved.popleft()
+        self._current = items
+        self._vitals.idle = False
+        self._vitals.waiting_for_data = False
         boost = self.planner.begin(items)
         self._clock.begin(is_compared=self.planner.sizes.is_comparing)
         return items.indices.size, boost
@@ -166,7 +168,8 @@ class JobLink:
                 break
             controls.await_data(True)
             time.sleep(POLL_S)
-        self._vitals.idle = self._vitals.waiting_for_data = False
+        self._vitals.idle = False
+        self._vitals.waiting_for_data = False
         return latest is not None and not latest.ledger.most_held()
 
     def pause(self, paused: bool) -> None:

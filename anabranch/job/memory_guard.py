@@ -123,7 +123,7 @@ class MemoryGuard:
             return
         self._traces.update(changed)
         self._worker.ignore_time()
-        tensors = [one for one in leaves(batches) if isinstance(one, torch.Tensor)]
+        tensors = [leaf for leaf in leaves(batches) if isinstance(leaf, torch.Tensor)]
         self._dataflow = Dataflow(kept, changed, tensors).__enter__()  # type: ignore[no-untyped-call]
         # A compiled graph would hide its operations, and would be compiled again for the mode.
         self._eager.enter_context(torch.compiler.set_stance("force_eager"))

@@ -47,7 +47,8 @@ _latest = [Suspects()]
 def watch() -> Suspects:
     """Return the record for a job that begins."""
     _install()
-    _latest[0] = suspects = Suspects()
+    suspects = Suspects()
+    _latest[0] = suspects
     return suspects
 
 

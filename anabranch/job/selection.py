@@ -142,11 +142,14 @@ def _first_batches(script: Script, choice: Choice) -> list[Any]:
 
 class _Asking:
     def __init__(self, url: str | RunUrl | None, name: str | None, choice: Choice) -> None:
-        self._url = url = url if isinstance(url, RunUrl) else RunUrl.parse(url or os.environ.get(URL_VARIABLE, ""))
+        url = url if isinstance(url, RunUrl) else RunUrl.parse(url or os.environ.get(URL_VARIABLE, ""))
+        self._url = url
         self._launch = launched() or LaunchOptions("")
         self._choice = choice
         self._ending = threading.Event()
-        self._history = history = _latest[0] = _histories.setdefault((url.server, url.run), JobHistory())
+        history = _histories.setdefault((url.server, url.run), JobHistory())
+        self._history = history
+        _latest[0] = history
         history.name = history.name or name_for(url, member_name(None))
         self._name = name_for(url, member_name(name)) if name else history.name
         self._said = ""

@@ -29,9 +29,9 @@ class _HostEvent:
 
 class StepClock:
     def __init__(self, accelerators: Iterable[torch.device]) -> None:
-        self._modules: dict[torch.device, Any] = {one: torch.get_device_module(one) for one in accelerators}
+        self._modules: dict[torch.device, Any] = {device: torch.get_device_module(device) for device in accelerators}
         # Reading the time between two events of MPS waits for the device.
-        self._has_events = all(hasattr(one, "Event") and on.type != "mps" for on, one in self._modules.items())
+        self._has_events = all(hasattr(module, "Event") and on.type != "mps" for on, module in self._modules.items())
         self._began: list[Any] | None = None
         self._is_compared = False
         self._unread: deque[tuple[int, list[Any], list[Any]]] = deque()
@@ -60,8 +60,9 @@ class StepClock:
     def _mark(self) -> list[Any]:
         if self._modules and self._has_events:
             return [_recorded(module, device) for device, module in self._modules.items()]
-        for device in self._modules if self._is_compared else ():
-            torch.zeros((), device=device).item()
+        if self._is_compared:
+            for device in self._modules:
+                torch.zeros((), device=device).item()
         return [_HostEvent()]
 
 

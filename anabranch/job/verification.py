@@ -53,11 +53,11 @@ def check_joined(
         outline = outline_of(script, session._model, session._optimizers)
         sealer = Sealer(outline.model_copy(update={"trained": {}, "frozen": {}, "weights": ""}), users_key())
     if choice.has_compared:
-        found = [one for one in found if one.aspect == "data"]
+        found = [difference for difference in found if difference.aspect == "data"]
     elif sealer is not None and (first_outline := _agree(facts, sealer.outline)) is not None:
         whole = differences(sealer.outline, sealed(first_outline), "the job")
-        found = [one for one in found if one.aspect == "data"]
-        found += [replace(one, text=sealer.revealed(one.text)) for one in whole]
+        found = [difference for difference in found if difference.aspect == "data"]
+        found += [replace(difference, text=sealer.revealed(difference.text)) for difference in whole]
     judge(decisive(found), strict=script.strict, forced=choice.is_forced, finished=job.stage == "trained")
 
 
@@ -111,7 +111,7 @@ def brief_outline(recipe: JobRecipe, settings: Mapping[str, str], data: Mapping[
 def judge(found: list[ScriptDifference], *, strict: bool, forced: bool, finished: bool) -> None:
     """A loop over `anabranch.Job` is not `strict`: it cannot start another job, and its workers may differ."""
     problem = f"this script differs from the job's: {named(found)}"
-    aspects = {one.aspect for one in found}
+    aspects = {difference.aspect for difference in found}
     if finished:
         way = "The job is already finished, so this script would not train"
     else:

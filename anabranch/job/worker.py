@@ -72,7 +72,8 @@ class JobWorker:
         self.script = script
         self.total_steps = script.steps
         self.epoch_steps = script.epoch_steps
-        self._admission = admission = Admission(session, script)
+        admission = Admission(session, script)
+        self._admission = admission
         self._source = admission.source
         self._recipe = admission.recipe
         self._link = admission.link
@@ -88,7 +89,8 @@ class JobWorker:
         self._size = 0  # items of the reserved or current step
         self._boost = 1.0
         self._factors: Sequence[Factors] = ()
-        self._reserved = self.has_trained = False
+        self._reserved = False
+        self.has_trained = False
         self._loaded: list[Any] = []
         self._timed = True
         self._read_at = time.monotonic()
@@ -131,7 +133,9 @@ class JobWorker:
 
     def synchronized(self) -> frozenset[str]:
         """Return the names of the run's tensors."""
-        names = self._lead(lambda controls: [one.name for one in controls.layout.tensors] if controls.layout else [])
+        names = self._lead(
+            lambda controls: [tensor.name for tensor in controls.layout.tensors] if controls.layout else []
+        )
         return frozenset(names)
 
     def _lead(self, work: Callable[[Controls], T]) -> T:
@@ -225,7 +229,8 @@ class JobWorker:
 
     def _drop(self) -> None:
         self._source.drop()
-        self._reserved = self._timed = False
+        self._reserved = False
+        self._timed = False
 
     def _end(self) -> None:
         self._over = True
@@ -402,7 +407,7 @@ class JobWorker:
 
     def skip(self, step: int, stop: int) -> None:
         """Train nothing from the positions of these steps, because the script skips the rest of an epoch."""
-        self._source.skip(range(*(self.point(one) // self._reuse * self._recipe.batch for one in (step, stop))))
+        self._source.skip(range(*(self.point(end) // self._reuse * self._recipe.batch for end in (step, stop))))
         if self._reserved and not self._loaded and self._source.is_empty():
             self._drop()
 

@@ -306,7 +306,8 @@ class _Merge:
 
     def _combine(self) -> None:
         """Norms, combination, scaling; tensors that float32 does not serve go through `_exact`."""
-        plans = self.plans = self._plans()
+        plans = self._plans()
+        self.plans = plans
         fast = [position for position in self.means if plans[position].safe]
         norms = self._totals(self._combiner(plans), fast)
         exact = [position for position in self.means if not plans[position].safe]

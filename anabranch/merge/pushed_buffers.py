@@ -48,8 +48,8 @@ class BufferHistory:
 
         def change(at: int, base: int) -> Float32:
             if answers:  # They are newer, and an average with the pushed values would hold them back.
-                fresh = np.array([deltas[one][tail] for one in answers], np.float64)
-                return np.asarray(np.average(fresh, 0, [weights[one] for one in answers]), np.float32)
+                fresh = np.array([deltas[answer][tail] for answer in answers], np.float64)
+                return np.asarray(np.average(fresh, 0, [weights[answer] for answer in answers]), np.float32)
             if base in self._values:
                 return _towards(now, self._values[base], deltas[at][tail])
             return np.zeros_like(now)

@@ -70,7 +70,7 @@ def lift_stack(
         before = target[untrained]
         np.matmul(*((stack[number], changes[number]) if is_tall else (changes[number], stack[number])), out=target)
         target[untrained] = before
-    return [bool(one) for one in usable]
+    return [bool(flag) for flag in usable]
 
 
 def _trained_rows(stack: Float32, theta: Sequence[Float32] | None) -> NDArray[np.bool_]:

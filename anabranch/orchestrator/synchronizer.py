@@ -189,7 +189,8 @@ class Synchronizer:
         while self._succession is not None and not self._is_over:
             make_room, has_begun = self._succession
             self._succession = None
-            self.term = self._memory = None
+            self.term = None
+            self._memory = None
             self._ending.clear()
             if not await self._unless_ending(make_room(), "make room for the next run"):
                 return

@@ -117,7 +117,8 @@ def _slope(histories: Sequence[Sequence[Look]]) -> float:
         if not look.synchronizing and look.pressure is not None:
             band = bands.setdefault(int(10 * look.pressure), [0, 0])
             band[0], band[1] = band[0] + look.late, band[1] + look.requests
-    above = weight = 0.0
+    above = 0.0
+    weight = 0.0
     for look in itertools.chain.from_iterable(histories):
         if look.synchronizing and look.pressure is not None and look.requests:
             late, requests = bands.get(int(10 * look.pressure), [0, 0])

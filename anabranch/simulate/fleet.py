@@ -100,7 +100,8 @@ def _join(world: World, machine: SimulatedMachine, layout: Layout, chance: rando
 
 
 def _serve(world: World, worker: SimulatedWorker, serves: Serves) -> None:
-    server = worker.server = Server(serves.speed, serves.requests, serves.objective_s, serves.training)
+    server = Server(serves.speed, serves.requests, serves.objective_s, serves.training)
+    worker.server = server
     pressure = Pressure(serves.speed.slots)
 
     def load() -> Load:

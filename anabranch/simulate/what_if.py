@@ -67,7 +67,8 @@ class Recording:
 
     def __init__(self, state: State, now: float) -> None:
         self.state = state
-        self.first = self.last = now
+        self.first = now
+        self.last = now
         self.merged = state.tokens
         self.rounds = state.merges  # before it
         self.incarnations: dict[int, Seen] = {}

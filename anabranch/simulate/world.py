@@ -249,7 +249,8 @@ class World:
         fragment = self.layout.fragments[offer.message.fragment]
         delta = self._payloads[offer.entry]
         course = self._courses[fragment.index]
-        sample = self._samples[offer.entry] = course.sample(delta)
+        sample = course.sample(delta)
+        self._samples[offer.entry] = sample
         agreement = course.agreement(offer.sender, sample)
         length = norm(delta[: fragment.weights])
         return Fetched(offer.message.incarnation, offer.sender, offer.entry, length, agreement)

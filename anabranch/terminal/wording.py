@@ -74,9 +74,15 @@ class RecentLoss:
 
     def take(self, shown: dict[str, Any], now: float) -> float | None:
         spares = (shown.get("job") or {}).get("spares", ())
-        training = [one for one in shown.get("members", ()) if not one["gone"] and one["name"] not in spares]
-        latest = {(one["name"], one["steps"]): one["loss"] for one in training if one["loss"] is not None}
-        kept = {key: one for key, one in self._reports.items() if key in latest or now - one[0] < SUMMARY_EVERY_S}
+        training = [
+            member for member in shown.get("members", ()) if not member["gone"] and member["name"] not in spares
+        ]
+        latest = {
+            (member["name"], member["steps"]): member["loss"] for member in training if member["loss"] is not None
+        }
+        kept = {
+            key: report for key, report in self._reports.items() if key in latest or now - report[0] < SUMMARY_EVERY_S
+        }
         if latest:
             self._reports = {key: (now, loss) for key, loss in latest.items()} | kept
         else:
@@ -115,7 +121,7 @@ class _Narrator:
         self._obstacle = ""
 
     def line(self, shown: dict[str, Any], now: float, loss: float | None) -> str:
-        finding = next((one for one in shown.get("findings", ()) if one["says"] == shown["phase"]), None)
+        finding = next((finding for finding in shown.get("findings", ()) if finding["says"] == shown["phase"]), None)
         if finding is not None and finding["kind"] not in _PASSING:
             before = self._obstacle
             self._obstacle = _without_numbers(finding["says"])

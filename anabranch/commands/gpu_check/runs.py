@@ -58,7 +58,7 @@ class Runs:
                 self._wait([host], lambda: b"ANABRANCH_URL" in host.log.read_bytes())
                 script = ["anabranch", "launch", str(folder / "run"), "--", sys.executable, "-m", *script]
             started = [self._start(script, result, stack) for result in results]
-            self._wait(started, lambda: all(one.process.poll() == 0 for one in started))
+            self._wait(started, lambda: all(child.process.poll() == 0 for child in started))
         return [json.loads(result.read_text()) for result in results]
 
     def _start(self, words: Sequence[str], result: Path, stack: ExitStack) -> children.Child:

@@ -145,7 +145,7 @@ def main(kind: str, wish: str, size: str, steps: int) -> dict[str, Any]:
     device = model.head.weight.device
     heldout = {name: values.to(device) for name, values in examples(BATCH, length).datasets.items()}
     if kind == "probe":
-        count = sum(one.numel() for one in model.parameters())
+        count = sum(parameter.numel() for parameter in model.parameters())
         step_s = min(_step_s(model, heldout) for _ in range(3))
         return _description(device) | {"parameters": count, "step_s": step_s}
     shapes: set[int] = set()
@@ -167,7 +167,7 @@ def main(kind: str, wish: str, size: str, steps: int) -> dict[str, Any]:
         return {
             "loss": model(**heldout)["loss"].item(),
             "weights": hashlib.sha256(
-                b"".join(one.cpu().numpy().tobytes() for one in model.parameters())
+                b"".join(parameter.cpu().numpy().tobytes() for parameter in model.parameters())
             ).hexdigest(),
             "usual_ms": 1000 * median(seconds),
             "mean_ms": 1000 * sum(seconds) / len(seconds),

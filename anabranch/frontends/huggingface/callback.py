@@ -241,12 +241,14 @@ class _Counter:
         self._tokens: Count = 0
         self._loss: torch.Tensor | None = None
         self._step_loss: torch.Tensor | None = None  # the Trainer's own, in case the hook sees none
-        self._called = self._warned = self._is_counted = False
+        self._called = False
+        self._warned = False
+        self._is_counted = False
         hook = self._after_forward if keeps_graphs else torch.compiler.disable(self._after_forward)  # type: ignore[no-untyped-call]
         self._handle = model.register_forward_hook(hook, with_kwargs=True)
 
     def count_ahead(self, batches: list[Any]) -> None:
-        self._tokens = sum(int(self._count(one)) for one in batches)
+        self._tokens = sum(int(self._count(batch)) for batch in batches)
         self._is_counted = True
         self._step_loss = None
 

@@ -146,7 +146,7 @@ class TrainerCheckpoints:
 
     def _was_saved_by_another(self, step: int) -> bool:
         written = _complete(self._folder).items()
-        return any(one >= step and self._before.get(one) != at for one, at in written)
+        return any(saved_step >= step and self._before.get(saved_step) != at for saved_step, at in written)
 
     def _best_folder(self) -> str | None:
         if self._best is None:
@@ -166,7 +166,8 @@ class TrainerCheckpoints:
         keeps = self._trainer.args.load_best_model_at_end
         if self._best is None and not (keeps and has_missed_some):
             return
-        trainer.state.best_model_checkpoint = folder = self._best_folder()
+        folder = self._best_folder()
+        trainer.state.best_model_checkpoint = folder
         is_last = self._best == trainer.state.global_step == worker.total_steps
         if self._best is not None and self._best <= min(worker.first_step, worker.script.start):
             missing = "it was saved before the job began"

@@ -130,7 +130,7 @@ class Evaluations:
         trainer = self._trainer
         if self._metric or trainer.hp_search_backend is not None or not trainer.control.should_evaluate:
             return False
-        callbacks = [type(one) for one in trainer.callback_handler.callbacks]
+        callbacks = [type(callback) for callback in trainer.callback_handler.callbacks]
         return self._has_plain_methods and all(map(_is_of_library, callbacks))
 
     def announce_delegated(self, *, waits: bool = False) -> None:
@@ -156,7 +156,9 @@ class Evaluations:
 
     def _needed(self, metrics: Mapping[str, Any]) -> dict[str, Any]:
         is_site = self._worker.script.own_data
-        return {name: one for name, one in metrics.items() if not is_site or is_needed_metric(name, [self._metric])}
+        return {
+            name: metric for name, metric in metrics.items() if not is_site or is_needed_metric(name, [self._metric])
+        }
 
     def _saves_after_every_evaluation(self) -> bool:
         args = self._trainer.args

@@ -81,7 +81,7 @@ class _Step:
             losses, logits, labels = self._predict(model, batch, self._loss_only, ignore_keys=self._ignore_keys)
         if logits is not None and self._preprocess is not None:
             logits = self._preprocess(logits, labels)
-        logged = [(at, mode, *one) for at, log in logs.items() for mode in log for one in log[mode].items()]
+        logged = [(at, mode, *item) for at, log in logs.items() for mode in log for item in log[mode].items()]
         return size, (losses, logits, labels), logged
 
 
@@ -115,7 +115,8 @@ class _Results:
 
     def __iter__(self) -> Iterator[_Batch]:
         """Accelerate asks its loader whether a batch is the last one, whose padded losses it then shortens."""
-        loader = self._trainer.callback_handler.eval_dataloader = self._loader
+        loader = self._loader
+        self._trainer.callback_handler.eval_dataloader = loader
         loader.begin()
         try:
             for number in range(self._count):

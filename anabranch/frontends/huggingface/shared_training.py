@@ -161,7 +161,9 @@ class _SharedLoop:
         self._totals = Totals(trainer)
         self._batches: list[Any] = []  # this worker's own in the current step
         self._empty: _Padding | None = None
-        self._is_padding = self._epoch_is_over = self._has_loss = False
+        self._is_padding = False
+        self._epoch_is_over = False
+        self._has_loss = False
         self._loss = self._last_loss = torch.zeros((), device=args.device)
         self._unknown_losses = 0  # steps before this worker's first
         self._padding = 0  # entries of the current step
@@ -169,7 +171,8 @@ class _SharedLoop:
         self._factor = 1.0  # that makes up for the missing ones
         self._done = 0  # own micro-batches of the current step
         self._norm: Any = None
-        self._has_only_skipped = self._has_own_step = False  # in this epoch
+        self._has_only_skipped = False
+        self._has_own_step = False  # in this epoch
         self._failed: set[str] = set()
         self._early: _Early | None = None
         self._fetch = trainer.get_batch_samples
@@ -192,7 +195,9 @@ class _SharedLoop:
 
     def _on_epoch_begin(self, emit: Emit) -> Any:
         control = emit()
-        self._epoch_is_over = self._has_only_skipped = self._has_own_step = False
+        self._epoch_is_over = False
+        self._has_only_skipped = False
+        self._has_own_step = False
         self._worker.begin_epoch()
         return control
 
@@ -259,7 +264,11 @@ class _SharedLoop:
         if batches:
             # A loss may remove the labels from its batch, which the Trainer counts again later.
             losses = self._accumulate([copy.copy(batch) for batch in batches])
-            gradients = [(one, one.grad) for one in self._trainer.model.parameters() if one.grad is not None]
+            gradients = [
+                (parameter, parameter.grad)
+                for parameter in self._trainer.model.parameters()
+                if parameter.grad is not None
+            ]
             self._trainer.model_wrapped.zero_grad()
             self._early = _Early(losses, gradients)
             self._batches = []
@@ -343,7 +352,9 @@ class _SharedLoop:
     def _note_own_step(self) -> None:
         if not self._worker.repeats:
             self._count_step()
-        self._has_loss = self._evaluations.has_trained = self._checkpoints.has_trained = True
+        self._has_loss = True
+        self._evaluations.has_trained = True
+        self._checkpoints.has_trained = True
 
     def _count_step(self) -> None:
         if self._generations is None:
@@ -467,7 +478,9 @@ class _SharedLoop:
 
 
 def _has_own_step_hooks(trainer: Any) -> bool:
-    modules = (getattr(one.on_step_end, "__module__", "") or "" for one in trainer.callback_handler.callbacks)
+    modules = (
+        getattr(callback.on_step_end, "__module__", "") or "" for callback in trainer.callback_handler.callbacks
+    )
     return any(module.partition(".")[0] not in ("transformers", "trl", "anabranch") for module in modules)
 
 

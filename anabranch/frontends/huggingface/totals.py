@@ -30,4 +30,4 @@ class Totals:
         others = [round(own * (self._steps / self._parts - 1)) if self._parts else 0 for own in self._own]
         self._trainer.state.num_input_tokens_seen += int(others[0] - self._added[0])
         self._trainer.current_flos += others[1] - self._added[1]
-        self._added = [float(one) for one in others]
+        self._added = [float(total) for total in others]

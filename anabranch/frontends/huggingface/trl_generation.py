@@ -75,7 +75,8 @@ def groups_of(trainer: Any, loader: Any) -> Groups | None:
         return None
     once = copy.copy(sampler)
     prompts = copy.copy(plain)
-    once.mini_repeat_count = once.repeat_count = 1
+    once.mini_repeat_count = 1
+    once.repeat_count = 1
     vars(prompts).update(
         batch_size=once.batch_size,
         batch_sampler=BatchSampler(once, once.batch_size, drop_last=False),
@@ -210,7 +211,7 @@ class Generations:
         while earlier and sum(count for count, _ in earlier) - earlier[0][0] >= missing:
             earlier.popleft()
         if earlier:
-            others = sum(one for _, one in earlier) / sum(count for count, _ in earlier)
+            others = sum(value for _, value in earlier) / sum(count for count, _ in earlier)
         else:
             others = tokens / rows
         earlier.append((rows, tokens))

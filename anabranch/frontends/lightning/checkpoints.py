@@ -25,7 +25,8 @@ def progress_of(trainer: Any, saver: Any) -> dict[str, Any]:
 
 def read_checkpoint(trainer: Any, path: str) -> dict[str, Any]:
     """Read a checkpoint that the script itself has saved. Its hyperparameters may be objects of any class."""
-    plugin = innermost = trainer.strategy.checkpoint_io
+    plugin = trainer.strategy.checkpoint_io
+    innermost = plugin
     while getattr(innermost, "checkpoint_io", None) is not None:  # A wrapper passes its arguments on.
         innermost = innermost.checkpoint_io
     # Lightning 2.5 has no such argument, and loads objects anyway.

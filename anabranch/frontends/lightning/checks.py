@@ -16,7 +16,7 @@ _REFUSED_CALLBACKS = {
 
 
 def callbacks_of_kind(trainer: Any, name: str) -> list[Any]:
-    return [one for one in trainer.callbacks if is_a(one, f"lightning.callbacks.{name}")]
+    return [callback for callback in trainer.callbacks if is_a(callback, f"lightning.callbacks.{name}")]
 
 
 def check_trainer(trainer: Any) -> None:

@@ -58,8 +58,10 @@ class Monitors:
         self._provisional: set[str] = set()  # the checkpoints that were saved without the final model
         self._unsaved: dict[Any, tuple[str, dict[str, Any]]] = {}  # each saver's best path and its progress
         self._savers = callbacks_of_kind(trainer, "ModelCheckpoint")
-        monitors = [one for one in (*callbacks_of_kind(trainer, "EarlyStopping"), *self._savers) if one.monitor]
-        self._monitored = [one.monitor for one in monitors]
+        monitors = [
+            callback for callback in (*callbacks_of_kind(trainer, "EarlyStopping"), *self._savers) if callback.monitor
+        ]
+        self._monitored = [monitor.monitor for monitor in monitors]
         wrap(stack, self._loop.val_loop, "run", self._validate)
         wrap(stack, self._loop.val_loop, "_on_evaluation_epoch_end", self._share_validation)
         wrap(stack, trainer, "save_checkpoint", self._save)
@@ -126,7 +128,7 @@ class Monitors:
         validated = {name: value for name, value in everything.items() if {name, _SUFFIX.sub("", name)} & logged}
         monitor = getattr(saver, "monitor", None) or ""
         is_site = worker.script.own_data
-        needed = {name: one for name, one in validated.items() if not is_site or is_needed_metric(name)}
+        needed = {name: value for name, value in validated.items() if not is_site or is_needed_metric(name)}
         metrics = shareable(needed | self._monitored_metrics(), monitor)
         if is_site and not self._monitored:  # Nothing depends on the result, so each site keeps its own.
             worker.propose(self._key, metrics)

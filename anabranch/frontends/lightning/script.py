@@ -41,7 +41,7 @@ def optimizer_steps(trainer: Any) -> int:
 def _epochs(trainer: Any) -> int:
     """Averaging adds an epoch for BatchNorm's statistics, which each worker makes after the job."""
     averaging = callbacks_of_kind(trainer, "StochasticWeightAveraging")
-    return int(min([trainer.max_epochs, *(one.swa_end + 1 for one in averaging)]))
+    return int(min([trainer.max_epochs, *(callback.swa_end + 1 for callback in averaging)]))
 
 
 def _training_data(trainer: Any, seed: int | None) -> tuple[DataLoader[Any], int, float]:
@@ -97,7 +97,7 @@ def script_of(trainer: Any, own_data: bool) -> Script:
         is_seeded=is_seeded,
         # Other hyperparameters may be names or counts of this machine. They count as values that the module holds.
         options=configuration_of(
-            {str(name): one for name, one in module.hparams_initial.items() if isinstance(one, float)}
+            {str(name): value for name, value in module.hparams_initial.items() if isinstance(value, float)}
         ),
         configuration=configuration_of({name: getattr(trainer, name) for name in _COMPARED}),
         local={"output": Path(trainer.default_root_dir).name, "logging": trainer.log_every_n_steps},

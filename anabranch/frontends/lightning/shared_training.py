@@ -67,7 +67,8 @@ class SharedLoop:
         self._scheduler_steps: set[tuple[int, ...]] = set()  # how a manual module has stepped each one in a batch
         stack.enter_context(session.notice.watching(leave_on=[signal.SIGTERM]))
         stack.enter_context(training_draws(session.data_seed, reseed=callback.reseed, own_data=script.own_data))
-        self.worker = worker = JobWorker(session, script, stack)
+        worker = JobWorker(session, script, stack)
+        self.worker = worker
         self._monitors = Monitors(trainer, worker, lambda: self._step, stack)
         self._leave_if_necessary()
         if self._step:
@@ -125,7 +126,10 @@ class SharedLoop:
 
     def _set_batch(self, index: int) -> None:
         tracker = self._loop.batch_progress.current
-        tracker.ready = tracker.started = tracker.processed = tracker.completed = index
+        tracker.ready = index
+        tracker.started = index
+        tracker.processed = index
+        tracker.completed = index
 
     def _skip_rest_of_epoch(self, place: EpochPosition) -> None:
         worker = self.worker
@@ -262,7 +266,7 @@ class SharedLoop:
     def _rehearsal(self) -> Iterator[None]:
         """Let the optimizers only run their closures, and restore the buffers, such as BatchNorm's statistics."""
         # The matrices of integers are quantized weights, which do not change.
-        changing = (one for one in self._module.buffers() if one.is_floating_point() or one.ndim < 2)
+        changing = (buffer for buffer in self._module.buffers() if buffer.is_floating_point() or buffer.ndim < 2)
         buffers = [(buffer, buffer.to("cpu", copy=True)) for buffer in changing]
         with self.worker.optimizer_step.held(self._trainer.optimizers):
             yield
@@ -326,8 +330,9 @@ class SharedLoop:
         loop = self._loop
         with ExitStack() as stack:
             stack.callback(self._load_counters, self._counters())
-            for config in trainer.lr_scheduler_configs if self._is_manual else ():
-                stack.callback(config.scheduler.load_state_dict, copy.deepcopy(config.scheduler.state_dict()))
+            if self._is_manual:
+                for config in trainer.lr_scheduler_configs:
+                    stack.callback(config.scheduler.load_state_dict, copy.deepcopy(config.scheduler.state_dict()))
             if counters is not None:
                 self._load_counters(counters)
             # Lightning clears the gradients where the batch index is a multiple of the accumulation.

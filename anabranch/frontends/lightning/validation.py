@@ -32,7 +32,9 @@ def divide_validation(trainer: Any, division: Division, stack: ExitStack) -> Non
     """Apply the `division` to the validation that runs before `stack` closes."""
     loop = trainer.fit_loop.epoch_loop.val_loop
     package = type(trainer.fit_loop).__module__.partition(".loops")[0]
-    hooks = (getattr(one, name) for one in (trainer.lightning_module, *trainer.callbacks) for name in _BATCH_HOOKS)
+    hooks = (
+        getattr(owner, name) for owner in (trainer.lightning_module, *trainer.callbacks) for name in _BATCH_HOOKS
+    )
     loop.setup_data()
     if loop.skip or not loop._is_sequential or loop.restarting:
         return
@@ -81,8 +83,8 @@ def _evaluation_step(trainer: Any, original: Callable[..., None], batch: Any, *m
         original(result.batch, *more)
         return
     with ExitStack() as stack:
-        replace(stack, trainer.lightning_module, "_on_before_batch_transfer", lambda one, **_: one)
-        replace(stack, trainer.strategy, "batch_to_device", lambda one, **_: one)
+        replace(stack, trainer.lightning_module, "_on_before_batch_transfer", lambda batch, **_: batch)
+        replace(stack, trainer.strategy, "batch_to_device", lambda batch, **_: batch)
         replace(stack, trainer.strategy, "validation_step", lambda *_: batch.step.repeat(result))
         original(batch, *more)
 
@@ -94,7 +96,9 @@ class _Step:
         self._trainer = trainer
         self._index = index
         self._module = trainer.lightning_module
-        own_callbacks = [one for one in trainer.callbacks if not type(one).__module__.startswith(_PACKAGES)]
+        own_callbacks = [
+            callback for callback in trainer.callbacks if not type(callback).__module__.startswith(_PACKAGES)
+        ]
         self.holds = {
             "the module": self._module,
             "the data module": IfNamed("datamodule", trainer.datamodule),
@@ -102,7 +106,9 @@ class _Step:
         }
         self.without = [getattr(loader, "dataset", None) for loader in (*loaders, trainer.train_dataloader)]
         self._batch_size = import_module(f"{package}.utilities.data").extract_batch_size
-        self._metrics = {name: one for name, one in self._module.named_modules() if is_a(one, _METRIC, _COLLECTION)}
+        self._metrics = {
+            name: module for name, module in self._module.named_modules() if is_a(module, _METRIC, _COLLECTION)
+        }
         self._is_within = False
 
     def __call__(self, number: int, batch: Any) -> list[Any]:
@@ -125,7 +131,7 @@ class _Step:
     def _log(self, calls: list[Any], batch: Any, original: Callable[..., None], *args: Any, **named: Any) -> None:
         given = dict(signature(original).bind(*args, **named).arguments)
         if is_a(given["value"], _METRIC):
-            names = (name for name, one in self._module.named_modules() if one is given["value"])
+            names = (name for name, module in self._module.named_modules() if module is given["value"])
             given["value"] = next(names, given["value"])
         elif given.get("batch_size") is None and given.get("on_epoch") is not False:
             with suppress(Exception):  # Lightning raises the same error later, if it needs the size.
@@ -171,7 +177,7 @@ def _copied(arguments: Any) -> Any:
 @contextmanager
 def _on_copied_states(metric: torch.nn.Module) -> Iterator[None]:
     """Let the block change only copies of the declared states, and restore all members' attributes afterwards."""
-    members: list[Any] = [one for one in metric.modules() if is_a(one, _METRIC, _COLLECTION)]
+    members: list[Any] = [module for module in metric.modules() if is_a(module, _METRIC, _COLLECTION)]
     before = [dict(vars(member)) for member in members]
     for member in members:
         if is_a(member, _METRIC):

@@ -17,7 +17,7 @@ WATCHED = 16  # parameters whose gradients show that a backward pass has run
 
 def _gradient_state(optimizers: Sequence[Any]) -> Any:
     """Return the state behind `accelerator.accumulate`, or None if Accelerate has prepared no optimizer."""
-    return next((one.gradient_state for one in optimizers if hasattr(one, "gradient_state")), None)
+    return next((optimizer.gradient_state for optimizer in optimizers if hasattr(optimizer, "gradient_state")), None)
 
 
 def accelerate_steps(optimizers: Sequence[Any]) -> int:
@@ -54,14 +54,21 @@ class Gradients:
     """Tells a loop that is still accumulating from one that has passed over a batch."""
 
     def __init__(self, parameters: Iterable[torch.Tensor]) -> None:
-        self._parameters = list(islice((one for one in parameters if one.requires_grad), WATCHED))
+        self._parameters = list(islice((parameter for parameter in parameters if parameter.requires_grad), WATCHED))
         self._before = self._versions()
 
     def _versions(self) -> list[tuple[int, int] | None]:
-        return [None if one.grad is None else (id(one.grad), one.grad._version) for one in self._parameters]
+        return [
+            None if parameter.grad is None else (id(parameter.grad), parameter.grad._version)
+            for parameter in self._parameters
+        ]
 
     def have_grown(self) -> bool:
         if self._versions() == self._before:
             return False
-        norm = sum(float(local(one.grad).float().norm()) for one in self._parameters if one.grad is not None)
+        norm = sum(
+            float(local(parameter.grad).float().norm())
+            for parameter in self._parameters
+            if parameter.grad is not None
+        )
         return 0 < norm < float("inf")

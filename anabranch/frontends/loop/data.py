@@ -29,7 +29,8 @@ class LoopData:
 
     def __init__(self, plan: LoopPlan) -> None:
         data = plan.data
-        self._wrapper = self._draws = None
+        self._wrapper = None
+        self._draws = None
         if plan.draws:
             _check_draws(data)
             self._draws = _Draws(data, DRAWN_STEPS * plan.accumulation * rank_and_size()[1])
@@ -96,7 +97,9 @@ def _check_draws(function: Callable[[], Any]) -> None:
 
     def draw(seed: int) -> list[Any]:
         with same_draws(seed):
-            return [one.tolist() if isinstance(one, torch.Tensor | np.ndarray) else one for one in leaves(function())]
+            return [
+                leaf.tolist() if isinstance(leaf, torch.Tensor | np.ndarray) else leaf for leaf in leaves(function())
+            ]
 
     first = repr(draw(0))
     if repr(draw(0)) != first or all(repr(draw(seed)) == first for seed in range(1, PROBES)):

@@ -74,7 +74,8 @@ class LaunchedLoop(Loop):
         self._passes = 0
         self._writes_last = False  # after the loop
         script = script_of(plan, self._data.loader, divisible=divisible)
-        self._session = session = join_job(None, plan.model, plan.optimizers, script, step=plan.start, **options)
+        session = join_job(None, plan.model, plan.optimizers, script, step=plan.start, **options)
+        self._session = session
         if connected:
             _in_notebook.add(self)
         try:
@@ -93,15 +94,18 @@ class LaunchedLoop(Loop):
         stack.callback(self._variables.release)
         stack.enter_context(session.notice.heeded())
         stack.enter_context(session.notice.watching())
-        self._worker = worker = JobWorker(session, script, stack)
+        worker = JobWorker(session, script, stack)
+        self._worker = worker
         stack.enter_context(training_draws(session.data_seed, own_data=script.own_data))
         self._data.begin()
         inventory = self._inventory
         self._decisions = SharedDecisions(worker)
         inventory.copies.synchronized = worker.synchronized()
         inventory.joined()
-        self._settings = settings = Settings(plan, worker)
-        self._schedules = schedules = Schedules(plan, worker, self._decisions, settings, stack)
+        settings = Settings(plan, worker)
+        self._settings = settings
+        schedules = Schedules(plan, worker, self._decisions, settings, stack)
+        self._schedules = schedules
         variables = self._variables
         references = References(script_key(), lambda: variables.names.literals, variables.dictionary_keys)
         files = Files(worker, references, lambda: self.step, self._is_in_skippable_step, stack)
@@ -287,9 +291,9 @@ class LaunchedLoop(Loop):
         self._check_between_epochs()
         frame = consumer(inspect.currentframe())
         found = self._variables.find(frame)
-        self._records.look(self.step, {path: one for path, one in found.items() if path[0] != "inner"})
+        self._records.look(self.step, {path: value for path, value in found.items() if path[0] != "inner"})
         self._schedules.find(found, self._selector.passed)
-        if self._may_zip and any("zip" in one.f_code.co_names for one in (frame, self._variables.frame)):
+        if self._may_zip and any("zip" in caller.f_code.co_names for caller in (frame, self._variables.frame)):
             others = partners(self._iterator())
         else:
             others = []
@@ -460,7 +464,8 @@ class LaunchedLoop(Loop):
             self._session.__exit__(type(error), error, None)
 
     def _release(self) -> None:
-        self._is_open = self._has_batches = False
+        self._is_open = False
+        self._has_batches = False
         _in_notebook.discard(self)
         self._pause.close()
         self._stack.close()

@@ -57,4 +57,4 @@ class Losses:
             return losses[0]
         if not losses:
             return None
-        return torch.stack([one.to(losses[0]).view(()) for one in losses]).sum() * self._factor
+        return torch.stack([loss.to(losses[0]).view(()) for loss in losses]).sum() * self._factor

@@ -37,7 +37,8 @@ class Normalization:
         self._answer: str | None = None
         self._seen: dict[int, tuple[float, bool, bool]] = {}  # the norm, a cleared gradient, a changed rate
         self._planted: tuple[torch.Tensor, torch.Tensor] | None = None  # a parameter, and the gradient that it got
-        self._chances = self._filled = 0
+        self._chances = 0
+        self._filled = 0
 
     @property
     def treatment(self) -> str:
@@ -71,7 +72,7 @@ class Normalization:
 
     def _plant(self) -> None:
         self._clear()
-        trained = (one for one in self._worker.optimizer_step.parameters() if one.requires_grad)
+        trained = (parameter for parameter in self._worker.optimizer_step.parameters() if parameter.requires_grad)
         parameter = min(trained, key=torch.numel)
         parameter.grad = torch.zeros_like(parameter)
         self._planted = parameter, parameter.grad
@@ -79,8 +80,16 @@ class Normalization:
     def measure(self, step: LoopStep, optimizer: Any, *, has_set_rates: bool) -> None:
         """Call this before each optimizer's step in one of the rehearsals."""
         assert self._planted is not None
-        gradients = [one.grad for group in optimizer.param_groups for one in group["params"] if one.grad is not None]
-        norms = [torch.linalg.vector_norm(one.coalesce().values() if one.is_sparse else one) for one in gradients]
+        gradients = [
+            parameter.grad
+            for group in optimizer.param_groups
+            for parameter in group["params"]
+            if parameter.grad is not None
+        ]
+        norms = [
+            torch.linalg.vector_norm(gradient.coalesce().values() if gradient.is_sparse else gradient)
+            for gradient in gradients
+        ]
         is_cleared = self._planted[0].grad is not self._planted[1]
         self._seen.setdefault(step.micro_batches, (sum(map(float, norms)), is_cleared, has_set_rates))
 

@@ -43,7 +43,7 @@ def view(tensor: torch.Tensor) -> torch.Tensor:
 
 def on_host(samples: Sequence[torch.Tensor]) -> torch.Tensor:
     """Join samples into finite numbers, so that a diverged tensor equals itself."""
-    parts = [one.to(samples[0].device, torch.float32) for one in samples]
+    parts = [sample.to(samples[0].device, torch.float32) for sample in samples]
     if parts:
         return torch.cat(parts).cpu().nan_to_num(1e9, 1e9, -1e9)
     return torch.zeros(0)
@@ -58,7 +58,7 @@ def distance(before: torch.Tensor, now: torch.Tensor) -> float:
 
 def preserved(tensors: Iterable[torch.Tensor]) -> Callable[[], None]:
     """Copy these tensors to the host, and return a function that restores them."""
-    copies = [(one, local(one).detach().to("cpu", copy=True)) for one in tensors]
+    copies = [(tensor, local(tensor).detach().to("cpu", copy=True)) for tensor in tensors]
     return lambda: overwrite(copies)
 
 

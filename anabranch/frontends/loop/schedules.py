@@ -58,7 +58,7 @@ class _Scheduler:
     def is_plateau(self) -> bool:
         """Whether it decides on a metric. The plateau schedulers of other libraries wrap torch's."""
         parts = (self.plain, *getattr(self.plain, "__dict__", {}).values())
-        return any(isinstance(one, ReduceLROnPlateau) for one in parts) or hasattr(self.plain, "patience")
+        return any(isinstance(part, ReduceLROnPlateau) for part in parts) or hasattr(self.plain, "patience")
 
     @property
     def is_exhausted(self) -> bool:
@@ -71,7 +71,7 @@ class Schedules:
     def __init__(
         self, plan: LoopPlan, worker: JobWorker, decisions: SharedDecisions, settings: Settings, stack: ExitStack
     ) -> None:
-        self._given = [_Scheduler.of(one, plan.start) for one in plan.schedulers]
+        self._given = [_Scheduler.of(scheduler, plan.start) for scheduler in plan.schedulers]
         self._schedulers = list(self._given)  # followed by those that were found
         self._worker = worker
         self._decisions = decisions
@@ -88,13 +88,13 @@ class Schedules:
         """Follow the script's other schedulers from this step on, until `end_epoch`."""
         ours = self._worker.optimizer_step.optimizers
         others = dict[int, Any]()
-        given = {id(one) for path, one in found.items() if path[0] == "scheduler"}
-        for path, one in found.items():
-            if issubclass(type(one), LRScheduler) and id(one) not in given:
+        given = {id(value) for path, value in found.items() if path[0] == "scheduler"}
+        for path, value in found.items():
+            if issubclass(type(value), LRScheduler) and id(value) not in given:
                 is_prepared = "step_with_optimizer" in getattr(found.get(path[:-1]), "__dict__", ())
-                if inner(vars(one).get("optimizer", one)) in ours and (is_prepared or id(one) not in others):
-                    others[id(one)] = found[path[:-1]] if is_prepared else one
-        self._schedulers = self._given + [_Scheduler.of(one, start) for one in others.values()]
+                if inner(vars(value).get("optimizer", value)) in ours and (is_prepared or id(value) not in others):
+                    others[id(value)] = found[path[:-1]] if is_prepared else value
+        self._schedulers = self._given + [_Scheduler.of(scheduler, start) for scheduler in others.values()]
         self._patch()
 
     def end_epoch(self) -> None:
@@ -108,14 +108,14 @@ class Schedules:
 
     def _patch(self) -> None:
         """Patch the classes, because a scheduler's own attributes end up in the script's checkpoints."""
-        for kind in {type(one.plain) for one in self._schedulers} - self._patched:
+        for kind in {type(scheduler.plain) for scheduler in self._schedulers} - self._patched:
             self._patched.add(kind)
             replace(self._stack, kind, "step", self._intercepting(kind.step))
 
     def _intercepting(self, original: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(original)
         def step(plain: Any, *args: Any, **named: Any) -> Any:
-            number = next((n for n, one in enumerate(self._schedulers) if one.plain is plain), None)
+            number = next((n for n, scheduler in enumerate(self._schedulers) if scheduler.plain is plain), None)
             if number is None or self._is_calling:
                 return original(plain, *args, **named)
             return self._called(number, args, named)
@@ -163,7 +163,7 @@ class Schedules:
         """Whether some worker has seen a step, and so which schedulers count steps."""
         if self._given and self._given[0].per_step is None and (known := self._worker.known(PER_STEP)) is not None:
             self._learn(known)
-        return all(one.per_step is not None for one in self._schedulers)
+        return all(scheduler.per_step is not None for scheduler in self._schedulers)
 
     def _learn(self, per_step: list[bool]) -> None:
         if len(per_step) != len(self._given):
@@ -173,7 +173,7 @@ class Schedules:
 
     @property
     def count_steps(self) -> bool:
-        return any(one.per_step for one in self._schedulers)
+        return any(scheduler.per_step for scheduler in self._schedulers)
 
     def begin(self, step: LoopStep, stack: ExitStack) -> None:
         for scheduler in self._schedulers:
@@ -184,7 +184,7 @@ class Schedules:
     def check(self, step: LoopStep) -> None:
         """Call this after a step in which no optimizer was skipped."""
         if self._given and self._given[0].per_step is None:
-            self._learn(self._worker.agree(PER_STEP, [one.calls > 0 for one in self._given]))
+            self._learn(self._worker.agree(PER_STEP, [scheduler.calls > 0 for scheduler in self._given]))
         for scheduler in self._schedulers:
             if scheduler.per_step is None:
                 scheduler.per_step = scheduler.calls > 0
@@ -197,9 +197,11 @@ class Schedules:
 
     def catch_up(self, step: int) -> None:
         """Make the calls of the steps that this worker has not trained, until `step` steps are done."""
-        counting = [one for one in self._schedulers if one.per_step]
+        counting = [scheduler for scheduler in self._schedulers if scheduler.per_step]
         # Schedulers of one optimizer build on each other's rates, so they take turns as they do in the script.
-        while behind := [one for one in counting if one.made < (step - one.start) * one.unit]:
+        while behind := [
+            scheduler for scheduler in counting if scheduler.made < (step - scheduler.start) * scheduler.unit
+        ]:
             for scheduler in behind:
                 scheduler.made += 1
                 if not scheduler.is_exhausted:

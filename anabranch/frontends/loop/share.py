@@ -122,17 +122,18 @@ def _state(state: Any) -> dict[str, Any]:
     if isinstance(state, MutableMapping) and not is_stateful(state):
         return cast("dict[str, Any]", state)
     objects = _listed(state)
-    for one in objects:
-        if not (is_stateful(one) or isinstance(one, torch.nn.Module)):
+    for item in objects:
+        if not (is_stateful(item) or isinstance(item, torch.nn.Module)):
             raise UsageError(
-                f"state: a {type(one).__name__} has no state_dict and load_state_dict. Add them, or pass a dictionary"
+                f"state: a {type(item).__name__} has no state_dict and load_state_dict. Add them, or pass a "
+                "dictionary"
             )
-    return {str(number): one for number, one in enumerate(objects)}
+    return {str(number): item for number, item in enumerate(objects)}
 
 
 def _listed(argument: Any) -> list[Any]:
     if isinstance(argument, list | tuple):
-        return [one for one in argument if one is not None]
+        return [item for item in argument if item is not None]
     if argument is None:
         return []
     return [argument]

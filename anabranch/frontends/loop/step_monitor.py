@@ -63,7 +63,8 @@ class StepMonitor:
         self._normalization = Normalization(worker)
         self._during = stack.enter_context(ExitStack())
         self._batches: list[tuple[int, Any]] = []  # that the script has yet to take
-        self._is_running = self._is_uncounted = False
+        self._is_running = False
+        self._is_uncounted = False
         self._has_shown_averages = False  # A rehearsal can protect only those that an ordinary step has changed.
         self._idle_steps = 0
         self._restore_buffers: Callable[[], None] = lambda: None

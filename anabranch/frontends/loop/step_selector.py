@@ -152,7 +152,7 @@ class StepSelector:
         if can_skip is None and not self._only_watches:
             return False
         marked = list(filter(self._is_marked, range(self.passed, stop)))
-        if can_skip is False or (can_skip and False in (records.can_skip(self._name(one)) for one in marked)):
+        if can_skip is False or (can_skip and False in (records.can_skip(self._name(number)) for number in marked)):
             records.pass_late(point)
             return False
         for number in marked:

@@ -153,7 +153,8 @@ class Speedometer:
     """Logs the training throughput once."""
 
     def __init__(self) -> None:
-        self._steps = self._tokens = 0
+        self._steps = 0
+        self._tokens = 0
         self._began = 0.0
 
     def step(self, tokens: int) -> None:

@@ -28,7 +28,8 @@ class Schedule:
         """`task` was built from `spec` and `options`."""
         self._task = task
         self._options = options
-        self._spec = self._initial = spec
+        self._spec = spec
+        self._initial = spec
         self._rate = self._build(spec)
         if options.own_data and spec.data.epochs:
             log.warning("with --own-data, this worker's training does not count toward data.epochs")

@@ -86,7 +86,7 @@ def _without_metrics(trainer: Any, loss: Callable[[Any], Any], batch: Any) -> An
 
 
 def _tokens(model: torch.nn.Module) -> Callable[[Any], int]:
-    count = predictions(next((one for one in model.modules() if hasattr(one, "save_pretrained")), model))
+    count = predictions(next((module for module in model.modules() if hasattr(module, "save_pretrained")), model))
     return lambda batch: int(count(batch)) if isinstance(batch, Mapping) and "labels" in batch else 1
 
 

@@ -83,12 +83,14 @@ class Membership:
         **options: Any,
     ) -> Participation:
         """Join with these `options` of `join`, and the first usable of the `processors`. A `script` joins its job."""
-        usable = (one for one in (self.processor, *processors) if hasattr(one, "save_pretrained"))
+        usable = (candidate for candidate in (self.processor, *processors) if hasattr(candidate, "save_pretrained"))
         options = {name: getattr(self, name) for name in _JOIN_OPTIONS} | options | {"processor": next(usable, None)}
         if script is None:
-            session = self.session = join(self.url, model, optimizer, **options)
+            session = join(self.url, model, optimizer, **options)
+            self.session = session
         else:
-            session = self.session = join_job(self.url, model, optimizer, script, **options, step=script.start)
+            session = join_job(self.url, model, optimizer, script, **options, step=script.start)
+            self.session = session
         self._heeding.enter_context(session.notice.heeded())
         _announce(session, counts_tokens=not self.share_job)
         if not self.share_job and not self._warned and is_rank_0():

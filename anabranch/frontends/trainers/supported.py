@@ -92,7 +92,7 @@ def check_library(name: str, version: str, trainer: Any) -> None:
     """Refuse an older release. Warn about a new major version, and about a trainer that lacks an attribute."""
     library = SUPPORTED[name]
     found = tuple(map(int, re.findall(r"\d+", version)[:2]))
-    span = " to ".join(".".join(map(str, one)) for one in (library.oldest, library.newest))
+    span = " to ".join(".".join(map(str, version)) for version in (library.oldest, library.newest))
     if found < library.oldest:
         raise UsageError(f"{name} {version} cannot share a job: install a release from {span}")
     missing = _missing_attributes(trainer, library)

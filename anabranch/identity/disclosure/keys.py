@@ -48,7 +48,7 @@ class Key:
         norm, *projections = sketch or [0.0]
         scale = 10 ** draws.uniform(-6, 6)
         rotation, _ = np.linalg.qr(draws.normal(size=(len(projections),) * 2))
-        return [float(f"{scale * one:.10g}") for one in (norm, *rotation @ projections)]
+        return [float(f"{scale * number:.10g}") for number in (norm, *rotation @ projections)]
 
     def blurred(self, means: Sequence[Sequence[float]]) -> list[tuple[float, float]]:
         """Replace means and mean magnitudes by a few sums, which differ by about their relative difference."""
@@ -58,7 +58,7 @@ class Key:
         numbers = np.concatenate([mean / (magnitude + 1e-7), np.log(np.abs(magnitude) + 1e-7)])
         draws = self._draws(f"{numbers.size} means")
         sums = draws.normal(size=(PROJECTIONS, numbers.size)) @ numbers / (2 * np.sqrt(numbers.size))
-        return [(float(one), 1.0) for one in sums + draws.uniform(-1e3, 1e3, PROJECTIONS)]
+        return [(float(number), 1.0) for number in sums + draws.uniform(-1e3, 1e3, PROJECTIONS)]
 
 
 def users_key() -> str:

@@ -34,28 +34,30 @@ class Sealer:
     def __init__(self, outline: Outline, users_key: str = "", *, machine: Key | None = None) -> None:
         self._plain = outline
         self.glossary = dict[str, str]()
-        self._key = key = key_of(outline.code.get(SCRIPT, ""), users_key)
+        key = key_of(outline.code.get(SCRIPT, ""), users_key)
+        self._key = key
         self._machine = machine or machine_key()
-        self._ignored = {one for name in outline.ignored for one in (name, plain_name(name))}
-        self._named = {one[1:] for name, one in outline.held.items() if self._is_shared(name, one)}
+        self._ignored = {form for name in outline.ignored for form in (name, plain_name(name))}
+        self._named = {value[1:] for name, value in outline.held.items() if self._is_shared(name, value)}
         # Release 0.7 knew a script by its exact text, and not by its code.
         older = key_of(outline.details.get("source", ""), users_key)
-        has_secret = any(is_omitted(one.name) or self._is_ignored(one) for one in outline.inputs.values())
+        has_secret = any(is_omitted(entry.name) or self._is_ignored(entry) for entry in outline.inputs.values())
         settings = outline.settings
         self.outline = Outline(
             **{name: getattr(outline, name) for form in ("clear", "tensors") for name in OUTLINE[form].split()},
             key=key.id,
             has_users_key=bool(users_key),
-            settings=self._settings({name: one for name, one in settings.items() if is_known_setting(name)}),
+            settings=self._settings({name: setting for name, setting in settings.items() if is_known_setting(name)}),
             configuration=self._settings(
-                outline.configuration | {name: one for name, one in settings.items() if not is_known_setting(name)}
+                outline.configuration
+                | {name: setting for name, setting in settings.items() if not is_known_setting(name)}
             ),
-            details={name: older.id if name == "source" else one for name, one in outline.details.items()},
+            details={name: older.id if name == "source" else detail for name, detail in outline.details.items()},
             code={
-                name if name == SCRIPT else self._alias("a module", name): key.digest(one)
-                for name, one in outline.code.items()
+                name if name == SCRIPT else self._alias("a module", name): key.digest(digest)
+                for name, digest in outline.code.items()
             },
-            inputs=dict(self._input(name, one) for name, one in outline.inputs.items()),
+            inputs=dict(self._input(name, entry) for name, entry in outline.inputs.items()),
             held=self._held(),
             ignored=sorted({*self._ignored, *(key.digest(name, 8) for name in self._ignored)}),
             arguments=(self._machine if has_secret and outline.revision else older).digest(outline.arguments),
@@ -174,12 +176,12 @@ class Sealer:
         outline = self._plain
         key = self._key
         if outline.own_data:
-            parts = {name: one for name, one in (outline.data | outline.sketches).items() if name != "content"}
-            return {"data": {_part(key, name): self._machine.digest(one) for name, one in parts.items()}}
+            parts = {name: value for name, value in (outline.data | outline.sketches).items() if name != "content"}
+            return {"data": {_part(key, name): self._machine.digest(part) for name, part in parts.items()}}
         keys = {name: older if name == "content" else key for name in outline.data}
         return {
-            "data": {_part(keys[name], name): keys[name].digest(one) for name, one in outline.data.items()},
-            "sketches": {_part(key, name): key.turned(name, one) for name, one in outline.sketches.items()},
+            "data": {_part(keys[name], name): keys[name].digest(value) for name, value in outline.data.items()},
+            "sketches": {_part(key, name): key.turned(name, sketch) for name, sketch in outline.sketches.items()},
             "values": older.blurred(outline.values),
         }
 
@@ -203,4 +205,7 @@ def _sealed(stored: str) -> Outline:
 
 def sealed_description(key: Key, description: Mapping[str, Any]) -> dict[str, Any]:
     """Seal what a `Source` says about the data of a worker that has joined."""
-    return {name: key.digest(one) if isinstance(one, str) else key.blurred(one) for name, one in description.items()}
+    return {
+        name: key.digest(value) if isinstance(value, str) else key.blurred(value)
+        for name, value in description.items()
+    }

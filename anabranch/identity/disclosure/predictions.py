@@ -47,7 +47,7 @@ def on_device(value: Any, device: torch.device | str) -> Any:
 
 
 def tensor_bytes(value: Any) -> int:
-    return sum(one.numel() * one.element_size() for one in tree_leaves(value) if isinstance(one, torch.Tensor))
+    return sum(leaf.numel() * leaf.element_size() for leaf in tree_leaves(value) if isinstance(leaf, torch.Tensor))
 
 
 def can_be_sent(value: Any) -> bool:

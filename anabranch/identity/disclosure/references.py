@@ -73,7 +73,7 @@ class References:
         return _mapped(value, self.text, lambda key: self.text(key, is_key=True))
 
     def hidden_path(self, path: Iterable[Any]) -> list[Any]:
-        return [self.of(one) if type(one) is DictKey else one for one in path]
+        return [self.of(step) if type(step) is DictKey else step for step in path]
 
     def revealed_path(self, path: Iterable[Any]) -> tuple[Any, ...]:
         """A reference that cannot be resolved stays, and so names no place in this script."""
@@ -98,6 +98,6 @@ def _mapped(value: Any, of_word: Callable[[str], str], of_key: Callable[[str], s
             return of_word(value)
         return value
     kind, *items = value
-    is_key = (kind == "dict" and place % 2 == 0 and isinstance(one, str) for place, one in enumerate(items))
+    is_key = (kind == "dict" and place % 2 == 0 and isinstance(item, str) for place, item in enumerate(items))
     pairs = zip(items, is_key, strict=True)
-    return [kind, *(of_key(one) if key else _mapped(one, of_word, of_key) for one, key in pairs)]
+    return [kind, *(of_key(item) if key else _mapped(item, of_word, of_key) for item, key in pairs)]

@@ -19,12 +19,14 @@ def report(outline: Outline, sealer: Sealer, description: Mapping[str, Any], *, 
     """`description` is the model's (`model/description.py`)."""
     sent = sealer.outline
     words = {alias: text.partition(", which")[0] for alias, text in sealer.glossary.items()}
-    known = {name: one for name, one in (sent.configuration | sent.settings).items() if name not in words}
+    known = {name: value for name, value in (sent.configuration | sent.settings).items() if name not in words}
     sizes = {"steps": sent.steps, "batch": sent.batch, "examples": sent.examples, "parameters": sent.parameters}
-    names = {"machine": socket.gethostname()} | {name: one for name, one in sent.details.items() if name != "source"}
+    names = {"machine": socket.gethostname()} | {
+        name: detail for name, detail in sent.details.items() if name != "source"
+    }
     names |= {f"the model's {part}": description[part] for part in ("name", "processor") if part in description}
-    omitted = [words[alias] for alias, one in sent.inputs.items() if one.digest == OMITTED]
-    hidden = [words[alias] for alias, one in sent.inputs.items() if one.digest != OMITTED]
+    omitted = [words[alias] for alias, entry in sent.inputs.items() if entry.digest == OMITTED]
+    hidden = [words[alias] for alias, entry in sent.inputs.items() if entry.digest != OMITTED]
     if sent.own_data:
         data = "this machine's data, under a key that never leaves it"
     else:

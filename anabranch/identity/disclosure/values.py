@@ -59,7 +59,7 @@ def decoded(value: Any, device: torch.device | None = None) -> Any:
     """A tensor that was on an accelerator is put on `device`."""
     if not isinstance(value, list):
         return value
-    kind, *items = (decoded(one, device) for one in value)
+    kind, *items = (decoded(item, device) for item in value)
     if kind == "tensor" and len(items) > 2:
         return torch.tensor(items[0], dtype=_DTYPES[items[2]], device="cpu" if items[3] else device)
     if kind == "tensor":
@@ -91,9 +91,9 @@ def storable(name: str, value: Any) -> Any:
 
 def _plain(value: Any) -> Any:
     if isinstance(value, Mapping):
-        return {key: _plain(one) for key, one in value.items()}
+        return {key: _plain(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_plain(one) for one in value]
+        return [_plain(item) for item in value]
     if hasattr(value, "tolist"):
         return value.tolist()
     return value
@@ -108,12 +108,12 @@ def is_stateful(value: Any) -> TypeGuard[Any]:
 def described_state(state: Mapping[str, Any], copies: Mapping[Any, Iterable[torch.Tensor]]) -> Any:
     """Describe a loop's `state=`. `copies` has the tensors that are handed over separately, by their paths."""
     separate = {path[1] for path in copies if path[0] == "state" and len(path) > 1}
-    large = {one.data_ptr() for path, tensors in copies.items() if path[0] == "state" for one in tensors}
+    large = {tensor.data_ptr() for path, tensors in copies.items() if path[0] == "state" for tensor in tensors}
     for key, value in state.items():
         if isinstance(value, torch.optim.Optimizer):
             raise UsageError(f"state: {key!r} is an optimizer, whose state stays with each worker: leave it out")
     described = {key: value for key, value in state.items() if key not in separate}
-    described |= {key: _packed(one.state_dict(), large) for key, one in state.items() if is_stateful(one)}
+    described |= {key: _packed(item.state_dict(), large) for key, item in state.items() if is_stateful(item)}
     return storable("state", described)
 
 
@@ -142,9 +142,9 @@ def _packed(value: Any, large: Container[int]) -> Any:
             return value.item()
         return value
     parts = list(value.values() if isinstance(value, Mapping) else value)
-    if any(isinstance(one, torch.Tensor) and one.data_ptr() in large for one in parts):
+    if any(isinstance(part, torch.Tensor) and part.data_ptr() in large for part in parts):
         return ["own"]
-    parts = [_packed(one, large) for one in parts]
+    parts = [_packed(part, large) for part in parts]
     if isinstance(value, Mapping):
         return ["dict", [_packed(key, large) for key in value], parts]
     if isinstance(value, deque):
@@ -164,9 +164,9 @@ def _unpacked(value: Any, own: Any, device: torch.device) -> Any:
         case ["dict", keys, parts]:
             names = [_unpacked(key, None, device) for key in keys]
             owns = own if isinstance(own, Mapping) else {}
-            return {name: _unpacked(one, owns.get(name), device) for name, one in zip(names, parts, strict=True)}
+            return {name: _unpacked(part, owns.get(name), device) for name, part in zip(names, parts, strict=True)}
         case ["deque", parts, most]:
-            return deque((_unpacked(one, None, device) for one in parts), most)
+            return deque((_unpacked(part, None, device) for part in parts), most)
         case [kind, parts]:
-            return _SEQUENCES[kind](_unpacked(one, None, device) for one in parts)
+            return _SEQUENCES[kind](_unpacked(part, None, device) for part in parts)
     return value

@@ -43,8 +43,8 @@ class FixedNoise(TorchDispatchMode):
         if name not in _REPLACED or result.is_complex():
             return result
         parameters = func._schema.arguments
-        given = {one.name: one.default_value for one in parameters if one.has_default_value()}
-        given.update(zip((one.name for one in parameters), args, strict=False))
+        given = {parameter.name: parameter.default_value for parameter in parameters if parameter.has_default_value()}
+        given.update(zip((parameter.name for parameter in parameters), args, strict=False))
         given.update(kwargs or {})
         return result.copy_(_draw(name, given, self._quantiles(result)))
 

@@ -147,7 +147,9 @@ class LossComparison:
 
     def _tolerance(self) -> float:
         parameters = self._trial.model.parameters()
-        is_exact = self._trial.is_float32 and all(one.is_cpu and one.element_size() >= 4 for one in parameters)
+        is_exact = self._trial.is_float32 and all(
+            parameter.is_cpu and parameter.element_size() >= 4 for parameter in parameters
+        )
         if is_exact:
             return TOLERANCE
         return ROUGH_TOLERANCE
@@ -246,9 +248,9 @@ def _draws(held: CapturedValues) -> list[Any]:
     """Describe the states of the global generators and of the script's own."""
     devices = [torch.default_generator, *torch.cuda.default_generators, *torch.xpu.default_generators]
     states: list[Any] = [random.getstate(), pickle.dumps(np.random.get_state())]
-    for one in (*devices, *held.mutable):
-        if isinstance(one, torch.Generator):
-            states.append(one.get_state().numpy().tobytes())
-        elif isinstance(one, GENERATORS) and not isinstance(one, random.SystemRandom):
-            states.append(pickle.dumps(one))
+    for value in (*devices, *held.mutable):
+        if isinstance(value, torch.Generator):
+            states.append(value.get_state().numpy().tobytes())
+        elif isinstance(value, GENERATORS) and not isinstance(value, random.SystemRandom):
+            states.append(pickle.dumps(value))
     return states

@@ -51,10 +51,11 @@ def _stop_before_output(frame: FrameType, event: str, function: Any) -> None:
 def can_probe(model: torch.nn.Module, held: CapturedValues) -> bool:
     """Whether `without_trace` can undo what a forward pass does."""
     is_plain = not any(
-        torch.nn.parameter.is_lazy(one) or is_sharded(one) or one.is_meta for one in model.parameters()
+        torch.nn.parameter.is_lazy(parameter) or is_sharded(parameter) or parameter.is_meta
+        for parameter in model.parameters()
     )
     # Quantized layers and cuDNN's RNNs rearrange their weights in their first pass, which must not be half undone.
-    has_own_layout = any(type(one) is not torch.nn.Parameter for one in model.parameters()) or any(
+    has_own_layout = any(type(parameter) is not torch.nn.Parameter for parameter in model.parameters()) or any(
         isinstance(module, torch.nn.RNNBase) for module in model.modules()
     )
     return is_plain and not has_own_layout and can_be_undone(held) and sys.getprofile() is None
@@ -64,8 +65,9 @@ def can_probe(model: torch.nn.Module, held: CapturedValues) -> bool:
 def without_trace(held: CapturedValues, seed: int = 0, *, undoes: bool = True) -> Iterator[None]:
     """Run the script's code with seeded generators, and restore its state afterwards. Raises `HasOutput`."""
     with ExitStack() as stack:
-        for context in (undone(held), writes_undone()) if undoes else ():
-            stack.enter_context(context)
+        if undoes:
+            for context in (undone(held), writes_undone()):
+                stack.enter_context(context)
         with same_draws(held, seed), torch.no_grad(), redirect_stdout(io.StringIO()):
             if sys.getprofile() is None:
                 sys.setprofile(_stop_before_output)

@@ -76,7 +76,7 @@ class Reachable(CapturedValues):
         self._unentered = (Dataset, DataLoader, torch.optim.Optimizer, *library_types(_TOKENIZER))
         self._shared_with_scripts = library_types(*_SHARED_WITH_SCRIPTS)
         super().__init__(roots, without)
-        for value in {id(one): one for one in self.mutable}.values():
+        for value in {id(value): value for value in self.mutable}.values():
             if isinstance(value, CellType):
                 self.found.append(Found("a variable of an enclosing function", value))
             elif isinstance(value, type):

@@ -27,7 +27,7 @@ class MemoryTrial:
         changed = self._versions.changed(kept)
         if not changed:
             return []
-        tensors = [one for one in leaves(batch) if isinstance(one, torch.Tensor)]
+        tensors = [leaf for leaf in leaves(batch) if isinstance(leaf, torch.Tensor)]
         dataflow = Dataflow(kept, changed, tensors)
         with dataflow:
             result = loss(copy.copy(batch))

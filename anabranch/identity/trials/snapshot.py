@@ -53,7 +53,7 @@ class StateSnapshot:
         self.obstacle = ""
         if not reachable.is_complete:
             self.obstacle = "the script holds too many objects to compare"
-        elif sum(_unversioned_bytes(one.value) for one in reachable.found) > MOST_BYTES:
+        elif sum(_unversioned_bytes(found.value) for found in reachable.found) > MOST_BYTES:
             self.obstacle = "the script holds arrays that are too large to compare"
         else:
             self._record(reachable.found)
@@ -74,7 +74,7 @@ class StateSnapshot:
             else:
                 self._records.append(_Table(found, self._is_same))
         room = COPIED_BYTES
-        for found in sorted(tensors, key=lambda one: _plain_bytes(one.value)):
+        for found in sorted(tensors, key=lambda found: _plain_bytes(found.value)):
             size = _plain_bytes(found.value)
             is_copied = 0 < size <= room or _unversioned_bytes(found.value) > 0
             room -= size

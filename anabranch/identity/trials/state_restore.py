@@ -37,7 +37,7 @@ def has_other_threads() -> bool:
 @contextmanager
 def undone(held: CapturedValues) -> Iterator[None]:
     """Restore the script's variables, attributes and containers after the block."""
-    restorers = [_restorer(one) for one in {id(one): one for one in held.mutable}.values()]
+    restorers = [_restorer(value) for value in {id(one): one for one in held.mutable}.values()]
     try:
         yield
     finally:
@@ -98,7 +98,11 @@ def _restore_tensor(tensor: torch.Tensor, data: torch.Tensor, requires_grad: boo
 @contextmanager
 def same_draws(held: CapturedValues, seed: int = 0) -> Iterator[None]:
     """Seed the global generators and the script's own during the block, and restore them afterwards."""
-    own = [one for one in held.mutable if isinstance(one, GENERATORS) and not isinstance(one, random.SystemRandom)]
+    own = [
+        value
+        for value in held.mutable
+        if isinstance(value, GENERATORS) and not isinstance(value, random.SystemRandom)
+    ]
     with seeded(seed), ExitStack() as stack:
         for generator in [*own, *torch.cuda.default_generators, *torch.xpu.default_generators]:
             if isinstance(generator, np.random.Generator):
@@ -125,11 +129,13 @@ class _Writes(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         parameters = func._schema.arguments
-        given = dict(zip((one.name for one in parameters), args, strict=False)) | (kwargs or {})
-        for one in parameters:
+        given = dict(zip((parameter.name for parameter in parameters), args, strict=False)) | (kwargs or {})
+        for parameter in parameters:
             # BatchNorm's schema does not declare that it writes its statistics.
-            if (one.alias_info is not None and one.alias_info.is_write) or one.name.startswith("running_"):
-                for tensor in _tensors(given.get(one.name)):
+            if (parameter.alias_info is not None and parameter.alias_info.is_write) or parameter.name.startswith(
+                "running_"
+            ):
+                for tensor in _tensors(given.get(parameter.name)):
                     view = _storage(tensor), tensor.storage_offset(), tensor.shape, tensor.stride()
                     if view[0] not in self._fresh and view not in self.saved:
                         self.saved[view] = tensor.data, tensor.detach().to("cpu", copy=True)
@@ -139,7 +145,7 @@ class _Writes(TorchDispatchMode):
 
 
 def _tensors(value: Any) -> list[torch.Tensor]:
-    return [one for one in tree_leaves(value) if isinstance(one, torch.Tensor)]
+    return [leaf for leaf in tree_leaves(value) if isinstance(leaf, torch.Tensor)]
 
 
 def _storage(tensor: torch.Tensor) -> int:

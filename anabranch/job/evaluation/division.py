@@ -91,9 +91,12 @@ class Division:
         self._costs: list[_Cost] | None = None  # for each dataset; None before the first evaluation with company
         self._whole_s = 0.0  # that the last evaluation took, if it was not divided
         self._overdue_at = 0.0  # for the last evaluation that was left to another worker
-        self._key = self._weights = ""  # of the current evaluation; no key if this worker has it to itself
+        self._key = ""
+        self._weights = ""  # of the current evaluation; no key if this worker has it to itself
         self._datasets = 0  # of the current evaluation so far
-        self._is_final = self._was_divided = self._is_evaluating = False
+        self._is_final = False
+        self._was_divided = False
+        self._is_evaluating = False
 
     @property
     def _is_enabled(self) -> bool:
@@ -119,7 +122,9 @@ class Division:
         layout = self._controls.layout
         assert incarnation is not None
         assert layout is not None
-        update = sum(encoded_bytes(incarnation.record.spec.workers.codec, one.size) for one in layout.fragments)
+        update = sum(
+            encoded_bytes(incarnation.record.spec.workers.codec, fragment.size) for fragment in layout.fragments
+        )
         fragment = update / len(layout.fragments)
         measured_s = size / fragment * incarnation.transfers.transfer_s
         if fragment >= TELLING_BYTES:
@@ -280,7 +285,7 @@ class Division:
             cost.seconds = parts.own_s / len(parts.own) * len(data)
         self._was_divided = True
         self._explain(cost)
-        device = next(one.device for one in controls.store.parameters)
+        device = next(parameter.device for parameter in controls.store.parameters)
         return (on_device(result, device) for result in results)
 
 
@@ -345,5 +350,5 @@ def weights_of(model: torch.nn.Module) -> str:
         if name not in module._non_persistent_buffers_set
     )
     return short_digest(
-        b"".join(sample(one).tobytes() for one in (*model.parameters(), *buffers) if is_readable(one))
+        b"".join(sample(tensor).tobytes() for tensor in (*model.parameters(), *buffers) if is_readable(tensor))
     )

@@ -29,7 +29,7 @@ def training(controls: Controls) -> list[int]:
     job = controls.client.job
     if job is None:
         return []
-    return [one for one, gain in zip(job.incarnations, job.gains, strict=True) if gain]
+    return [worker for worker, gain in zip(job.incarnations, job.gains, strict=True) if gain]
 
 
 def arrive(controls: Controls, facts: JobFacts, key: str) -> None:
@@ -40,7 +40,7 @@ def meet(controls: Controls, facts: JobFacts, key: str, patience_s: float) -> bo
     """Wait for the others after `arrive`. Returns whether this worker holds the versions of the start."""
 
     def arrivals() -> list[list[int] | None]:
-        return [facts.known(f"{key}, arrival {one}") for one in training(controls)]
+        return [facts.known(f"{key}, arrival {worker}") for worker in training(controls)]
 
     _adopt_until(controls, lambda: facts.known(f"{key}, start") is not None or all(arrivals()), patience_s)
     newest = [max(column) for column in zip(versions(controls), *filter(None, arrivals()), strict=False)]
@@ -55,4 +55,5 @@ def _adopt_until(controls: Controls, is_done: Callable[[], bool], within_s: floa
     while not is_done() and time.monotonic() < deadline and not controls.stopped() and controls.await_data(True):
         controls.background.check()
         time.sleep(POLL_S)
-    vitals.idle = vitals.waiting_for_data = False
+    vitals.idle = False
+    vitals.waiting_for_data = False

@@ -26,7 +26,7 @@ class ClippingLimit:
         self.optimizer = optimizer
         self.factor = 1.0
         self.parameters: set[int] = set()
-        device = next((one.device for group in optimizer.param_groups for one in group["params"]), "cpu")
+        device = next((parameter.device for group in optimizer.param_groups for parameter in group["params"]), "cpu")
         # Compiled code reads the factor as an input. Each new number would compile it again.
         self.tensor = torch.ones((), dtype=torch.float32, device=device)
         _limits.append(self)
@@ -62,7 +62,7 @@ def _wrap_torch() -> None:
             listed = [parameters]
         else:
             listed = list(parameters)
-        limits = [limit for limit in _limits if any(id(one) in limit.parameters for one in listed)]
+        limits = [limit for limit in _limits if any(id(parameter) in limit.parameters for parameter in listed)]
         if limits and torch.compiler.is_compiling():
             factors = [limit.tensor.to(total_norm.device, total_norm.dtype) for limit in limits]
             total_norm = total_norm / torch.stack(factors).min()
@@ -70,4 +70,5 @@ def _wrap_torch() -> None:
             max_norm = max_norm * min(limit.factor for limit in limits)
         return original(listed, max_norm, total_norm, *args, **named)
 
-    vars(clip_grad)["_clip_grads_with_norm_"] = vars(torch.nn.utils)["clip_grads_with_norm_"] = clip
+    vars(clip_grad)["_clip_grads_with_norm_"] = clip
+    vars(torch.nn.utils)["clip_grads_with_norm_"] = clip

@@ -35,7 +35,7 @@ def can_boost(optimizers: Sequence[Any], synchronized: Iterable[torch.Tensor]) -
     plain = [inner(optimizer) for optimizer in optimizers]
     groups = [group for optimizer in plain for group in optimizer.param_groups]
     trained = {id(parameter) for group in groups if group.get("lr") is not None for parameter in group["params"]}
-    are_adam = all(has_hooks(one) and is_adam(one) for one in plain)
+    are_adam = all(has_hooks(optimizer) and is_adam(optimizer) for optimizer in plain)
     return are_adam and all(id(parameter) in trained for parameter in synchronized)
 
 

@@ -51,11 +51,13 @@ class GradientNoise:
             await_copies()
             self._uploading.clear()
             self._measure(torch.stack(samples), size)
-        if not self._samples and (not self._sampled or any(_gradient(one) is None for one, _ in self._sampled)):
+        if not self._samples and (
+            not self._sampled or any(_gradient(parameter) is None for parameter, _ in self._sampled)
+        ):
             self._choose(parameters)
         if not self._sampled:
             return
-        sample = torch.stack([_sample(*one) for one in self._sampled])
+        sample = torch.stack([_sample(*pair) for pair in self._sampled])
         self._samples.append(sample.to("cpu", non_blocking=True))  # The device may have no room for a whole window.
         self._items.append(items)
         if len(self._samples) == self._window:
@@ -64,7 +66,7 @@ class GradientNoise:
             self._samples, self._items, self._window = [], [], min(WINDOW, 2 * self._window)
 
     def _choose(self, parameters: Iterable[torch.Tensor]) -> None:
-        found = [(one, gradient) for one in parameters if (gradient := _gradient(one)) is not None]
+        found = [(parameter, gradient) for parameter in parameters if (gradient := _gradient(parameter)) is not None]
         found = [pair for pair in found if pair[1].device == found[0][1].device]
         random = np.random.default_rng(0)
         self._sampled = []
@@ -80,10 +82,10 @@ class GradientNoise:
             directions = values / np.linalg.norm(values, axis=2, keepdims=True)
             cosines = [np.einsum("ste,ste->st", directions[lag:], directions[:-lag]) for lag in range(1, LAGS + 1)]
         kept = DECAY ** len(values)
-        counts = np.array([np.isfinite(one).sum() for one in cosines])
+        counts = np.array([np.isfinite(cosine).sum() for cosine in cosines])
         if not counts[0]:
             return
-        self._cosines = kept * self._cosines + [np.nansum(one) for one in cosines]
+        self._cosines = kept * self._cosines + [np.nansum(cosine) for cosine in cosines]
         self._counts = kept * self._counts + counts
         self._sizes = kept * self._sizes + counts[0] * items
         agreement = np.clip(np.max(np.abs(self._cosines) / np.maximum(self._counts, 1)), *AGREEMENT)

@@ -30,15 +30,16 @@ class ScaledRates:
 
     def scale(self, optimizer: Any, factor: float) -> None:
         self.restore()
-        for group in optimizer.param_groups if factor != 1 else ():
-            rate = group.get(self._key)
-            if isinstance(rate, torch.Tensor):
-                if rate not in self._tensors:  # Groups may share it. A compiled step relies on its address.
-                    self._tensors[rate] = rate.detach().clone()
-                    rate.detach().mul_(factor)
-            elif rate is not None:
-                group[self._key] = rate * factor
-                self._numbers.append((group, rate, group[self._key]))
+        if factor != 1:
+            for group in optimizer.param_groups:
+                rate = group.get(self._key)
+                if isinstance(rate, torch.Tensor):
+                    if rate not in self._tensors:  # Groups may share it. A compiled step relies on its address.
+                        self._tensors[rate] = rate.detach().clone()
+                        rate.detach().mul_(factor)
+                elif rate is not None:
+                    group[self._key] = rate * factor
+                    self._numbers.append((group, rate, group[self._key]))
 
     def restore(self) -> None:
         for group, rate, scaled in self._numbers:
@@ -61,11 +62,12 @@ class ShortenedMomentum:
 
     def shorten(self, optimizer: Any, stride: float) -> None:
         self.restore()
-        for group in optimizer.param_groups if stride != 1 and is_adam(optimizer) else ():
-            betas = group.get("betas", [None])
-            if isinstance(betas[0], float):
-                group["betas"] = (betas[0] ** stride, *betas[1:])
-                self._groups.append((group, betas, group["betas"]))
+        if stride != 1 and is_adam(optimizer):
+            for group in optimizer.param_groups:
+                betas = group.get("betas", [None])
+                if isinstance(betas[0], float):
+                    group["betas"] = (betas[0] ** stride, *betas[1:])
+                    self._groups.append((group, betas, group["betas"]))
 
     def restore(self) -> None:
         for group, betas, changed in self._groups:
@@ -91,7 +93,8 @@ class RateComparison:
 
     def sample(self, step: int, rates: list[Any]) -> None:
         if rates and step % self._every == 0 and self._facts.are_shared and not self._warned:
-            self._open[step] = rates = [float(rate) for rate in rates[:GROUPS]]  # This may wait for a device.
+            rates = [float(rate) for rate in rates[:GROUPS]]
+            self._open[step] = rates  # This may wait for a device.
             if self._facts.known(f"rates at {step}") is None:
                 self._facts.propose(f"rates at {step}", [self._joined_at, rates])
 

@@ -35,7 +35,7 @@ def response_of(optimizer: Any) -> Response | None:
     groups = [group for group in optimizer.param_groups if group["params"]]
     if not has_hooks(optimizer) or not groups or any(group.get("lr") is None for group in groups):
         return None
-    group = max(groups, key=lambda one: sum(parameter.numel() for parameter in one["params"]))
+    group = max(groups, key=lambda group: sum(parameter.numel() for parameter in group["params"]))
     isolated: Any = _WithoutOtherRanks if rank_and_size()[1] > 1 else nullcontext
     try:
         with forked_rng(group["params"][:1]), isolated():
@@ -62,7 +62,7 @@ def _try(optimizer: Any, group: dict[str, Any]) -> Response | None:
 
 def _last_step(optimizer: Any, group: dict[str, Any], gradient: float) -> float:
     # A script's subclass of one of torch's optimizers may count or log its steps.
-    kind = next(one for one in type(optimizer).__mro__ if one.__module__.startswith("torch.optim."))
+    kind = next(base for base in type(optimizer).__mro__ if base.__module__.startswith("torch.optim."))
     device = torch.device("cpu")
     plain = {"fused": None, "foreach": None, "capturable": False}
     if kind is torch.optim.Optimizer:
@@ -76,7 +76,7 @@ def _last_step(optimizer: Any, group: dict[str, Any], gradient: float) -> float:
     accepted = inspect.signature(kind).parameters.keys() & optimizer.defaults.keys()
     trial = kind([own], **{key: own[key] for key in accepted})
     # The script's global hooks must not see these steps.
-    step = inspect.unwrap(type(trial).step, stop=lambda one: not hasattr(one, "hooked"))
+    step = inspect.unwrap(type(trial).step, stop=lambda function: not hasattr(function, "hooked"))
     for noise in values[1:]:
         before = weight.detach().clone()
         weight.grad = gradient * noise

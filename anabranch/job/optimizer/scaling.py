@@ -38,7 +38,8 @@ class Scaling:
         self._batch = batch
         self._remembered = min(float(earlier_steps), 1 / max(1e-9, 1 - response.memory))  # steps
         self._division = 1.0  # batch ÷ part, averaged as the optimizer averages squared gradients
-        self._normalizer = self._stride = 1.0
+        self._normalizer = 1.0
+        self._stride = 1.0
 
     def next(self, items: int, stride: float, fleet_items: float) -> Factors:
         """A step trains `items`, while all workers train `fleet_items` and the job advances by `stride` steps."""
@@ -62,7 +63,7 @@ class Scaling:
 
 def noise_of(scalings: Iterable[Scaling]) -> float:
     """Return the noise scale that limits a step of all optimizers, or 0 if none is known."""
-    return min((one.noise.scale for one in scalings if one.noise.scale), default=0.0)
+    return min((scaling.noise.scale for scaling in scalings if scaling.noise.scale), default=0.0)
 
 
 def _sticky(old: float, new: float) -> float:

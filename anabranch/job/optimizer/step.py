@@ -90,7 +90,7 @@ class OptimizerStep:
         def step(scaler: Any, optimizer: Any, *args: Any, **named: Any) -> Any:
             result = scaled_step(scaler, optimizer, *args, **named)
             is_due = getattr(getattr(optimizer, "gradient_state", None), "sync_gradients", True)  # Accelerate's
-            if is_due and any(inner(optimizer) is one for one in self.optimizers):
+            if is_due and any(inner(optimizer) is ours for ours in self.optimizers):
                 self._note(inner(optimizer))
             return result
 
@@ -109,7 +109,7 @@ class OptimizerStep:
     def set_part(self, part: BatchPart) -> None:
         self._part = part
         self._unobserved = dict(self._noises) if part.factors else {}
-        factors = part.factors or [fixed_factors(one, part.items, part.batch) for one in self.optimizers]
+        factors = part.factors or [fixed_factors(optimizer, part.items, part.batch) for optimizer in self.optimizers]
         self._factors = dict(zip(map(id, self.optimizers), factors, strict=True))
         for limit in self._limits:
             limit.scale(self._factors[id(limit.optimizer)].limit)
@@ -117,13 +117,17 @@ class OptimizerStep:
     def scale_backward(self, factor: float) -> None:
         """Make up for missing micro-batches in each backward pass until `end`, for a script that clips by itself."""
         if factor != 1:
-            for parameter in {id(one): one for one in self.parameters() if one.requires_grad}.values():
+            for parameter in {
+                id(parameter): parameter for parameter in self.parameters() if parameter.requires_grad
+            }.values():
                 self._backward_hooks.enter_context(parameter.register_hook(lambda gradient: gradient * factor))  # type: ignore[no-untyped-call]
 
     @torch.no_grad()
     def scale_gradients(self, factor: float) -> None:
         """Make up for missing micro-batches in place, for a trainer that says when the gradients are complete."""
-        if factor != 1 and (gradients := [one.grad for one in self.parameters() if one.grad is not None]):
+        if factor != 1 and (
+            gradients := [parameter.grad for parameter in self.parameters() if parameter.grad is not None]
+        ):
             torch._foreach_mul_(gradients, factor)
 
     def void(self) -> None:
@@ -155,7 +159,7 @@ class OptimizerStep:
         return self._depth > 0
 
     def parameters(self) -> Iterator[torch.Tensor]:
-        return (one for optimizer in self.optimizers for one in _parameters(optimizer))
+        return (parameter for optimizer in self.optimizers for parameter in _parameters(optimizer))
 
     def rates(self) -> list[Any]:
         return [group.get("lr") for optimizer in self.optimizers for group in optimizer.param_groups]
@@ -164,7 +168,7 @@ class OptimizerStep:
         """Return the script's rates in this step, or nothing unless every optimizer has made it."""
         if len(self._used) < len(self.optimizers):
             return []
-        return [rate for one in self.optimizers for rate in self._used[id(one)] if rate is not None]
+        return [rate for optimizer in self.optimizers for rate in self._used[id(optimizer)] if rate is not None]
 
     # --- the hooks ----------------------------------------------------------------------------------------
 
@@ -231,4 +235,4 @@ class OptimizerStep:
 
 
 def _parameters(optimizer: Any) -> Iterator[torch.Tensor]:
-    return (one for group in optimizer.param_groups for one in group["params"])
+    return (parameter for group in optimizer.param_groups for parameter in group["params"])

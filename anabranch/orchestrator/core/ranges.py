@@ -125,7 +125,8 @@ def _switch_dataset(state: State, before: DataQueue, message: RangeRequest) -> I
     """Switch to the requester's dataset. `reading` is kept, because a later worker may have the right files."""
     begun = before.epoch + (before.next > 0)
     settled = begun * before.ranges - sum(before.left.values())
-    data = state.data = _cut(state, message)
+    data = _cut(state, message)
+    state.data = data
     data.epoch, data.next = divmod(settled * data.ranges // before.ranges, data.ranges)
     data.left = {data.epoch: data.ranges - data.next} if data.next else {}
     data.reading = before.reading

@@ -101,9 +101,10 @@ def core_values(state: State, now: float) -> dict[str, Any]:
 def member_values(member: Member, now: float) -> dict[str, Any]:
     values = _MEMBER.dump_python(member, exclude=set(MEMBER_NOT_STORED))
     for name, message in (("register", member.register), ("report", member.report)):
-        for field in message.since if message else ():
-            if not values[name][field]:
-                del values[name][field]  # An older leader that takes over refuses fields of later schemas.
+        if message:
+            for field in message.since:
+                if not values[name][field]:
+                    del values[name][field]  # An older leader that takes over refuses fields of later schemas.
     return {"now": now, "member": values}
 
 

@@ -83,7 +83,9 @@ class PayloadQuotas:
         """Revoke a member's invitations and return whether it had any. The run's password cannot be revoked."""
         found = False
         for redis in self._servers:
-            theirs = [one for one in await invited(redis, self._context.keys.run) if one.name == name]
+            theirs = [
+                invitation for invitation in await invited(redis, self._context.keys.run) if invitation.name == name
+            ]
             await end(redis, theirs)
             found = found or bool(theirs)
         return found

@@ -84,10 +84,13 @@ class PayloadSlots:
 
     async def part(self) -> None:
         """Give released payloads a TTL in case no leader follows, long enough for one that does."""
-        released = [Released(one.claim, max(one.ttl_s, ORPHAN_S), one.since) for one in self._context.writer.released]
+        released = [
+            Released(payload.claim, max(payload.ttl_s, ORPHAN_S), payload.since)
+            for payload in self._context.writer.released
+        ]
         for slot in self._slots:
             with suppress(AnabranchError, *STALL):
-                await self._release(slot, [one for one in released if blob_slot(one.claim.id) == slot])
+                await self._release(slot, [payload for payload in released if blob_slot(payload.claim.id) == slot])
 
     # --- monitoring -----------------------------------------------------------------------------------------
 
@@ -100,7 +103,7 @@ class PayloadSlots:
             with suppress(AnabranchError, *STALL):  # Other tasks report server errors.
                 async with asyncio.timeout(REPLY_S):
                     info = await _info(self._context.redis)
-                replicas = [int(one["offset"]) for one in info.values() if _may_take_over(one)]
+                replicas = [int(replica["offset"]) for replica in info.values() if _may_take_over(replica)]
                 if not replicas or min(replicas) >= offset:
                     self._certain = since if replicas else since - DISK_S
                     offset = math.inf
@@ -131,7 +134,8 @@ class PayloadSlots:
                     has_replica = int(info.get("connected_slaves", 1)) > 0
                     alone = self._context.writer.alone
                     (alone.discard if has_replica else alone.add)(slot)
-                    share = self._full[slot] = _share(info)
+                    share = _share(info)
+                    self._full[slot] = share
                     if share >= FULL:
                         outages.note(full, f"{node} is {FULL:.0%} full or more: no round opens; raise its maxmemory")
                     elif share < ROOM:
@@ -154,8 +158,10 @@ class PayloadSlots:
                 if run_id is not None and (run_id != last_id or now >= keep_at):
                     await self._keep(slot)
                     last_id, keep_at = run_id, now + KEEP_EVERY_S
-                released = [one for one in self._context.writer.released if blob_slot(one.claim.id) == slot]
-                await self._release(slot, [one for one in released if one.since < self._certain])
+                released = [
+                    payload for payload in self._context.writer.released if blob_slot(payload.claim.id) == slot
+                ]
+                await self._release(slot, [payload for payload in released if payload.since < self._certain])
                 if now >= sweep_at:
                     await self._sweep(slot)
                     sweep_at = now + SWEEP_EVERY_S
@@ -167,11 +173,13 @@ class PayloadSlots:
             return
         keys = self._context.keys
         redis = at_slot(self._context.redis, slot)
-        ends = [(name, int(one.ttl_s * 1000)) for one in released for name in chunk_keys(keys, one.claim)]
+        ends = [(name, int(payload.ttl_s * 1000)) for payload in released for name in chunk_keys(keys, payload.claim)]
         async with asyncio.timeout(REPLY_S):
             await at_once(redis, [("PEXPIRE", name, ms) if ms else ("UNLINK", name) for name, ms in ends])
-        done = {one.claim.id for one in released}
-        self._context.writer.released = [one for one in self._context.writer.released if one.claim.id not in done]
+        done = {payload.claim.id for payload in released}
+        self._context.writer.released = [
+            payload for payload in self._context.writer.released if payload.claim.id not in done
+        ]
         self._context.writer.lasting -= done
 
     def _named(self) -> Iterable[Claim]:
@@ -213,7 +221,7 @@ class PayloadSlots:
         async for names in lasting(redis, context.keys.at(slot)):
             if await context.redis.get(context.keys.epoch) != context.writer.token.encode():
                 return
-            claims = [*self._named(), *self._replaced, *(one.claim for one in context.writer.released)]
+            claims = [*self._named(), *self._replaced, *(payload.claim for payload in context.writer.released)]
             named = {key.encode() for claim in claims for key in chunk_keys(context.keys, claim)}
             orphans = [name for name in names if name not in named]
             if orphans:

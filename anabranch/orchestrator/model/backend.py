@@ -142,7 +142,8 @@ class LocalBackend(MergeBackend):
     async def merge(self, model: ModelVersions, order: Merge) -> Version | str:
         fragment = model.layout.fragments[order.fragment]
         before = list(model.versions)
-        old = before[order.fragment] = await self.store.with_tensors(fragment, before[order.fragment])
+        old = await self.store.with_tensors(fragment, before[order.fragment])
+        before[order.fragment] = old
         parts = await self._gather(fragment, [offer for offer, _ in order.parts])
         if fragment.exact:
             await off_loop(4 * fragment.exact * len(parts), self._restate, fragment, old.theta, order, parts)

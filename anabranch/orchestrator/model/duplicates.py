@@ -63,10 +63,11 @@ class Duplicates:
                 residuals[name] = _orthonormal([*sender.history, kept])[-1]
             sender.history.append(kept)
             sender.last_merge = self._merges
-        for one, other in combinations(residuals, 2):
-            mean = self._senders[one].similarity.get(other, 0.0)
-            mean += NEWEST * (float(residuals[one] @ residuals[other]) - mean)
-            self._senders[one].similarity[other] = self._senders[other].similarity[one] = mean
+        for first, other in combinations(residuals, 2):
+            mean = self._senders[first].similarity.get(other, 0.0)
+            mean += NEWEST * (float(residuals[first] @ residuals[other]) - mean)
+            self._senders[first].similarity[other] = mean
+            self._senders[other].similarity[first] = mean
 
     def _forget_absent(self) -> None:
         for name in [name for name, sender in self._senders.items() if self._merges - sender.last_merge > ABSENT]:

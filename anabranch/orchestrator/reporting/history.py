@@ -69,7 +69,8 @@ class Series:
         if len(self.rows) > self._most:
             self.rows = self.rows[::2]
             self.every_s *= 2
-            self._whole = self._written = 0
+            self._whole = 0
+            self._written = 0
 
     def _set_back(self, now: float, by_s: float) -> None:
         """The clock went back, or another leader's is behind: shift the rows, so that time never runs backwards. If
@@ -80,7 +81,8 @@ class Series:
                 break
             later = self.rows[at][0] - by_s
             self.rows[at] = [later, *self.rows[at][1:]]
-        self._whole = self._written = 0
+        self._whole = 0
+        self._written = 0
 
     def pack(self) -> bytes:
         data: bytes = msgpack.packb([self.every_s, self.rows])
@@ -204,7 +206,8 @@ class RunHistory:
         here: dict[int, tuple[float, float]] = {}
         for member in shown["members"]:
             if member["role"] == "worker":
-                now = here[member["incarnation"]] = (member["processed"], member["bytes_sent"])
+                now = (member["processed"], member["bytes_sent"])
+                here[member["incarnation"]] = now
                 before = self._known.get(member["incarnation"], now)
                 self.counted["trained"] += max(0.0, now[0] - before[0])
                 self.counted["bytes"] += max(0.0, now[1] - before[1])

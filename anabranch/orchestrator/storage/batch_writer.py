@@ -238,7 +238,8 @@ class BatchWriter:
         put = self._records.fields
         # The previous release reads only whole records, which must agree with each other about data ranges.
         decided = bool(batch.changed) or any(not isinstance(i, do.AT_ONCE) for i in batch.instructions)
-        since = self._decided = self._decided or decided
+        since = self._decided or decided
+        self._decided = since
         fields: dict[str, bytes | str | int] = {HEAD_FIELD: self._for_members(announcements.head(state))}
         fields |= put(CORE_FIELD, stored_state.core_values(state, now), now, whole=decided)
         if batch.everything:

@@ -27,7 +27,7 @@ async def publish_best(context: Context, blobs: RedisBlobs, answer: Callable[[Be
         listed = context.checkpoints.listed
     else:
         listed = []
-    best = next((one for one in listed if one.best), None)
+    best = next((checkpoint for checkpoint in listed if checkpoint.best), None)
     if best is None:
         answer(BestPublished(None, "the run has no evaluated checkpoint"))
         return

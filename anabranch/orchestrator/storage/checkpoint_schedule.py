@@ -67,7 +67,7 @@ class CheckpointSchedule:
         """Keep the checkpoints that the scripts are evaluating from being pruned."""
         checkpoints = self.context.checkpoints
         if checkpoints is not None:
-            checkpoints.awaited = frozenset(self._stand_ins.get(one, one) for one in scores.awaited(state))
+            checkpoints.awaited = frozenset(self._stand_ins.get(tokens, tokens) for tokens in scores.awaited(state))
 
     async def resume(self, state: State) -> None:
         """Finish the previous leader's part in the scripts' evaluations. Call it before any event is handled.
@@ -78,18 +78,18 @@ class CheckpointSchedule:
         if checkpoints is None or not (evaluations := state.job_end.evaluations):
             return
         await checkpoints.refresh()
-        written = [one.tokens for one in checkpoints.listed]
+        written = [checkpoint.tokens for checkpoint in checkpoints.listed]
         newest = evaluations[-1].tokens
         moved = not written and len(evaluations) > 1  # The checkpoints are in a former location.
         if newest is not None and newest > max(written, default=-1) and not moved:
             self._stand_ins[newest] = state.tokens
         self.hold(state)
-        for _ in range(max(bool(self._stand_ins), sum(one.tokens is None for one in evaluations))):
+        for _ in range(max(bool(self._stand_ins), sum(evaluation.tokens is None for evaluation in evaluations))):
             self.begin()
-        for one in evaluations:
-            if one.ranked and one.tokens is not None and one.result is not None:
-                _, loss, score = one.result
-                self.score(one.tokens, loss, None if score == loss else score)
+        for evaluation in evaluations:
+            if evaluation.ranked and evaluation.tokens is not None and evaluation.result is not None:
+                _, loss, score = evaluation.result
+                self.score(evaluation.tokens, loss, None if score == loss else score)
 
     def publish_best(self) -> None:
         publish = partial(publish_best, self.context, self.global_model.store.blobs, self.events.put_nowait)

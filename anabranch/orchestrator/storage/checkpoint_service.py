@@ -90,7 +90,7 @@ class CheckpointService:
         if checkpoints is None:
             raise CheckpointError(NO_PLACE)
         if not request.location:
-            return json.dumps([one._asdict() for one in checkpoints.everywhere()]).encode()
+            return json.dumps([checkpoint._asdict() for checkpoint in checkpoints.everywhere()]).encode()
         wanted = request.location, request.file
         if self._open is None or self._open[0] != wanted:
             self._close()

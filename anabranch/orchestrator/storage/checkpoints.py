@@ -178,7 +178,9 @@ class Checkpoints:
 
     def forget(self) -> None:
         """Begin anew, because the checkpoints have been moved away."""
-        self._known = self.latest = self.failure = None
+        self._known = None
+        self.latest = None
+        self.failure = None
         self.awaited = frozenset()
         self.listed = []
 
@@ -205,7 +207,7 @@ class Checkpoints:
 
     def _score(self, tokens: int, loss: float | None, score: float | None) -> None:
         try:
-            found = [one for one in listing.listed(self._place) if one.tokens == tokens]
+            found = [checkpoint for checkpoint in listing.listed(self._place) if checkpoint.tokens == tokens]
             if not found:
                 return
             before = found[-1].rank
@@ -272,9 +274,13 @@ class Checkpoints:
                 return
             listed = listing.listed(place)
             newest = complete[-1]
-            needed = [one for one in listed if one.best or (one.rank is None and one.tokens in self.awaited)]
-            kept = {*self._latest(complete), *(one.name for one in needed)}
-            self.listed = [one for one in listed if one.name in kept]
+            needed = [
+                checkpoint
+                for checkpoint in listed
+                if checkpoint.best or (checkpoint.rank is None and checkpoint.tokens in self.awaited)
+            ]
+            kept = {*self._latest(complete), *(checkpoint.name for checkpoint in needed)}
+            self.listed = [checkpoint for checkpoint in listed if checkpoint.name in kept]
             for name in names:
                 if name in kept or number_of(name) >= number_of(newest):
                     continue

@@ -65,7 +65,9 @@ def current_status(synchronizer: Synchronizer) -> dict[str, Any]:
     else:
         listed = []
     shared["export"] = export_command(synchronizer)
-    shared["checkpoints"] = [one._asdict() for one in listed if one.best or one in listed[-CHECKPOINTS_SHOWN:]]
+    shared["checkpoints"] = [
+        checkpoint._asdict() for checkpoint in listed if checkpoint.best or checkpoint in listed[-CHECKPOINTS_SHOWN:]
+    ]
     shown = findings.addressed(shown, address(synchronizer))
     return {**shared, **shown, "epoch": term.epoch, "ledger": ledger_rows(shown), "checkpoint": checkpoint}
 
@@ -93,7 +95,9 @@ def export_command(synchronizer: Synchronizer) -> str | None:
     directory = synchronizer.directory
     inside = directory is not None and Path(place) == directory.absolute() / FOLDER
     where = address(synchronizer) if inside else shlex.quote(place)
-    best = any(one.best for one in listed) and not (synchronizer.host and synchronizer.host.ends_on_newest)
+    best = any(checkpoint.best for checkpoint in listed) and not (
+        synchronizer.host and synchronizer.host.ends_on_newest
+    )
     return f"anabranch export {where} weights{' --best' * best}"
 
 

@@ -98,7 +98,9 @@ async def end(redis: Redis, invitations: list[Invitation]) -> None:
         try:
             await keep_users(redis)
         except NotStored as error:
-            log.warning("%s, so a restart would restore %s", error, ", ".join(one.user for one in invitations))
+            log.warning(
+                "%s, so a restart would restore %s", error, ", ".join(invitation.user for invitation in invitations)
+            )
 
 
 async def clock(redis: Redis) -> int:

@@ -219,7 +219,8 @@ class RunClient(Redis):
     def at_slot(self, payload_slot: int) -> RunClient:
         """Return the client of a payload slot. Payloads are verified by hash, so any server instance will do."""
         if payload_slot not in self._slot_clients:
-            self._slot_clients[payload_slot] = client = self._clone(payload_slot=payload_slot)
+            client = self._clone(payload_slot=payload_slot)
+            self._slot_clients[payload_slot] = client
             client.wires.share_line(self.wires)
         return self._slot_clients[payload_slot]
 

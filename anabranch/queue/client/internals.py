@@ -113,7 +113,8 @@ class _Metered:
 
     def __init__(self, stream: Any, most_bytes: int) -> None:
         self._stream = stream
-        self._most = self.left = most_bytes
+        self._most = most_bytes
+        self.left = most_bytes
 
     async def read(self, size: int) -> bytes:
         data: bytes = await self._stream.read(size)

@@ -61,7 +61,8 @@ class Transaction:
         index = self._indexes.get(key)
         if index is None:
             self.script_keys.append(key)
-            index = self._indexes[key] = len(self.script_keys)
+            index = len(self.script_keys)
+            self._indexes[key] = index
         self.script_arguments += [name, index, len(arguments), *arguments]
 
     def _add_many(self, name: str, key: str, arguments: Sequence[Value]) -> None:

@@ -75,7 +75,8 @@ class Throttle:
     def wait(self, size: int) -> None:
         """Block until `size` more bytes are allowed."""
         with self._lock:  # others may queue behind us: we wait for our own turn only
-            until = self._free_at = max(time.monotonic(), self._free_at) + size / self._bytes_per_s
+            until = max(time.monotonic(), self._free_at) + size / self._bytes_per_s
+            self._free_at = until
         time.sleep(max(0.0, until - time.monotonic()))
 
 
@@ -179,7 +180,8 @@ class Wire:
         self._up = up
         self._down = down
         self._lock = Lock()
-        self._busy = self._over = False
+        self._busy = False
+        self._over = False
 
     # --- for jobs -----------------------------------------------------------------------------------------
 
@@ -213,7 +215,8 @@ class Wire:
     def work(self, left: deque[tuple[int, Job]], failed: list[int], progress: Callable[[], object]) -> bool:
         """Take jobs until none is left or one fails; whether the connection can still be used. In its own thread."""
         with self._lock:
-            self._busy = sound = True
+            self._busy = True
+            sound = True
         while sound and left and not self._over:
             with suppress(IndexError):  # somebody else took the last one
                 number, job = left.popleft()

@@ -41,7 +41,8 @@ class RecordChanges:
             new = self._pack([_digest(stored.data), difference(stored.value, value)])
             if len(new) * _LITTLE < len(stored.data):
                 return {name: stored.data, NEW_PREFIX + name: new}  # the writer skips unchanged fields
-        stored = self._whole[name] = _Whole(value, self._pack(value), now)
+        stored = _Whole(value, self._pack(value), now)
+        self._whole[name] = stored
         return {name: stored.data}
 
     def forget(self, name: str) -> list[str]:

@@ -69,7 +69,8 @@ def _watch(child: int, wakeup: int, marker: str) -> int:
     """Wait for the child's end, passing signals on; end it when the owner goes. Returns its wait status."""
     owner = os.getppid()
     sources = [0, wakeup]
-    gone_at = asked_at = float("inf")
+    gone_at = float("inf")
+    asked_at = gone_at
     while (status := _child_ended(child)) is None:
         ready, _, _ = select.select(sources, [], [], PARENT_CHECK_S)
         now = time.monotonic()
@@ -82,7 +83,8 @@ def _watch(child: int, wakeup: int, marker: str) -> int:
         # The parent's pid counts too: a process forked off the owner may still hold the pipe.
         if 0 in sources and ((0 in ready and not os.read(0, 4096)) or os.getppid() != owner):
             _signal(child, signal.SIGTERM)
-            gone_at = asked_at = now
+            gone_at = now
+            asked_at = now
             sources = [wakeup]
         if now - gone_at >= (SAVE_S if saves else KILL_AFTER_S):
             _signal(child, signal.SIGKILL)

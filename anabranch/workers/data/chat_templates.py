@@ -56,7 +56,7 @@ class Renderer:
             except BadRow as error:
                 errors.append(error)
                 continue
-            omitted = set(_omitted(example, "".join(one.text for one in found), "".join(self.templates)))
+            omitted = set(_omitted(example, "".join(rendering.text for rendering in found), "".join(self.templates)))
             attempts.append((found, omitted))
             if not any(name == _CALLS or name.startswith("'content'") for name in omitted):
                 break
@@ -65,7 +65,7 @@ class Renderer:
         found, omitted = min(attempts, key=lambda attempt: (_CALLS in attempt[1], len(attempt[1])))
         if _CALLS in omitted:
             raise BadRow("this model has no chat template that writes these tool_calls")
-        if not any(one.answers for one in found):
+        if not any(rendering.answers for rendering in found):
             roles = ", ".join(message["role"] for message in example.messages)
             raise BadRow(f"the conversation has no assistant answer to train on; its roles are {roles:.120}")
         example.notes += [f"the model's chat format omits {name}" for name in sorted(omitted)]

@@ -119,16 +119,18 @@ def _tokenize(source: ChatSource, files: list[Path], renderer: Renderer, tokeniz
     leading = _leading(tokenizer)
     sequences = _sequences(source, files, renderer, warnings)
     while batch := list(itertools.islice(sequences, _BATCH)):
-        texts = [one.text for one, _ in batch]
+        texts = [rendering.text for rendering, _ in batch]
         encoded = tokenizer(texts, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
-        for (one, held), tokens, offsets in zip(batch, encoded["input_ids"], encoded["offset_mapping"], strict=True):
-            if one.plain and leading and tokens[:1] != leading:
+        for (rendering, held), tokens, offsets in zip(
+            batch, encoded["input_ids"], encoded["offset_mapping"], strict=True
+        ):
+            if rendering.plain and leading and tokens[:1] != leading:
                 tokens = leading + tokens
                 offsets = [(0, 0), *offsets]
             starts, ends = np.fromiter(itertools.chain.from_iterable(offsets), np.int64).reshape(-1, 2).T
             ids.append(np.asarray(tokens, np.int32))
             # Any overlap counts, because an answer's first token can include the prompt's last space.
-            trained.append(np.any([(ends > begin) & (starts < end) for begin, end in one.answers], axis=0))
+            trained.append(np.any([(ends > begin) & (starts < end) for begin, end in rendering.answers], axis=0))
             heldout.append(held)
     if not ids:
         raise UsageError("; ".join([f"{source.place} has no conversations to train on", *warnings]))
@@ -160,11 +162,11 @@ def _sequences(
             continue
         # Only roles and contents decide, so that the split is the same as in earlier releases.
         turns = [{"content": message["content"], "role": message["role"]} for message in example.messages]
-        for one in rendered:
-            text = one.text.encode(errors="replace").decode()
-            if text != one.text:
+        for rendering in rendered:
+            text = rendering.text.encode(errors="replace").decode()
+            if text != rendering.text:
                 example.notes.append("half of a character (a lone surrogate) is replaced with '?'")
-            yield one._replace(text=text), is_heldout(json.dumps(turns))
+            yield rendering._replace(text=text), is_heldout(json.dumps(turns))
         for note in dict.fromkeys(example.notes):
             notes[note] += 1
             first.setdefault(note, row.where)

@@ -86,7 +86,8 @@ def load_conversations(
         log.info("%s: the context is %d tokens, chosen from the data and the model", source.place, context)
     labels = np.where(found.trained, found.ids, IGNORED)
     parts: dict[bool, list[tuple[Tokens, Tokens]]] = {False: [], True: []}
-    without = cut = 0
+    without = 0
+    cut = 0
     for end, length, held in zip(found.lengths.cumsum(), found.lengths, found.heldout, strict=True):
         start = end - length
         stop = min(end, start + context + 1)

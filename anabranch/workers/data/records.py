@@ -31,7 +31,8 @@ class BadRows:
     """Counts unusable rows. A few are skipped, but many mean that the data is misread."""
 
     def __init__(self) -> None:
-        self.total = self.count = 0
+        self.total = 0
+        self.count = 0
         self._examples: list[str] = []
 
     def parsed(self, found: Iterable[Row]) -> Iterator[Row]:

@@ -198,7 +198,8 @@ class Island(Participation):
         self._find_copies()
         if any(is_sharded(parameter) for _, parameter in trainable(self._model)):
             self._begin_sharded()
-        self._introduced = introduction = self._ranks.from_rank_0(self._lead)
+        introduction = self._ranks.from_rank_0(self._lead)
+        self._introduced = introduction
         if self._leader is None and introduction.layout is not None:
             self._select(introduction.layout, introduction.child)
         if introduction.took_over:
@@ -452,7 +453,8 @@ class Island(Participation):
         def state(layout: Layout) -> OptimizerState:
             return self._optimizer_state(names_in(layout))
 
-        sharded = self._others.sharded = ShardedStore(self._model, self._ranks, own, forget)
+        sharded = ShardedStore(self._model, self._ranks, own, forget)
+        self._others.sharded = sharded
         self._others.state = ShardedState(sharded, self._ranks, state)
         self._ranks.meanwhile = sharded.meanwhile
 
@@ -469,7 +471,8 @@ class Island(Participation):
 
     def _lead(self) -> _Introduction:
         """Join the run, on rank 0."""
-        self._leader = leader = self._make_leader()
+        leader = self._make_leader()
+        self._leader = leader
         self.notice = leader.notice
         leader.start()
         assert leader.layout is not None

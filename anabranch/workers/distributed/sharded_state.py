@@ -47,7 +47,8 @@ class ShardedState:
     def parts(self) -> Parts:
         self.release()
         with self._store.asking(_Asked.GIVE):
-            copied = self._copied = self._together(self._own.shares)
+            copied = self._together(self._own.shares)
+            self._copied = copied
         return (self._whole(copied) for _ in range(len(copied)))
 
     def _whole(self, copied: deque[StateShards]) -> memoryview:

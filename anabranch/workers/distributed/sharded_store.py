@@ -108,7 +108,8 @@ class _Turn:
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
-        self._listening = self._taken = False
+        self._listening = False
+        self._taken = False
         self._waiting = 0
 
     def __enter__(self) -> None:
@@ -318,9 +319,10 @@ class ShardedStore(PackedParameters):
         """Send a command and the other ranks' shares of its vectors. Returns rank 0's shares."""
         sent = self._sent(fragment, vectors)
         self._order(what, fragment, len(vectors), alpha, sent)
-        for rank in range(1, self._ranks.size) if sent != _Prefetch.BEFORE else ():
-            for share in self._cut(vectors, rank, fragment, what in _PACKED):
-                self._send(share, rank)
+        if sent != _Prefetch.BEFORE:
+            for rank in range(1, self._ranks.size):
+                for share in self._cut(vectors, rank, fragment, what in _PACKED):
+                    self._send(share, rank)
         return self._cut(vectors, 0, fragment, what in _PACKED)
 
     def _cut(self, vectors: Sequence[_Vector], rank: int, fragment: int, packed: bool) -> list[Bytes]:
@@ -334,7 +336,9 @@ class ShardedStore(PackedParameters):
                 return _Prefetch.NOW
             there = self._expected[1]
             self._expected = None
-        known = len(vectors) <= len(there) and all(one is other for one, other in zip(vectors, there, strict=False))
+        known = len(vectors) <= len(there) and all(
+            vector is other for vector, other in zip(vectors, there, strict=False)
+        )
         if known:
             return _Prefetch.BEFORE
         return _Prefetch.OTHERS
@@ -383,7 +387,8 @@ class ShardedStore(PackedParameters):
         updates = [self._updates[number] for number in numbers]
         if what == _Order.QUANTIZE:
             self._quantized += 1
-            self._updates[self._quantized] = update = store.quantize(fragment, updates)
+            update = store.quantize(fragment, updates)
+            self._updates[self._quantized] = update
             return update
         version = PackedVersion(shares[0].data, digest, since, tuple(share.data for share in shares[1:]))
         if what == _Order.LOAD_PACKED:

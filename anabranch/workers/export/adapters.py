@@ -42,14 +42,15 @@ def check_adapters(model: Any) -> None:
     """Reject adapter initializations that modify the frozen weights, which would then differ between members and from
     the original base model."""
     configs = getattr(model, "peft_config", None)
-    for name, config in configs.items() if isinstance(configs, dict) else ():
-        init = _changes_base(getattr(config, "init_lora_weights", True))
-        if init is not None:
-            raise UsageError(
-                f"adapter {name!r} has init_lora_weights = {init!r}, which may leave every member with other frozen "
-                f"weights. Allowed: {', '.join(map(repr, _INITS))}; or save the base as it changed, and give every "
-                "member that folder with a plain adapter"
-            )
+    if isinstance(configs, dict):
+        for name, config in configs.items():
+            init = _changes_base(getattr(config, "init_lora_weights", True))
+            if init is not None:
+                raise UsageError(
+                    f"adapter {name!r} has init_lora_weights = {init!r}, which may leave every member with other "
+                    f"frozen weights. Allowed: {', '.join(map(repr, _INITS))}; or save the base as it changed, and "
+                    "give every member that folder with a plain adapter"
+                )
 
 
 def _changes_base(init: Any) -> Any | None:

@@ -87,9 +87,10 @@ def export_checkpoint(where: str | Path, out: Path, options: ExportOptions | Non
             else:
                 write = _write_model
             write(restored, tensors, temporary, options)
-            for name, part in others.items() if options.format != "gguf" else ():
-                (temporary / name).parent.mkdir(exist_ok=True)
-                _write_shard(temporary / name, part)
+            if options.format != "gguf":
+                for name, part in others.items():
+                    (temporary / name).parent.mkdir(exist_ok=True)
+                    _write_shard(temporary / name, part)
     return sorted(path.name for path in out.iterdir())
 
 
@@ -168,8 +169,9 @@ def _write_adapter(restored: Restored, tensors: Tensors, out: Path, options: Exp
         add_stop_token(out)
     elif options.format == "hf":
         # PEFT loads every tensor of this file, also those of the base model.
-        for path in out.rglob(ADAPTER_WEIGHTS) if of_base else ():
-            _write_shard(path, load_file(path) | {PREFIX + n.removeprefix(PREFIX): t for n, t in of_base.items()})
+        if of_base:
+            for path in out.rglob(ADAPTER_WEIGHTS):
+                _write_shard(path, load_file(path) | {PREFIX + n.removeprefix(PREFIX): t for n, t in of_base.items()})
         write_settings(out, restored, options.config and _folder(options.config), adapter=True)
 
 

@@ -245,7 +245,8 @@ class Client:
         await self._same_run(record)
         try:
             async with asyncio.TaskGroup() as tasks:
-                self.current = incarnation = self._begin(admission, store, layout, tasks)
+                incarnation = self._begin(admission, store, layout, tasks)
+                self.current = incarnation
                 await incarnation.follow()
                 raise Over("the run has stopped")
         except BaseExceptionGroup as group:

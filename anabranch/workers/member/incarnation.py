@@ -101,7 +101,8 @@ class Incarnation:
         self.number = admission.number
         self.nonce = admission.nonce
         self.record = admission.record
-        self.settings = spec = self.record.spec  # follows changes of the `JOB` settings
+        spec = self.record.spec
+        self.settings = spec  # follows changes of the `JOB` settings
         self.evaluation: messages.Evaluate | None = None  # a request for the training thread
         self.ledger = Ledger(len(layout.fragments))
         exact = [fragment.exact for fragment in layout.fragments]

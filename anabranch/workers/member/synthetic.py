@@ -158,7 +158,8 @@ class SyntheticWorker:
         self._make_store = store
         self._data = data
         self._feed: DataFeed | None = None
-        self._began = self._last = 0.0
+        self._began = 0.0
+        self._last = 0.0
 
     async def run(
         self,

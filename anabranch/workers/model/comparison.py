@@ -98,14 +98,15 @@ def _vocabulary(ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[Mod
 def _adapters(ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[ModelDifference]:
     for name, config in ours.get("adapters", {}).items():
         first = run.get("adapters", {}).get(name)
-        for key in _SCALE if first is not None else ():
-            here = config.get(key) or 0
-            there = first.get(key) or 0
-            if here != there:
-                yield ModelDifference(
-                    f"adapter {name!r} has {key} = {here} here, {there} in the run. Use the same adapter "
-                    "configuration on every worker"
-                )
+        if first is not None:
+            for key in _SCALE:
+                here = config.get(key) or 0
+                there = first.get(key) or 0
+                if here != there:
+                    yield ModelDifference(
+                        f"adapter {name!r} has {key} = {here} here, {there} in the run. Use the same adapter "
+                        "configuration on every worker"
+                    )
 
 
 def _configuration(ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[ModelDifference]:

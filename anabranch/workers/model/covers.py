@@ -33,7 +33,8 @@ def run_of(shape: tuple[int, ...], place: Place) -> range | None:
     size = math.prod(map(len, axes))
     if not size:
         return range(0)
-    first = last = 0
+    first = 0
+    last = 0
     for length, axis in zip(shape, axes, strict=True):
         first = first * length + axis[0]
         last = last * length + axis[-1]
@@ -58,7 +59,8 @@ class Cover:
         self._fragment = fragment
         self._runs: list[range] = []  # of the fragment's groups
         self.spans: dict[str, range] = {}
-        groups = end = 0
+        groups = 0
+        end = 0
         for tensor, start, _ in fragment.segments[: len(fragment.segments) - len(fragment.buffers)]:
             run = run_of(tensor.shape, places[tensor.name])
             assert run is not None

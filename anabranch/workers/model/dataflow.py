@@ -64,7 +64,7 @@ class Dataflow(TorchFunctionMode):
         self._at_start: dict[str, _Origin] = {}
         self._read: set[str] = set()  # by the training
         for tensors in kept.values():
-            self._origins.update({memory_of(one): _CONSTANT for one in tensors})
+            self._origins.update({memory_of(tensor): _CONSTANT for tensor in tensors})
         for name in suspects:
             self._at_start[name] = _Origin(has_history=True, reads=frozenset([name]))
             for tensor in kept[name]:  # Several names may share a tensor.
@@ -81,7 +81,7 @@ class Dataflow(TorchFunctionMode):
         return [
             name
             for name in sorted(self._read)
-            if any(self._origin(one).recalls_the_batch for one in kept.get(name, ()))
+            if any(self._origin(tensor).recalls_the_batch for tensor in kept.get(name, ()))
         ]
 
     def __torch_function__(
@@ -121,14 +121,16 @@ class Dataflow(TorchFunctionMode):
 
     def _of_result(self, name: str, inputs: list[torch.Tensor], outputs: list[torch.Tensor]) -> _Origin:
         origin = self._combined(inputs)
-        is_trained = any(one.requires_grad for one in outputs)
-        if is_trained and any(isinstance(one, torch.nn.Parameter) for one in inputs):
+        is_trained = any(output.requires_grad for output in outputs)
+        if is_trained and any(isinstance(tensor, torch.nn.Parameter) for tensor in inputs):
             self._read |= origin.reads  # A fused loss may hide the rest of the way to `backward`.
             # A loop may take its examples from tensors that its loader has not yielded.
             has_data = origin.has_statistic or origin.has_outside
             return replace(origin, has_examples=origin.has_examples or has_data)
         is_covariance = (
-            name in _PRODUCTS and outputs[0].ndim <= 2 and sum(self._origin(one).has_examples for one in inputs) > 1
+            name in _PRODUCTS
+            and outputs[0].ndim <= 2
+            and sum(self._origin(tensor).has_examples for tensor in inputs) > 1
         )
         is_reduction = name.rstrip("_") in _REDUCTIONS and not (name in ("max", "min") and len(inputs) > 1)
         if origin.has_examples and (is_reduction or is_covariance):

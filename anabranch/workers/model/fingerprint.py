@@ -142,7 +142,7 @@ def other_tokens(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> str | No
             complete = None
         else:
             complete = min(ours["size"], theirs["size"]) // block
-        for place, (one, other) in enumerate(zip(ours["digests"][:complete], theirs["digests"], strict=False)):
-            if one != other:
+        for place, (own_digest, other) in enumerate(zip(ours["digests"][:complete], theirs["digests"], strict=False)):
+            if own_digest != other:
                 return f"the tokens with ids {place * block} to {(place + 1) * block - 1} are not the run's"
     return None

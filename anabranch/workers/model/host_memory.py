@@ -41,7 +41,7 @@ def _left_in_groups(root: Path) -> Iterator[int]:
             continue
         top, limit_file, used_field = _GROUPS[controller]
         group = Path(path.lstrip("/"))
-        for folder in (root / top / one for one in (group, *group.parents)):
+        for folder in (root / top / folder for folder in (group, *group.parents)):
             try:
                 yield int((folder / limit_file).read_text()) - _field(folder / "memory.stat", used_field)
             except (OSError, ValueError):  # The group has no limit, or a container hides it.

@@ -27,7 +27,7 @@ def kept_tensors(model: torch.nn.Module, trainer: object = None) -> Kept:
         if not type(module).__module__.startswith("torchmetrics."):
             attributes = {name: value for name, value in vars(module).items() if name not in _OF_EVERY_MODULE}
             # A vector among the buffers is a statistic, as in BatchNorm or in the router of a mixture of experts.
-            buffers = {name: one for name, one in module.named_buffers(recurse=False) if one.ndim > 1}
+            buffers = {name: buffer for name, buffer in module.named_buffers(recurse=False) if buffer.ndim > 1}
             owners.append((path, attributes | buffers))
     kept: Kept = {}
     for path, attributes in owners:
@@ -68,7 +68,8 @@ class Versions:
 
     def __init__(self, kept: Mapping[str, list[torch.Tensor]]) -> None:
         self._marks = {
-            name: [(weakref.ref(memory_of(one)), one._version) for one in tensors] for name, tensors in kept.items()
+            name: [(weakref.ref(memory_of(tensor)), tensor._version) for tensor in tensors]
+            for name, tensors in kept.items()
         }
 
     def changed(self, kept: Mapping[str, list[torch.Tensor]]) -> set[str]:
@@ -77,6 +78,6 @@ class Versions:
     def _is_unchanged(self, name: str, tensors: list[torch.Tensor]) -> bool:
         marks = self._marks.get(name, [])
         return len(marks) == len(tensors) and all(
-            memory() is memory_of(one) and version == one._version
-            for (memory, version), one in zip(marks, tensors, strict=True)
+            memory() is memory_of(tensor) and version == tensor._version
+            for (memory, version), tensor in zip(marks, tensors, strict=True)
         )

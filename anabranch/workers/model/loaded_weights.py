@@ -43,7 +43,8 @@ class LoadedWeights:
         found = self._found
         self._found = False
         if self._parameters:
-            self._mark = now = self._sample()
+            now = self._sample()
+            self._mark = now
             if self._start is not None and not found:
                 self._step = now - self._start.to(now.device)
             self._start, self._writes = now, self._write_counts()

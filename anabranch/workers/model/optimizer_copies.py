@@ -112,13 +112,17 @@ def adopter_for(
     parameters: Mapping[str, torch.nn.Parameter], optimizer: Optimizers, on_adopt: OnAdopt | None
 ) -> Adopter:
     """Build an adopter, probing the optimizers unless the user handles copies in `on_adopt`."""
-    optimizers = [inner(one) for one in optimizers_of(optimizer)]
+    optimizers = [inner(wrapper) for wrapper in optimizers_of(optimizer)]
     ours = list(parameters.values())
     if not optimizers or on_adopt is not None:
         return Adopter(on_adopt=on_adopt)
     # One of several optimizers may train only parameters that stay local.
-    relevant = [one for one in optimizers if {*map(id, _held(one))} & {*map(id, ours)} or _matched(ours, _held(one))]
-    first, *others = (find_copies(ours, one) for one in relevant or optimizers)
+    relevant = [
+        optimizer
+        for optimizer in optimizers
+        if {*map(id, _held(optimizer))} & {*map(id, ours)} or _matched(ours, _held(optimizer))
+    ]
+    first, *others = (find_copies(ours, optimizer) for optimizer in relevant or optimizers)
     first.keys = first.keys.union(*(other.keys for other in others))
     first.others = others
     return Adopter(first)

@@ -123,7 +123,7 @@ class PackedStore(TorchStore, PackedParameters):
                     live = self._flat(parameter)
                 values[place].copy_(self._bases[name][own].to(device)).sub_(live[own].to(device))
             if earlier:
-                values -= _total(one.read(span, device) for one in earlier)
+                values -= _total(version.read(span, device) for version in earlier)
             first, end = cover.edges.searchsorted([span.start, span.stop])
             if first < end:
                 edges.append(values.index_select(0, self._indices[fragment][0][first:end].to(device) - span.start))
@@ -131,7 +131,7 @@ class PackedStore(TorchStore, PackedParameters):
         if exact:
             values = self._buffers[fragment].delta(torch.empty(exact, dtype=torch.float32, device=device))
             if earlier and not self._buffers[fragment].pushed:
-                values -= self._floats([one.buffers for one in earlier])
+                values -= self._floats([version.buffers for version in earlier])
             payload.buffers.copy_(values.view(torch.uint8))
         return payload, edges
 
@@ -174,7 +174,7 @@ class PackedStore(TorchStore, PackedParameters):
         if len(tail):
             attempt = self.placement.attempt
             if applied:
-                merged = attempt(partial(self._floats, [one.buffers for one in applied]))
+                merged = attempt(partial(self._floats, [version.buffers for version in applied]))
             else:
                 merged = None
             self._adopt_buffers(fragment, attempt(partial(self._floats, [tail])), merged, keep=applied is not None)
@@ -227,7 +227,7 @@ class PackedStore(TorchStore, PackedParameters):
             new = reduce(lambda old, step: step.advance(span, old), steps, self._halves[fragment][span])
         else:
             new = base[span].to(self._device)
-        return new, _total(one.read(span, self._device) for one in applied) if applied else None
+        return new, _total(version.read(span, self._device) for version in applied) if applied else None
 
     def _rebase_piece(
         self, piece: _Piece, live: torch.Tensor, new: torch.Tensor, merged: torch.Tensor | None

@@ -85,7 +85,8 @@ class BasePlacement:
         elif not problem:
             if not self._fits:
                 log.info("the base weights move to the device, where they take up to %.3g MB", needs.total() / 1e6)
-            self._fits = self.is_resident = True
+            self._fits = True
+            self.is_resident = True
         elif self._fits is not False:
             self._reviews = not self._fits
             self._fits = False  # A base that had to leave does not return.
@@ -95,7 +96,8 @@ class BasePlacement:
         memory = memory_of(device)
         if memory is None:
             return f"{device} does not report its free memory"
-        peak = self._peaks[device] = max(self._peaks[device], memory.peak)
+        peak = max(self._peaks[device], memory.peak)
+        self._peaks[device] = peak
         # A worker gets whole micro-batches when the others leave.
         expected = memory.allocated + (peak - memory.allocated) / self.batch_share
         margin = min(MARGIN_SHARE * memory.usable, MARGIN_TIMES * need)
@@ -132,5 +134,6 @@ class BasePlacement:
                 if not (is_out_of_memory(error) and self.has_scratch and self._gives_way and self._needs()):
                     raise
             if not self.give_way():  # Outside the handler, the traceback no longer holds the failed work's tensors.
-                self.has_scratch = self._reviews = False
+                self.has_scratch = False
+                self._reviews = False
                 log.warning("the device has no memory to spare, so Anabranch computes its updates on the host")

@@ -116,7 +116,8 @@ def _match_root(selection: Selection, names: Iterable[str]) -> None:
     if own and {name.removeprefix(f"{own}.") for name in trained} <= wanted:
         selection.model = inner.get_submodule(own)
     elif child is not None and {f"{child}.{name}" for name in trained} <= wanted:
-        selection.model = parent = torch.nn.Module()
+        parent = torch.nn.Module()
+        selection.model = parent
         parent._modules[child] = inner
 
 

@@ -67,7 +67,9 @@ def verify(device: torch.device) -> None:
     """Synchronize a small tensor on `device`, and raise an error unless the results equal the host's."""
     magnitudes = np.geomspace(1e-9, 1e3, _CHECKED, dtype=np.float32)
     theta, live, step = np.random.default_rng(0).standard_normal((3, _CHECKED), np.float32) * magnitudes
-    theta[:200] = live[:200] = step[:100] = 0
+    theta[:200] = 0
+    live[:200] = 0
+    step[:100] = 0
     old = encode("bf16", theta)
     difference = encode("int4", step)
     new = follow(old, difference, _CHECKED)

@@ -136,7 +136,7 @@ class Passes:
             return self._drawn[seed, epoch]
         while (following := self._next_epoch()) <= max(epoch, self.first_epoch):
             self._drawn[seed, following] = self._draw(seed, following)
-            while len(self._drawn) > 2 and sum(one.examples for one in self._drawn.values()) > KEPT:
+            while len(self._drawn) > 2 and sum(drawn.examples for drawn in self._drawn.values()) > KEPT:
                 del self._drawn[next(iter(self._drawn))]
         return self._drawn.get((seed, epoch), next(iter(self._drawn.values())))
 

@@ -68,7 +68,7 @@ class SamplerState:
         """Give each generator a seed. Torch's usual attribute gets `seed` itself, as in every release."""
         usual = [getattr(part, "__dict__", {}).get("generator") for part in nested(self._sampler)]
         return {
-            generator: seed if any(generator is one for one in usual) else derive_seed(seed, number)
+            generator: seed if any(generator is other for other in usual) else derive_seed(seed, number)
             for number, generator in enumerate(self._generators)
         }
 

@@ -123,7 +123,9 @@ class StreamSource:
             return self._steps[0]
         self._read_to(max(self._steps[0]) + 1)
         return [
-            one for one in self._steps[0] if not self._is_padding(one) and not any(one in r for r in self._skipped)
+            position
+            for position in self._steps[0]
+            if not self._is_padding(position) and not any(position in r for r in self._skipped)
         ]
 
     def _is_padding(self, position: int) -> bool:
@@ -135,7 +137,7 @@ class StreamSource:
         self._steps.popleft()
         if self._own_seed is not None:
             return [self._kept.pop(0) if self._kept else self._read() for _ in positions]
-        return [self._kept.pop(one) if one in self._kept else self._replacement() for one in positions]
+        return [self._kept.pop(position) if position in self._kept else self._replacement() for position in positions]
 
     def _replacement(self) -> Any:
         """Return the next unread batch. It stays available if it is one of this worker's own."""
@@ -184,7 +186,11 @@ class StreamSource:
             self._kept[position] = self._read()
             if position % self._step_size == 0:
                 recent = position - RECENT_STEPS * self._step_size
-                self._kept = {one: batch for one, batch in self._kept.items() if one >= recent or self._needs(one)}
+                self._kept = {
+                    position: batch
+                    for position, batch in self._kept.items()
+                    if position >= recent or self._needs(position)
+                }
 
     def _needs(self, position: int) -> bool:
         return any(position in step for step in self._steps) or any(a <= position < b for a, b in self.held)

@@ -18,7 +18,9 @@ T = TypeVar("T")
 
 def own_batches(controls: Controls, source: Iterable[T]) -> Iterator[T]:
     vitals = controls.client.vitals
-    vitals.idle = vitals.waiting_for_data = False  # It may have waited for ranges.
+    # The worker may have waited for ranges before.
+    vitals.idle = False
+    vitals.waiting_for_data = False
     for item in source:
         if controls.stopped():
             return
@@ -45,7 +47,8 @@ def shared_batches(controls: Controls, shards: Shards[T], feed: DataFeed, batch:
         items = feed.next(batch, DATA_POLL_S)
         controls.background.check()
         if items is not None:
-            vitals.idle = vitals.waiting_for_data = False
+            vitals.idle = False
+            vitals.waiting_for_data = False
             yield shards.batch(items.indices, items.epoch)
         elif not controls.await_data(feed.idle):
             return

@@ -83,7 +83,8 @@ class LocalModel:
         if wished > count:
             log.info("the model has only %d tensors, each a fragment, although rounds.fragments = %d", count, wished)
         kind = store_class(selection, layout, record.spec.workers)
-        own = self.store = kind(selection, layout, self.buffers, offload_base=self.offload_base, adopter=self.adopter)
+        own = kind(selection, layout, self.buffers, offload_base=self.offload_base, adopter=self.adopter)
+        self.store = own
         self._prepared = record, self.companion.store(own, layout)
         return self._prepared[1], layout
 

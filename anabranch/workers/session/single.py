@@ -97,7 +97,10 @@ class Session(Participation):
     _noted: Incarnation | None = None  # the last one in the diary
     _data_seed: int | None = None
     _feed: DataFeed | None = None
-    _began = _last = _loss_at = _checked_at = 0.0
+    _began = 0.0
+    _last = 0.0
+    _loss_at = 0.0
+    _checked_at = 0.0
     _trained_s = 0.0  # the last step
     _is_uncompared = False  # It trains ahead of the run's model.
     _is_final = False  # The model holds a job's result, which nothing may replace or contribute.
@@ -136,7 +139,8 @@ class Session(Participation):
         self._model = model
         self._optimizers = optimizers
         self.optimizer = as_one(optimizers)
-        self._companion = companion = companion or Companion()
+        companion = companion or Companion()
+        self._companion = companion
         # A task's model is rebuilt for samples and replays, which know only its trainable parameters.
         selection = companion.selection or select(model, optimizers, also_sync, shares=not task)
         lenient = allowed(allow_differences)

@@ -155,7 +155,8 @@ class HFTask:
         found = checksum_of(self._place) if isinstance(self._place, Path) else self.folder.name[:16]  # its revision
         log.info("model folder: checksum %s (set task.options.checksum to refuse any other)", found)
         require(self.config.checksum in ("", found), "checksum", self.config.checksum, f"this folder's, {found}")
-        limit = self._limit = getattr(model.config.get_text_config(), "max_position_embeddings", None)
+        limit = getattr(model.config.get_text_config(), "max_position_embeddings", None)
+        self._limit = limit
         require(
             limit is None or self.config.context <= limit,
             "context", self.config.context, f"at most the model's max_position_embeddings = {limit}",

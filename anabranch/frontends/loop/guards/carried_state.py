@@ -39,9 +39,9 @@ class CarriedState:
             return
         is_carried = False
         for module in self._modules:
-            inputs, outputs = ([on_host([one]) for one in part] for part in _seen.pop(module, [[], []]))
-            is_carried |= any(_is_among(one, self._outputs.get(module, [])) for one in inputs)
-            self._outputs[module] = [one for one in outputs if not _is_among(one, inputs)]
+            inputs, outputs = ([on_host([values]) for values in part] for part in _seen.pop(module, [[], []]))
+            is_carried |= any(_is_among(values, self._outputs.get(module, [])) for values in inputs)
+            self._outputs[module] = [output for output in outputs if not _is_among(output, inputs)]
         self._passes += 1
         is_carried = self._worker.on_rank_0(lambda: is_carried)
         if is_carried or self._passes == PASSES:
@@ -69,9 +69,9 @@ def _note(module: torch.nn.Module, args: Any, named: Any, result: Any) -> None:
 
 
 def _samples(value: Any) -> list[torch.Tensor]:
-    tensors = (one for one in leaves(value) if isinstance(one, torch.Tensor) and is_dense(one))
-    return [sample(one) for one in tensors if one.is_floating_point() and one.numel()]
+    tensors = (leaf for leaf in leaves(value) if isinstance(leaf, torch.Tensor) and is_dense(leaf))
+    return [sample(tensor) for tensor in tensors if tensor.is_floating_point() and tensor.numel()]
 
 
 def _is_among(values: torch.Tensor, others: list[torch.Tensor]) -> bool:
-    return bool(values.min() < values.max()) and any(torch.equal(values, one) for one in others)
+    return bool(values.min() < values.max()) and any(torch.equal(values, other) for other in others)

@@ -28,9 +28,11 @@ class Optimizers:
         reshard(model)
         named = self._model.named_parameters()
         names = worker.synchronized()
-        synchronized: list[Any] = [one for name, one in named if one.requires_grad or plain_name(name) in names]
-        synchronized += [one for one in self._ours.parameters() if one.requires_grad]
-        self._synchronized = {id(one): one for one in synchronized}
+        synchronized: list[Any] = [
+            parameter for name, parameter in named if parameter.requires_grad or plain_name(name) in names
+        ]
+        synchronized += [parameter for parameter in self._ours.parameters() if parameter.requires_grad]
+        self._synchronized = {id(parameter): parameter for parameter in synchronized}
         self._first_steps: weakref.WeakKeyDictionary[Any, LoopStep] = weakref.WeakKeyDictionary()
         self._made = 0
         stack.enter_context(register_optimizer_step_pre_hook(self._before_step))
@@ -41,13 +43,13 @@ class Optimizers:
             self._made = len(self._ours.made)
 
     def _after_step(self, optimizer: Any, *_: Any) -> None:
-        if torch.compiler.is_compiling() or any(optimizer is one for one in self._ours.optimizers):
+        if torch.compiler.is_compiling() or any(optimizer is ours for ours in self._ours.optimizers):
             return
         if self._ours.is_stepping or len(self._ours.made) > self._made:
             return  # One optimizer wraps the other.
         step = self._step()
         groups = optimizer.param_groups
-        trains_model = any(id(one) in self._synchronized for group in groups for one in group["params"])
+        trains_model = any(id(parameter) in self._synchronized for group in groups for parameter in group["params"])
         # An optimizer that lives for one step or evaluation, as for an adversarial example, leaves nothing behind.
         lasts = step is not None and not step.is_marked and self._first_steps.setdefault(optimizer, step) is not step
         if trains_model or lasts:
@@ -61,7 +63,7 @@ class Optimizers:
         """Call this after the script may have unfrozen, added or replaced some."""
         for parameter in self._ours.parameters():
             if parameter.requires_grad and parameter.numel() and id(parameter) not in self._synchronized:
-                names = (f"`{name}`" for name, one in self._model.named_parameters() if one is parameter)
+                names = (f"`{name}`" for name, other in self._model.named_parameters() if other is parameter)
                 refuse(
                     f"the script has begun to train {next(names, 'a new parameter')}, which the run does not "
                     "synchronize. Create all layers before share, and name those that are unfrozen later with "

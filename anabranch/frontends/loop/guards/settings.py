@@ -54,14 +54,19 @@ class Settings:
         self._assigned_before: set[Key] = set()
         self._renewed: list[Key] = []
         self._probed: set[Key] = set()
-        self._passes = self._probes = self._published = self._toggled_at = 0
+        self._passes = 0
+        self._probes = 0
+        self._published = 0
+        self._toggled_at = 0
 
     def _groups(self) -> list[dict[str, Any]]:
         return [group for optimizer in self._optimizers for group in optimizer.param_groups]
 
     def shape(self) -> tuple[list[int], list[bool]]:
         """Return the sizes of the groups, and which parameters require gradients."""
-        return [len(group["params"]) for group in self._groups()], [one.requires_grad for one in self._parameters]
+        return [len(group["params"]) for group in self._groups()], [
+            parameter.requires_grad for parameter in self._parameters
+        ]
 
     def set_trained(self, flags: list[bool]) -> None:
         for parameter, flag in zip(self._parameters, flags, strict=False):
@@ -157,11 +162,12 @@ class Settings:
 
     def _check_assignments(self, step: LoopStep) -> None:
         left = [key for key in self._watched if key not in self._assigned]
-        for key in self._sudden.intersection(left) if step.follows else ():
-            refuse(
-                f"the script sets `{key[1]}` only in step {self._watched[key]:,}, which workers may skip. "
-                f"{_FROM_THE_STEP}"
-            )
+        if step.follows:
+            for key in self._sudden.intersection(left):
+                refuse(
+                    f"the script sets `{key[1]}` only in step {self._watched[key]:,}, which workers may skip. "
+                    f"{_FROM_THE_STEP}"
+                )
         if left and step.follows:
             values = [[place, name, encoded(self._at_start[place][name])] for place, name in left]
             self._publish(step.number - 1, values, [])
@@ -197,4 +203,4 @@ class Settings:
 
 def _is_setting(value: Any) -> bool:
     """Reading a rate that is a tensor would wait for its device."""
-    return isinstance(value, float) or (isinstance(value, tuple) and all(isinstance(one, float) for one in value))
+    return isinstance(value, float) or (isinstance(value, tuple) and all(isinstance(item, float) for item in value))

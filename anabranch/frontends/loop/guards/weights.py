@@ -27,15 +27,20 @@ _PRECISIONS = (torch.float32, torch.float16, torch.bfloat16)  # An evaluation ma
 
 class Weights:
     def __init__(self, optimizers: OptimizerStep, stack: ExitStack) -> None:
-        self._all = [one for one in optimizers.parameters() if one.requires_grad and is_dense(one)]
+        self._all = [
+            parameter for parameter in optimizers.parameters() if parameter.requires_grad and is_dense(parameter)
+        ]
         self._few = spread(self._all, SAMPLED)
         # A schedule-free optimizer swaps its own average in for an evaluation.
-        self._swaps = any(callable(getattr(one, "eval", None)) for one in optimizers.optimizers)
+        self._swaps = any(callable(getattr(optimizer, "eval", None)) for optimizer in optimizers.optimizers)
         self._cached: tuple[list[int], list[torch.Tensor]] = [], []
         self._samples: list[torch.Tensor] = []
         self._loaded_at = ""
         self._suspect: int | None = None  # the previous step, if it has rewritten the weights
-        self._is_habit = self._was_touched = self._is_touched = self._is_rewritten = False
+        self._is_habit = False
+        self._was_touched = False
+        self._is_touched = False
+        self._is_rewritten = False
         load = torch.nn.Module.load_state_dict  # A hook would be copied and pickled with the model.
 
         @wraps(load)
@@ -52,27 +57,29 @@ class Weights:
         self._before_step = self._samples if has_stepped else []
         self._watched = self._all if thoroughly else self._few
         self._loaded_at = ""
-        self._samples = [one.clone() for one in self._views()]
-        self._versions = [one._version for one in self._watched]
+        self._samples = [view.clone() for view in self._views()]
+        self._versions = [parameter._version for parameter in self._watched]
 
     def _views(self) -> list[torch.Tensor]:
         """Those of an ordinary step are reused, because creating them takes longer than copying their values."""
         if self._watched is self._all or any(map(is_sharded, self._few)):
             self._cached = [], []  # They would keep the memory of a model that an evaluation moves elsewhere.
-            return [view(one) for one in self._watched]
-        addresses = [one.data_ptr() for one in self._few]
+            return [view(parameter) for parameter in self._watched]
+        addresses = [parameter.data_ptr() for parameter in self._few]
         if addresses != self._cached[0]:
-            self._cached = addresses, [view(one) for one in self._few]
+            self._cached = addresses, [view(parameter) for parameter in self._few]
         return self._cached[1]
 
     def _changes(self) -> list[float]:
         """Return each tensor's relative change, or 0 if most values are the same. It is empty if all of them are."""
         samples = self._views()
-        if all(one.is_cpu for one in (*samples, *self._samples)) and all(map(torch.equal, self._samples, samples)):
+        if all(values.is_cpu for values in (*samples, *self._samples)) and all(
+            map(torch.equal, self._samples, samples)
+        ):
             return []
         before = on_host(self._samples)
         now = on_host(samples)
-        sizes = [len(one) for one in samples]
+        sizes = [len(sample) for sample in samples]
         if before.shape != now.shape or any(torch.equal(before.to(kind).float(), now) for kind in _PRECISIONS):
             return []
         pairs = zip(before.split(sizes), now.split(sizes), strict=True)  # type: ignore[no-untyped-call]
@@ -83,8 +90,10 @@ class Weights:
 
     def _are_replaced(self, changes: list[float]) -> bool:
         if self._loaded_at or self._swaps:
-            return bool(self._loaded_at) and any(one > ROUNDING for one in changes)
-        return 2 * sum(one > ROUNDING for one in changes) > len(changes) or any(one > RESET for one in changes)
+            return bool(self._loaded_at) and any(change > ROUNDING for change in changes)
+        return 2 * sum(change > ROUNDING for change in changes) > len(changes) or any(
+            change > RESET for change in changes
+        )
 
     def check_between_epochs(self, step: int) -> None:
         if self._are_replaced(self._changes()):
@@ -92,8 +101,10 @@ class Weights:
 
     def check_in_step(self, step: int) -> None:
         """Reading samples waits for an accelerator, so an ordinary step there examines only counted writes."""
-        is_free = self._watched is self._all or self._suspect is not None or all(one.is_cpu for one in self._samples)
-        is_written = self._versions != [one._version for one in self._watched]
+        is_free = (
+            self._watched is self._all or self._suspect is not None or all(sample.is_cpu for sample in self._samples)
+        )
+        is_written = self._versions != [parameter._version for parameter in self._watched]
         if not self._loaded_at and (self._is_habit or not (is_free or is_written)):
             return
         changes = self._changes()

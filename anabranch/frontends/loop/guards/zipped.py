@@ -15,12 +15,12 @@ from anabranch.job.refusal import refuse
 
 def partners(batches: object) -> list[Any]:
     """Return the iterators that a `zip` advances together with this one. It searches the whole heap."""
-    groups = [one for one in gc.get_referrers(batches) if type(one) is tuple and len(one) > 1]
+    groups = [referrer for referrer in gc.get_referrers(batches) if type(referrer) is tuple and len(referrer) > 1]
     if groups:
-        zips = [one for one in gc.get_referrers(*groups) if type(one) is zip]
+        zips = [referrer for referrer in gc.get_referrers(*groups) if type(referrer) is zip]
     else:
         zips = []
-    return [other for one in zips for other in one.__reduce__()[1] if other is not batches]
+    return [other for zipped in zips for other in zipped.__reduce__()[1] if other is not batches]
 
 
 def make_endless(partner: Any, objects: Iterable[Any], epoch_batches: int) -> None:
@@ -29,7 +29,10 @@ def make_endless(partner: Any, objects: Iterable[Any], epoch_batches: int) -> No
     if not length:
         return
     order = getattr(partner, "_index_sampler", None)
-    loader = next((one for one in objects if type(one) is DataLoader and one._index_sampler is order), None)
+    loader = next(
+        (candidate for candidate in objects if type(candidate) is DataLoader and candidate._index_sampler is order),
+        None,
+    )
     if loader is None or not isinstance(loader.sampler, RandomSampler) or loader.persistent_workers:
         length = 0
     if loader is None or length < epoch_batches:

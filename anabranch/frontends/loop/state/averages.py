@@ -54,7 +54,8 @@ class WeightAverages:
         self._most_skipped = most_skipped
         self._averages: dict[Path, _Average] = {}
         self._before: dict[Path, dict[str, torch.Tensor]] = {}
-        self._trained = self._next = 0
+        self._trained = 0
+        self._next = 0
 
     def begin(self, step: LoopStep) -> None:
         if step.is_rehearsal:
@@ -79,14 +80,15 @@ class WeightAverages:
             known = self._worker.on_rank_0(lambda: self._worker.facts.series(EXPONENTIAL))
         else:
             known = []
-        for path, pairs in self._find().items() if before else ():
-            average = self._averages.setdefault(path, _Average())
-            rate, average.names = _measure(before.get(path, {}), pairs)
-            if ends_pair:
-                average.rate = rate if _agree(rate, average.measured) else 0.0
-                average.is_exponential |= self._hidden(path) in known
-                self._classify(path, average, step.number)
-            average.measured = rate
+        if before:
+            for path, pairs in self._find().items():
+                average = self._averages.setdefault(path, _Average())
+                rate, average.names = _measure(before.get(path, {}), pairs)
+                if ends_pair:
+                    average.rate = rate if _agree(rate, average.measured) else 0.0
+                    average.is_exponential |= self._hidden(path) in known
+                    self._classify(path, average, step.number)
+                average.measured = rate
 
     def _classify(self, path: Path, average: _Average, step: int) -> None:
         if not average.rate or not (average.is_exponential or _agree(average.rate, average.earlier_rate)):
@@ -118,16 +120,18 @@ class WeightAverages:
         inventory = self._inventory
         found = dict[Path, Pairs]()
         moving = {path for path, entry in inventory.entries.items() if entry.is_moving}
-        for path, holder in inventory.holders().items() if moving else ():
-            for name, original in holder.originals.items() if path in moving and holder.is_sendable else ():
-                own = holder.tensors[name]
-                weights = inventory.copies.weights[original]
-                if own.is_floating_point() and original in inventory.copies.synchronized:
-                    if isinstance(weights, torch.nn.Parameter):
-                        kind = "parameters"
-                    else:
-                        kind = "buffers"
-                    found.setdefault((*path, kind), {})[name] = own, weights
+        if moving:
+            for path, holder in inventory.holders().items():
+                if path in moving and holder.is_sendable:
+                    for name, original in holder.originals.items():
+                        own = holder.tensors[name]
+                        weights = inventory.copies.weights[original]
+                        if own.is_floating_point() and original in inventory.copies.synchronized:
+                            if isinstance(weights, torch.nn.Parameter):
+                                kind = "parameters"
+                            else:
+                                kind = "buffers"
+                            found.setdefault((*path, kind), {})[name] = own, weights
         return found
 
 

@@ -36,7 +36,7 @@ class TensorContainer:
 
     @property
     def counters(self) -> dict[str, Any]:
-        return {name: one for name, one in self.attributes.items() if type(one) in (int, float)}
+        return {name: attribute for name, attribute in self.attributes.items() if type(attribute) in (int, float)}
 
     @property
     def is_sendable(self) -> bool:
@@ -44,11 +44,11 @@ class TensorContainer:
 
 
 def _parameters(module: torch.nn.Module) -> Tensors:
-    return {plain_name(name): one for name, one in unwrapped(module).named_parameters()}
+    return {plain_name(name): parameter for name, parameter in unwrapped(module).named_parameters()}
 
 
 def _buffers(module: torch.nn.Module) -> Tensors:
-    return {name: one for name, _, one in persistent_buffers(module)}
+    return {name: buffer for name, _, buffer in persistent_buffers(module)}
 
 
 def _address(tensor: torch.Tensor) -> int:
@@ -73,7 +73,7 @@ class WeightCopies:
     def __init__(self, plan: LoopPlan, variables: Variables) -> None:
         self._plan = plan
         self._variables = variables
-        self._trained = [name for name, one in _parameters(plan.model).items() if one.requires_grad]
+        self._trained = [name for name, parameter in _parameters(plan.model).items() if parameter.requires_grad]
         self.synchronized: Container[str] = ()
         self.weights: Tensors = {}  # the model's, as of the last search
 
@@ -84,18 +84,22 @@ class WeightCopies:
         buffers = _buffers(model)
         self.weights = parameters | buffers
         trained = {name: parameters[name] for name in self._trained if name in parameters}
-        taken = {0, *(_address(one) for name, one in self.weights.items() if name in self.synchronized)}
-        for group in (group for one in self._plan.optimizers for group in inner(one).param_groups):
+        taken = {0, *(_address(weight) for name, weight in self.weights.items() if name in self.synchronized)}
+        for group in (group for optimizer in self._plan.optimizers for group in inner(optimizer).param_groups):
             taken.update(map(_address, group["params"]))
-        taken.update(_address(one) for p in trained.values() for one in (p, p.grad) if one is not None)
+        taken.update(_address(tensor) for p in trained.values() for tensor in (p, p.grad) if tensor is not None)
         candidates = self._modules(found, parameters, buffers)
         for path, value in found.items():
             if issubclass(type(value), dict | list) and (holder := self._container(value, [trained, parameters])):
                 candidates[path] = holder
         holders = {}
         for path, holder in candidates.items():
-            holder.tensors = {name: one for name, one in holder.tensors.items() if _address(one) not in taken}
-            holder.originals = {name: one for name, one in holder.originals.items() if name in holder.tensors}
+            holder.tensors = {
+                name: tensor for name, tensor in holder.tensors.items() if _address(tensor) not in taken
+            }
+            holder.originals = {
+                name: original for name, original in holder.originals.items() if name in holder.tensors
+            }
             if holder.tensors:
                 # Two names of one dictionary may part again, as `latest` and `best` do.
                 taken.update(map(_address, holder.tensors.values() if holder.kind == "module" else ()))
@@ -118,7 +122,7 @@ class WeightCopies:
             own = _parameters(module)
             theirs = _buffers(module)
             # A wrapper may hold the model itself beside its copy, and its own buffers come first.
-            others = {name: one for name, one in own.items() if id(one) not in ours}
+            others = {name: parameter for name, parameter in own.items() if id(parameter) not in ours}
             originals = _paired(own, parameters) or _paired(others, parameters)
             if originals:
                 originals |= _paired(dict(list(theirs.items())[len(theirs) - len(buffers) :]), buffers)
@@ -127,20 +131,20 @@ class WeightCopies:
 
     def _container(self, value: Any, orders: list[Tensors]) -> TensorContainer | None:
         items = dict.values(value) if isinstance(value, dict) else value
-        if not 0 < len(items) <= 8 * len(self.weights) or not all(isinstance(one, torch.Tensor) for one in items):
+        if not 0 < len(items) <= 8 * len(self.weights) or not all(isinstance(item, torch.Tensor) for item in items):
             return None
         if not isinstance(value, dict):
-            tensors = {str(place): one for place, one in enumerate(value)}
+            tensors = {str(place): tensor for place, tensor in enumerate(value)}
             originals = next(filter(None, (_paired(tensors, order) for order in orders)), {})
             if not originals:
                 return None
             return TensorContainer("list", tensors, originals)
-        tensors = {key: one for key, one in value.items() if isinstance(key, str)}
+        tensors = {key: tensor for key, tensor in value.items() if isinstance(key, str)}
         originals = {
             key: name
-            for key, one in tensors.items()
+            for key, tensor in tensors.items()
             for name in (plain_name(key).removeprefix("module."), plain_name(key))
-            if name in self.weights and self.weights[name].shape == one.shape
+            if name in self.weights and self.weights[name].shape == tensor.shape
         }
         originals = originals or _paired(tensors, orders[0])
         if not originals:
@@ -179,18 +183,18 @@ class WeightCopies:
         kind, entries, counters = unpack(data)
         tensors = {name: self._tensor(dtype, shape, values) for name, (dtype, shape, _, values) in entries.items()}
         found = self._variables.find()
-        has_other_names = kind != "module" and sum(one is found.get(path) for one in found.values()) > 1
+        has_other_names = kind != "module" and sum(value is found.get(path) for value in found.values()) > 1
         holder = self.holders(found).get(path)
         if holder is None or (has_other_names and not is_moving):
             if kind == "module" or (is_moving and not is_rank_0()):  # A script may have its average on rank 0 only.
                 return False
             device = self.weights[self._trained[0]].device
-            own = {name: one.to("cpu" if entries[name][2] else device) for name, one in tensors.items()}
+            own = {name: tensor.to("cpu" if entries[name][2] else device) for name, tensor in tensors.items()}
             return self._variables.assign(found, path, own if kind == "dict" else list(own.values()))
         if any(name not in holder.tensors or holder.tensors[name].shape != tensors[name].shape for name in tensors):
             raise UsageError(f"`{shown(path)}` has other tensors on another worker: create them all before the loop")
-        overwrite((holder.tensors[name], one) for name, one in tensors.items())
-        holder.attributes.update({name: one for name, one in counters.items() if name in holder.attributes})
+        overwrite((holder.tensors[name], tensor) for name, tensor in tensors.items())
+        holder.attributes.update({name: counter for name, counter in counters.items() if name in holder.attributes})
         return True
 
     def _tensor(self, dtype: str, shape: list[int], values: str | bytes) -> torch.Tensor:

@@ -49,7 +49,9 @@ class Files:
         self._saved: dict[str, tuple[int, str]] = {}  # since the last record
         self._lacking: dict[str, tuple[int, str]] = {}
         self._folders: dict[str, set[str]] = defaultdict(set)  # in which this worker saves each name
-        self._guards_loads = self._has_warned = self.is_late = False
+        self._guards_loads = False
+        self._has_warned = False
+        self.is_late = False
         if is_rank_0():
             replace(stack, torch, "save", self._saving(torch.save))
 
@@ -100,7 +102,7 @@ class Files:
             digests = [self._references.of(digest := _digest(path))[1:], digest]
         else:
             digests = []
-        steps = (self._worker.facts.known(f"file {one}") for one in digests)  # Release 0.8 used no key.
+        steps = (self._worker.facts.known(f"file {digest}") for digest in digests)  # Release 0.8 used no key.
         return next((int(step) for step in steps if step is not None), -1)
 
     def take(self) -> list[tuple[str, int, str]]:

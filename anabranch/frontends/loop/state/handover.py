@@ -216,7 +216,9 @@ class Handover:
         A script that `has_loaded` its own kept weights gets the common ones in its model too.
         """
         inventory = self._inventory
-        loaded = [path for path, one in inventory.holders().items() if has_loaded and inventory.equals_model(one)]
+        loaded = [
+            path for path, holder in inventory.holders().items() if has_loaded and inventory.equals_model(holder)
+        ]
 
         self.receive()
         self._load_older_averages()
@@ -266,7 +268,7 @@ class Handover:
         if entry.is_final:
             return None
         # The host keeps the blobs of keys that begin like this. Release 0.8 has hidden no part of the path.
-        older, key = (f"average or copy {shown(tuple(one))[-100:]}" for one in (path, self._hidden(path)))
+        older, key = (f"average or copy {shown(tuple(form))[-100:]}" for form in (path, self._hidden(path)))
         key = key if facts.known(older) is None else older
         if entry.lacks is not None and not entry.is_moving:
             wait_s = KEPT_S

@@ -46,7 +46,7 @@ class Inventory:
         self.copies = WeightCopies(plan, variables)
         holders = self.holders()
         for number, average in enumerate(plan.averages):
-            own = [one for path, one in holders.items() if path[:2] == ("ema", number) and one.originals]
+            own = [holder for path, holder in holders.items() if path[:2] == ("ema", number) and holder.originals]
             if not own:
                 raise UsageError(
                     f"ema: the tensors of {type(average).__name__} do not match the model's: pass the averaged copy "
@@ -56,9 +56,11 @@ class Inventory:
                 raise UsageError(
                     "ema: workers cannot exchange the average of a sharded model, so use DDP or no average"
                 )
-        self.entries = {path: VariableEntry() for path, one in holders.items() if path[0] == "ema" and one.originals}
+        self.entries = {
+            path: VariableEntry() for path, holder in holders.items() if path[0] == "ema" and holder.originals
+        }
         self.unrecorded: set[Path] = set()
-        self._new = {_identity(one) for one in holders.values() if self.equals_model(one)}
+        self._new = {_identity(holder) for holder in holders.values() if self.equals_model(holder)}
         self._outdated: set[Path] = set()  # new copies of weights that the run's have replaced
         self._samples: dict[Path, torch.Tensor] = {}
         self._parameters: dict[Path, tuple[int, torch.Tensor]] = {}  # of modules that are no copies
@@ -114,9 +116,9 @@ class Inventory:
         """Note what has changed since the last look, either in ordinary steps or at a point that gets a record."""
         holders = self.copies.holders(found)
         before = self._samples
-        self._samples = {path: self._sample(one) for path, one in holders.items()}
+        self._samples = {path: self._sample(holder) for path, holder in holders.items()}
         sources = self._weights
-        self._weights = [self.copies.sample(one, of_model=True) for one in holders.values()]
+        self._weights = [self.copies.sample(holder, of_model=True) for holder in holders.values()]
         for path, holder in holders.items():
             now = self._samples[path]
             if holder.originals:
@@ -140,8 +142,10 @@ class Inventory:
                 )
             if not entry.is_moving:
                 self.unrecorded.add(path)
-                averages = [self._samples[p] for p, one in self.entries.items() if one.is_moving and p in holders]
-                entry.accumulates |= not any(_is_copy(now, one) for one in (*sources, *self._weights, *averages))
+                averages = [self._samples[p] for p, entry in self.entries.items() if entry.is_moving and p in holders]
+                entry.accumulates |= not any(
+                    _is_copy(now, source) for source in (*sources, *self._weights, *averages)
+                )
                 entry.lacks = step if entry.has_gap and entry.accumulates else None
         return holders
 
@@ -165,20 +169,22 @@ class Inventory:
         paths = [path for path, entry in self.entries.items() if entry.is_moving or path[0] == "ema"]
         if not paths:
             return lambda: None
-        saved = {path: one for path, one in self.holders().items() if path in paths}
-        counters = {path: one.counters for path, one in saved.items()}
+        saved = {path: holder for path, holder in self.holders().items() if path in paths}
+        counters = {path: holder.counters for path, holder in saved.items()}
         restore_tensors = preserved(
             tensor
-            for one in saved.values()
-            for tensor in one.tensors.values()
-            if one.originals or not isinstance(tensor, torch.nn.Parameter)
+            for holder in saved.values()
+            for tensor in holder.tensors.values()
+            if holder.originals or not isinstance(tensor, torch.nn.Parameter)
         )
 
         def restore() -> None:
             restore_tensors()
             for path, holder in self.holders().items():
                 if path in saved:  # An update may have replaced the tensors, instead of writing to them.
-                    pairs = ((one, saved[path].tensors.get(name, one)) for name, one in holder.tensors.items())
+                    pairs = (
+                        (tensor, saved[path].tensors.get(name, tensor)) for name, tensor in holder.tensors.items()
+                    )
                     overwrite((new, old) for new, old in pairs if new is not old and new.shape == old.shape)
                     holder.attributes.update(counters[path])
 
@@ -190,8 +196,8 @@ def _identity(holder: TensorContainer) -> int:
 
 
 def _sample_of(holder: TensorContainer, *, parameters: bool) -> torch.Tensor:
-    chosen = [one for one in holder.tensors.values() if isinstance(one, torch.nn.Parameter) == parameters]
-    return on_host([sample(one) for one in spread(chosen, SAMPLED)])
+    chosen = [tensor for tensor in holder.tensors.values() if isinstance(tensor, torch.nn.Parameter) == parameters]
+    return on_host([sample(tensor) for tensor in spread(chosen, SAMPLED)])
 
 
 def _is_copy(own: torch.Tensor, source: torch.Tensor) -> bool:

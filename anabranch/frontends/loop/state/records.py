@@ -37,7 +37,7 @@ _SETTINGS = ("optimizer", "scheduler", "ema")  # A site with its own data descri
 
 def plain_state(plan: LoopPlan, holders: dict[Path, TensorContainer]) -> Any:
     """Describe `state` without the copies of the weights, which are sent separately."""
-    return described_state(plan.state, {path: one.tensors.values() for path, one in holders.items()})
+    return described_state(plan.state, {path: holder.tensors.values() for path, holder in holders.items()})
 
 
 class StepRecords:
@@ -123,12 +123,14 @@ class StepRecords:
         changes, built = self._values.take(found, copies | {("ema", n) for n in range(len(self._plan.averages))})
         before = self._shape
         self._shape = self._settings.shape()
-        changes = [one for one in changes if one[0][0] != "optimizer" or one[0][-1] not in self._settings.own]
+        changes = [
+            change for change in changes if change[0][0] != "optimizer" or change[0][-1] not in self._settings.own
+        ]
         declared = plain_state(self._plan, holders)
-        changes = [one for one in changes if one[0][0] != "state" or one[0][1] not in declared]
+        changes = [change for change in changes if change[0][0] != "state" or change[0][1] not in declared]
         if self._worker.script.own_data:
             private = (path for path, *_ in changes if path[0] not in _SETTINGS and self._is_lasting(path))
-            changes = [one for one in changes if one[0][0] in _SETTINGS]
+            changes = [change for change in changes if change[0][0] in _SETTINGS]
             built = built or next(private, None)
         entries = self._inventory.entries
         hidden = self._references.hidden_path
@@ -183,7 +185,7 @@ class StepRecords:
         references = self._references
 
         def find() -> str:
-            paths = [one[0] for one in effects.get("values", []) if references.revealed_change(one) is None]
+            paths = [change[0] for change in effects.get("values", []) if references.revealed_change(change) is None]
             paths += [
                 path for path, _ in effects.get("kept", []) if any(map(is_reference, references.revealed_path(path)))
             ]
@@ -221,7 +223,7 @@ class StepRecords:
             own = plain_state(self._plan, self._inventory.copies.holders(found))
         else:
             own = {}
-        theirs = {key: one for key, one in record[1].items() if ("state", key) not in self._inventory.entries}
+        theirs = {key: value for key, value in record[1].items() if ("state", key) not in self._inventory.entries}
         restore_state(self._plan.state, own, theirs, device_of(self._plan.model))
         self._settings.set_trained(effects.get("trained", []))
         self.handover.missed(effects.get("kept", []), step)

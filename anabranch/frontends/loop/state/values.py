@@ -62,10 +62,18 @@ def _summary(value: Any) -> Any:
             return _Other()
         return plain
     if issubclass(kind, torch.nn.Module):
-        tensors = (one for one in (*vars(value).values(), *value._buffers.values()) if type(one) is torch.Tensor)
-        return _Other(id(value), True, tuple(one.numel() for one in tensors))
+        tensors = (
+            attribute
+            for attribute in (*vars(value).values(), *value._buffers.values())
+            if type(attribute) is torch.Tensor
+        )
+        return _Other(id(value), True, tuple(tensor.numel() for tensor in tensors))
     if hasattr(kind, "__getitem__") and kind.__dictoffset__:
-        held = (one for one in vars(value).values() if encoded(one) is UNSENT and not callable(one))
+        held = (
+            attribute
+            for attribute in vars(value).values()
+            if encoded(attribute) is UNSENT and not callable(attribute)
+        )
         return _Other(id(value), issubclass(kind, Dataset), tuple(map(id, held)))
     return _Other(id(value), callable(value) or issubclass(kind, DataLoader | Dataset | Sampler))
 
@@ -76,12 +84,18 @@ class Values:
         self._flipped = set[Path]()
         variables.initial = set(found)
         # Tensors that appear later are batches and results, and no state.
-        self._arrays = {path: one.shape for path, one in found.items() if _is_small_array(one) and path[0] != "data"}
+        self._arrays = {
+            path: value.shape for path, value in found.items() if _is_small_array(value) and path[0] != "data"
+        }
         self.note(found)
 
     def note(self, found: Found) -> None:
         self._before = {path: _summary(value) for path, value in found.items()}
-        weights = {one.data_ptr() for one in found["model",].parameters() if type(one) is torch.nn.Parameter}
+        weights = {
+            parameter.data_ptr()
+            for parameter in found["model",].parameters()
+            if type(parameter) is torch.nn.Parameter
+        }
         for path, shape in self._arrays.items():
             one = found.get(path)
             if _is_small_array(one) and one.shape == shape and one.data_ptr() not in weights:
@@ -102,7 +116,7 @@ class Values:
         for path, now in self._before.items():
             old = before.get(path, _Other())
             parent = path[:-1]
-            if path in copies and any(_is_new_object(before, self._before, one) for one in (path, parent)):
+            if path in copies and any(_is_new_object(before, self._before, location) for location in (path, parent)):
                 built = built or path  # Another worker's tensors need this object to hold them.
             if parent in closed or path in copies:
                 closed.add(path)
@@ -168,12 +182,14 @@ class Values:
 
 
 def device_of(model: torch.nn.Module) -> torch.device:
-    return next((one.device for one in model.parameters() if one.requires_grad), torch.device("cpu"))
+    return next(
+        (parameter.device for parameter in model.parameters() if parameter.requires_grad), torch.device("cpu")
+    )
 
 
 def complete(found: Found, roots: Container[str]) -> list[Change]:
     """Describe all values below these roots, whether or not they have changed."""
-    plain = ((path, encoded(one)) for path, one in found.items() if path[0] in roots and type(one) is not dict)
+    plain = ((path, encoded(value)) for path, value in found.items() if path[0] in roots and type(value) is not dict)
     return [[path, "set", value, None] for path, value in plain if value is not UNSENT]
 
 
@@ -185,8 +201,8 @@ def _has_a_path(value: Any, depth: int = 4) -> bool:
         value = [None, *value.values(), *(key for key in value if isinstance(key, str) and is_location(key))]
     if not isinstance(value, list | tuple | deque) or not value:
         return False
-    is_command = all(isinstance(one, str) and WORD.fullmatch(one) for one in value) and shutil.which(value[0])
-    return bool(not depth or is_command or any(_has_a_path(one, depth - 1) for one in value))
+    is_command = all(isinstance(word, str) and WORD.fullmatch(word) for word in value) and shutil.which(value[0])
+    return bool(not depth or is_command or any(_has_a_path(item, depth - 1) for item in value))
 
 
 def _sets_a_path(found: Found, path: Path, own: Any, new: Any) -> bool:
@@ -215,6 +231,6 @@ def _changes(path: Path, old: Any, now: Any) -> list[Change]:
         change = [path, "append", now.last, old.length]
     else:
         change = [path, "replace", now.whole if now.length <= old.length else UNSENT, old.whole]
-    if any(one is UNSENT for one in change):
+    if any(part is UNSENT for part in change):
         return []
     return [change]

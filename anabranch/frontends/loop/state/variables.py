@@ -61,7 +61,11 @@ class Variables:
     def _frames(self) -> dict[str, FrameType]:
         """The frames with variables of their own, by the first element of their paths."""
         frames = {"generator": self.generator, "local": self.frame}
-        return {scope: one for scope, one in frames.items() if one is not None and one.f_locals is not one.f_globals}
+        return {
+            scope: frame
+            for scope, frame in frames.items()
+            if frame is not None and frame.f_locals is not frame.f_globals
+        }
 
     @property
     def file(self) -> str:
@@ -88,24 +92,24 @@ class Variables:
                 search.seen.add(id(group["params"]))
                 search.start(("optimizer", number, place), group)
         given: Found = {("model",): unwrapped(plan.model), ("state",): plan.state, ("data",): plan.data}
-        given |= {("scheduler", number): one for number, one in enumerate(plan.schedulers)}
-        given |= {("ema", number): one for number, one in enumerate(plan.averages)}
+        given |= {("scheduler", number): scheduler for number, scheduler in enumerate(plan.schedulers)}
+        given |= {("ema", number): average for number, average in enumerate(plan.averages)}
         search.found |= given  # They keep these names, even if one of them refers to another.
         search.seen.update(map(id, given.values()))
-        for path, one in given.items():
-            search.seen.discard(id(one))
-            search.start(path, one, is_declared=path[0] in ("scheduler", "ema"))
+        for path, argument in given.items():
+            search.seen.discard(id(argument))
+            search.start(path, argument, is_declared=path[0] in ("scheduler", "ema"))
         frames = self._frames
-        scopes = {scope: one.f_locals for scope, one in frames.items()} | {"global": frame.f_globals}
-        named: Found = {(scope, n): one for scope in scopes for n, one in _public(scopes[scope], "__")}
+        scopes = {scope: frame.f_locals for scope, frame in frames.items()} | {"global": frame.f_globals}
+        named: Found = {(scope, n): value for scope in scopes for n, value in _public(scopes[scope], "__")}
         for path in sorted(named, key=lambda path: (path not in self.initial, path[0] == "global", path)):
             search.start(path, named[path])
         while inner_frame is not None and inner_frame is not frame:
-            for name, one in _public(inner_frame.f_locals, "__"):
-                search.start(("inner", name), one)
+            for name, value in _public(inner_frame.f_locals, "__"):
+                search.start(("inner", name), value)
             inner_frame = inner_frame.f_back
-        for one in frames.values():
-            _drop_snapshot(one)
+        for owner in frames.values():
+            _drop_snapshot(owner)
         return search.found
 
     def assign(self, found: Found, path: Path, value: Any) -> bool:
@@ -159,7 +163,7 @@ def value_at(found: Found, path: Path) -> Any:
 def _drop_snapshot(frame: FrameType) -> None:
     """Keep the snapshot of a function's variables from holding on to the device memory of their old values."""
     snapshot = frame.f_locals
-    is_used = frame.f_trace is not None or any(one is snapshot for one in (frame.f_globals, *snapshot.values()))
+    is_used = frame.f_trace is not None or any(value is snapshot for value in (frame.f_globals, *snapshot.values()))
     if sys.version_info < (3, 13) and not is_used:
         for name in frame.f_code.co_varnames:
             snapshot.pop(name, None)
@@ -204,7 +208,7 @@ class _Search:
                 items = list(dict.items(value))
             else:
                 items = []
-            return [(key, one) for key, one in items if type(key) is str or (type(key) is int and abs(key) < 2**63)]
+            return [(key, item) for key, item in items if type(key) is str or (type(key) is int and abs(key) < 2**63)]
         if kind in (list, tuple):
             if len(value) <= MOST_ITEMS and not set(map(type, value)) <= ATOMS:
                 return list(enumerate(value))
@@ -217,7 +221,7 @@ class _Search:
             return ()
         is_open = is_declared or issubclass(kind, LRScheduler) or _is_own(kind.__module__, self._package)
         if issubclass(kind, torch.nn.Module):
-            own = {name: one for name, one in vars(value).items() if name not in _MODULE_INTERNALS}
+            own = {name: attribute for name, attribute in vars(value).items() if name not in _MODULE_INTERNALS}
             return [*value._modules.items(), *_public(own, "__" if is_open else "_")]
         if is_open or issubclass(kind, _STATEFUL) or hasattr(kind, "state_dict") or callable(value):
             return _public(attributes(value) | dict(slots(value, kind)), "__" if is_open else "_")
@@ -239,7 +243,7 @@ class _Search:
 
 
 def _public(names: Mapping[Any, Any], hidden: str) -> list[tuple[str, Any]]:
-    return [(name, one) for name, one in list(names.items()) if type(name) is str and not name.startswith(hidden)]
+    return [(name, value) for name, value in list(names.items()) if type(name) is str and not name.startswith(hidden)]
 
 
 @cache

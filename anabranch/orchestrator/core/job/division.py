@@ -20,8 +20,8 @@ STICKY = 0.7  # grains by which the ideal part must differ before a part changes
 
 def shares(workers: Mapping[int, Capacity]) -> dict[int, float]:
     """Return each worker's share of the fleet's speed. A worker without a measurement counts as average."""
-    usual = fmean([one.items_per_s for one in workers.values() if one.items_per_s] or [1.0])
-    speeds = {number: max(SLOWEST, one.items_per_s or usual) for number, one in workers.items()}
+    usual = fmean([worker.items_per_s for worker in workers.values() if worker.items_per_s] or [1.0])
+    speeds = {number: max(SLOWEST, worker.items_per_s or usual) for number, worker in workers.items()}
     total = sum(speeds.values())
     return {number: speed / total for number, speed in speeds.items()}
 
@@ -49,7 +49,7 @@ def oversize(batch: int, workers: Mapping[int, Capacity], parts: Mapping[int, in
 
 def noise(batch: int, workers: Mapping[int, Capacity]) -> float | None:
     """Return the ratio of noise to signal in the squared gradient of the recipe's batch, if it was measured."""
-    measured = [one.noise for one in workers.values() if one.noise]
+    measured = [worker.noise for worker in workers.values() if worker.noise]
     if not measured:
         return None
     return median(measured) / batch

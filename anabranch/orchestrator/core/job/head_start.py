@@ -26,7 +26,7 @@ def is_allowed(state: State, member: Member, request: RangeRequest) -> bool:
         has_same_model = request.initial is not None and request.initial == state.initial
         return member.capacity is not None or (has_same_model and member.register.step == state.job.recipe.start)
     asked = [m for m in state.members.values() if m.incarnation in (state.asked_init, *state.init_requests)]
-    return member in asked and all(one.register.step == recipe.start for one in asked)
+    return member in asked and all(member.register.step == recipe.start for member in asked)
 
 
 def holds_its_own_model(state: State, message: Progress) -> bool:
@@ -68,7 +68,7 @@ def end(state: State) -> Iterator[Instruction]:
     if job is None:
         return
     training = (m.capacity for n, m in state.members.items() if m.capacity is not None and n not in job.spares)
-    speed = sum(one.items_per_s for one in training)
+    speed = sum(capacity.items_per_s for capacity in training)
     if speed > 0:
         job.head_start = _done(job)
         job.head_start_s = job.head_start / speed
@@ -86,5 +86,7 @@ def is_abandoned(state: State) -> bool:
 
 
 def forget(state: State) -> Note:
-    state.job = state.data = state.initial = None
+    state.job = None
+    state.data = None
+    state.initial = None
     return Note("the job begins again, because its first worker left before it had sent the initial model", "job")

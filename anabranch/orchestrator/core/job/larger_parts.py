@@ -66,7 +66,7 @@ def review(state: State, job: JobState, fleet: Mapping[int, Capacity]) -> Iterat
 def are_needed(state: State, job: JobState, fleet: Mapping[int, Capacity]) -> bool:
     if not fleet or state.spec.job.exact_epochs:
         return False
-    if sum(one.least for one in fleet.values()) >= FACTOR * job.recipe.batch:
+    if sum(capacity.least for capacity in fleet.values()) >= FACTOR * job.recipe.batch:
         return False  # The parts are that large anyway.
     workers = equal_loss.equal_workers(list(division.shares(fleet).values()))
     return (KEEP if job.larger_parts else BEGIN).is_reached(workers, state.inner_steps, job.recipe.steps)
@@ -108,7 +108,9 @@ def _on_slow_links(
         return None
     batch = job.recipe.batch
     workers = equal_loss.equal_workers(list(division.shares(fleet).values()))
-    inner_steps = room * links.period_s(state, fleet) * sum(one.items_per_s for one in fleet.values()) / batch
+    inner_steps = (
+        room * links.period_s(state, fleet) * sum(capacity.items_per_s for capacity in fleet.values()) / batch
+    )
     oversize = division.oversize(batch, fleet, division.divide(batch, fleet, {}))
     return EqualFleet(workers, max(1.0, inner_steps), job.recipe.steps), max(1.0, oversize)
 

@@ -72,7 +72,7 @@ def workers(state: State) -> dict[int, Capacity]:
 
 
 def _training(state: State, job: JobState) -> dict[int, Capacity]:
-    return {number: one for number, one in workers(state).items() if number not in job.spares}
+    return {number: worker for number, worker in workers(state).items() if number not in job.spares}
 
 
 def length(state: State, job: JobState) -> int | None:
@@ -121,7 +121,9 @@ def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[I
     """Divide the batch again, and broadcast the job's status if it has changed."""
     fleet = _training(state, job)
     done = trained(state, job)
-    yield from larger_parts.review(state, job, {number: one for number, one in fleet.items() if one.items_per_s})
+    yield from larger_parts.review(
+        state, job, {number: capacity for number, capacity in fleet.items() if capacity.items_per_s}
+    )
     batches = division.divide(job.recipe.batch * larger_parts.factor(job), fleet, job.batches)
     oversize = division.oversize(job.recipe.batch, _measured(fleet) if state.revision >= 8 else fleet, batches)
     exact = state.spec.job.exact_epochs or not job.recipe.steps
@@ -146,7 +148,7 @@ def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[I
 
 def _measured(fleet: dict[int, Capacity]) -> dict[int, Capacity]:
     """Leave out joiners. Their speed is a guess, and their first step may compile the model for minutes."""
-    return {number: one for number, one in fleet.items() if one.items_per_s} or fleet
+    return {number: capacity for number, capacity in fleet.items() if capacity.items_per_s} or fleet
 
 
 def _explain(oversize: float, discount: float) -> str:
@@ -173,7 +175,7 @@ def _note_little_gain(state: State, job: JobState, oversize: float, gain: float)
 
 
 def status(state: State, job: JobState) -> JobStatus:
-    fleet = {number: one for number, one in workers(state).items() if number in job.batches}
+    fleet = {number: worker for number, worker in workers(state).items() if number in job.batches}
     shares = division.shares(fleet)
     end = state.job_end
     parts = {number: job.batches[number] for number in fleet} | job.spares
@@ -205,10 +207,10 @@ def ends_on_a_slow_link(state: State) -> bool:
 def speedup(state: State, job: JobState) -> float | None:
     """Estimate how many times sooner the live workers finish the job than the fastest of them would alone."""
     fleet = _training(state, job).values()
-    alone = max((one.alone_per_s for one in fleet), default=0.0)
+    alone = max((capacity.alone_per_s for capacity in fleet), default=0.0)
     if alone <= division.SLOWEST:
         return None
-    together = job.discount * sum(one.items_per_s for one in fleet)
+    together = job.discount * sum(capacity.items_per_s for capacity in fleet)
     items = length(state, job)
     if not items or not together:
         return together / alone

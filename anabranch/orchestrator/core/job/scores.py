@@ -29,14 +29,21 @@ def begun(state: State, job: JobState, member: Member, step: int) -> Iterator[In
 
 
 def snapshotted(state: State, tokens: int) -> Iterator[Instruction]:
-    waiting = next((one for one in state.job_end.evaluations if one.tokens is None), None)
+    waiting = next((evaluation for evaluation in state.job_end.evaluations if evaluation.tokens is None), None)
     if waiting:
         waiting.tokens = tokens
         yield from _record(state)
 
 
 def measured(state: State, member: Member, report: JobReport) -> Iterator[Instruction]:
-    waiting = next((one for one in state.job_end.evaluations if one.step == report.step and not one.result), None)
+    waiting = next(
+        (
+            evaluation
+            for evaluation in state.job_end.evaluations
+            if evaluation.step == report.step and not evaluation.result
+        ),
+        None,
+    )
     score = report.loss if report.score is None else report.score
     usable = report.loss is not None or state.revision >= 6
     if waiting is not None and score is not None and usable and evaluations.is_comparable(state, member):
@@ -45,27 +52,27 @@ def measured(state: State, member: Member, report: JobReport) -> Iterator[Instru
 
 
 def _record(state: State) -> Iterator[Instruction]:
-    for one in state.job_end.evaluations:
-        if one.tokens is not None and one.result is not None and not one.ranked:
-            one.ranked = True
-            by, loss, score = one.result
-            yield evaluations.record(state, by, one.tokens, loss, score)
+    for evaluation in state.job_end.evaluations:
+        if evaluation.tokens is not None and evaluation.result is not None and not evaluation.ranked:
+            evaluation.ranked = True
+            by, loss, score = evaluation.result
+            yield evaluations.record(state, by, evaluation.tokens, loss, score)
     _forget(state, RANKED_KEPT if state.revision >= 6 else 0, ranked=True)
     yield from _publish(state)
 
 
 def _forget(state: State, kept: int, *, ranked: bool) -> None:
     """Keep only the newest of the ranked evaluations, or of the others."""
-    alike = [one for one in state.job_end.evaluations if one.ranked == ranked]
-    for one in alike[: max(0, len(alike) - kept)]:
-        state.job_end.evaluations.remove(one)
+    alike = [evaluation for evaluation in state.job_end.evaluations if evaluation.ranked == ranked]
+    for evaluation in alike[: max(0, len(alike) - kept)]:
+        state.job_end.evaluations.remove(evaluation)
 
 
 def awaited(state: State) -> frozenset[int]:
     """Return the tokens of the checkpoints that must be kept until their results are written."""
     closed = state.job is not None and state.job.closed
-    expected = (one for one in state.job_end.evaluations if one.result or not closed)
-    return frozenset(one.tokens for one in expected if one.tokens is not None)
+    expected = (evaluation for evaluation in state.job_end.evaluations if evaluation.result or not closed)
+    return frozenset(evaluation.tokens for evaluation in expected if evaluation.tokens is not None)
 
 
 def best_wanted(state: State) -> Iterator[Instruction]:
@@ -77,7 +84,9 @@ def best_wanted(state: State) -> Iterator[Instruction]:
 def _publish(state: State) -> Iterator[Instruction]:
     """Choose the best model once, so that all workers get the same."""
     end = state.job_end
-    if end.best == "wanted" and not any(one.result and not one.ranked for one in end.evaluations):
+    if end.best == "wanted" and not any(
+        evaluation.result and not evaluation.ranked for evaluation in end.evaluations
+    ):
         end.best = "publishing"
         _forget(state, 0, ranked=False)
         yield PublishBest("a worker asked for the best model")

@@ -31,11 +31,12 @@ def review(state: State, job: JobState, hangs: Callable[[Member], bool], now: fl
     if state.revision < 8 or not job.recipe.steps or job.stage != "training" or not state.initialized:
         return
     present = progress.workers(state)
-    before = job.spares = {number: part for number, part in job.spares.items() if number in present}
+    before = {number: part for number, part in job.spares.items() if number in present}
+    job.spares = before
     fleet = {
-        number: one
-        for number, one in present.items()
-        if min(one.items_per_s, one.alone_per_s) > division.SLOWEST and not hangs(state.members[number])
+        number: capacity
+        for number, capacity in present.items()
+        if min(capacity.items_per_s, capacity.alone_per_s) > division.SLOWEST and not hangs(state.members[number])
     }
     is_allowed = _allows_spares(state, fleet)
     if is_allowed:
@@ -87,7 +88,7 @@ def _choose(state: State, job: JobState, fleet: Fleet) -> Fleet:
     margin = MARGIN if job.spares else 1.0
     if margin * _alone_s(job, fleet) < SHORTEST_JOB_S:
         return chosen
-    training = {number: one for number, one in fleet.items() if number not in job.spares}
+    training = {number: capacity for number, capacity in fleet.items() if number not in job.spares}
 
     def is_safe(some: Fleet) -> bool:
         room = 1.0 if some.keys() <= training.keys() else margin  # Spares return only with some to spare.
@@ -105,14 +106,16 @@ def _choose(state: State, job: JobState, fleet: Fleet) -> Fleet:
 def _choose_by_speed(state: State, job: JobState, fleet: Fleet) -> Fleet:
     margin = MARGIN if job.spares else 1.0
     alone_s = _alone_s(job, fleet)
-    usual_period_s = short_interval.USUAL * job.recipe.batch / sum(one.items_per_s for one in fleet.values())
+    usual_period_s = (
+        short_interval.USUAL * job.recipe.batch / sum(capacity.items_per_s for capacity in fleet.values())
+    )
     if margin * links.update_s(state, fleet) < max(links.SLOW_S, usual_period_s) or margin * alone_s < SHORTEST_JOB_S:
         return fleet
     gain = partial(_speedup, state, job, alone_s)
     best = max(_smaller(state, fleet), key=gain)
     if gain(fleet) >= margin * min(1.0, gain(best)):
         return fleet
-    training = {number: one for number, one in fleet.items() if number not in job.spares}
+    training = {number: capacity for number, capacity in fleet.items() if number not in job.spares}
     is_settled = job.spares and training and (len(training) == 1 or gain(training) >= 1)
     if is_settled and margin * gain(training) >= gain(best):
         return training
@@ -123,14 +126,16 @@ def _smaller(state: State, fleet: Fleet) -> list[Fleet]:
     """List each worker alone, and groups of those with the fastest links."""
     by_link = sorted(fleet.items(), key=lambda item: state.members[item[0]].transfer_s)
     groups = [dict(by_link[:count]) for count in range(2, len(fleet), 1 + len(fleet) // MOST_TRIED)]
-    return [*(dict([one]) for one in by_link), *groups]
+    return [*(dict([pair]) for pair in by_link), *groups]
 
 
 def _speedup(state: State, job: JobState, alone_s: float, fleet: Fleet) -> float:
     batch = job.recipe.batch
     link_s = links.update_s(state, fleet)
     discount = division.discount(division.oversize(batch, fleet, division.divide(batch, fleet, {})))
-    speeds = [discount * one.items_per_s if len(fleet) > 1 else one.alone_per_s for one in fleet.values()]
+    speeds = [
+        discount * capacity.items_per_s if len(fleet) > 1 else capacity.alone_per_s for capacity in fleet.values()
+    ]
     period_s = max(links.period_s(state, fleet), batch / sum(speeds))
     relative = [speed * alone_s / _items(job) for speed in speeds]
     return equal_loss.speedup(alone_s, relative, period_s, link_s, equal_loss.CAUTIOUS)
@@ -142,7 +147,7 @@ def _items(job: JobState) -> int:
 
 
 def _alone_s(job: JobState, fleet: Fleet) -> float:
-    return _items(job) / max(one.alone_per_s for one in fleet.values())
+    return _items(job) / max(capacity.alone_per_s for capacity in fleet.values())
 
 
 def _names(state: State, numbers: set[int]) -> str:

@@ -153,7 +153,8 @@ def look(state: State, member: Member, earlier: Load | None, passed_s: float, no
         return
     serving = member.serving
     if serving is None:
-        serving = member.serving = Serving(steps=member.steps)
+        serving = Serving(steps=member.steps)
+        member.serving = serving
     budget_s = period_s(state)
     observe(serving, load.pressure, settings, budget_s, passed_s)
     if serving.stage == "synchronizing":

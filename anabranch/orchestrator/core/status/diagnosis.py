@@ -151,7 +151,7 @@ def _lacks_workers(state: State, now: float) -> Finding | None:
 def _left_at(state: State) -> float:
     """Return the time of the last graceful leave."""
     everybody: list[Member | Departed] = [*state.departed, *state.members.values()]
-    return max((one.seen_at for one in everybody if one.role == "worker" and one.left), default=-math.inf)
+    return max((member.seen_at for member in everybody if member.role == "worker" and member.left), default=-math.inf)
 
 
 def _may_yet_step(member: Member, state: State, now: float) -> bool:

@@ -14,7 +14,7 @@ def rare_merges(state: State, now: float) -> Finding | None:
     job = state.job
     if job is None or not job.recipe.steps or job.stage != "training" or state.merges < len(state.fragments):
         return None
-    fleet = {n: one for n, one in progress.workers(state).items() if n in job.batches and one.items_per_s}
+    fleet = {n: worker for n, worker in progress.workers(state).items() if n in job.batches and worker.items_per_s}
     if len(fleet) < 2 or (job.larger_parts is False and larger_parts.are_needed(state, job, fleet)):
         return None
     parts = [job.batches[number] for number in fleet]

@@ -164,7 +164,10 @@ class DataFeed:
     def held(self) -> list[tuple[int, int]]:
         """The ranges of a job's positions that are left to take."""
         with self._changed:
-            return [(one.lease.first + one.position, one.lease.first + one.lease.stop) for one in self._open]
+            return [
+                (opened.lease.first + opened.position, opened.lease.first + opened.lease.stop)
+                for opened in self._open
+            ]
 
     def next_position(self, timeout_s: float) -> int | None:
         """Return the first of a job's positions that is left to take, or None on timeout."""

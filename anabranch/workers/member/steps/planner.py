@@ -84,7 +84,7 @@ class StepPlanner:
     def has_company(self) -> bool:
         """Whether the job has other workers, or had them when it ended."""
         status = self.status
-        return status is not None and any(one != self._incarnation() for one in status.incarnations)
+        return status is not None and any(incarnation != self._incarnation() for incarnation in status.incarnations)
 
     @property
     def boost(self) -> float:

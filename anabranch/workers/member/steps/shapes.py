@@ -26,7 +26,8 @@ class Shapes:
     def __init__(self, least: int, grain: int, micro: int) -> None:
         self.known = {micro}
         self.workers = 1  # of the job. Each doubling beyond four allows one more shape.
-        self._micro = self._current = micro
+        self._micro = micro
+        self._current = micro
         self._ladder = _ladder(least, grain, micro)
         self._wish = micro
         self._wished = 0
@@ -85,7 +86,7 @@ def _ladder(least: int, grain: int, micro: int) -> list[int]:
     for pieces in range(2, min(units, 64)):
         size = -(-units // pieces)
         rest = units % size
-        if 2 * rest >= size and rest * grain >= least and not any(size / 1.5 < one < size * 1.5 for one in sizes):
+        if 2 * rest >= size and rest * grain >= least and not any(size / 1.5 < other < size * 1.5 for other in sizes):
             sizes.add(size)
     return sorted({micro} | {size * grain for size in sizes if size * grain >= least})
 

@@ -49,24 +49,29 @@ class StepSizes:
 
     def __init__(self, least: int, most: int, grain: int, micro: int) -> None:
         """`least` is the smallest safe step. Sizes up to `micro` are tried; `micro = least` turns trials off."""
-        self._safe = self._least = least
+        self._safe = least
+        self._least = least
         self._most = most
         self._grain = grain
         self.micro = micro
         self.shapes = Shapes(least, grain, micro)
         self._trial: _Trial | None = None
-        self._tested = self._last = micro
+        self._tested = micro
+        self._last = micro
         self._steps = 0
         self._repeat_at = REPEAT_STEPS
         self._warm: set[int] = set()  # shapes that have had their first step
         self._window: deque[tuple[int, float]] = deque(maxlen=WINDOW)
-        self.items_per_s = self._mean_size = self._unmeasured_s = 0.0
+        self.items_per_s = 0.0
+        self._mean_size = 0.0
+        self._unmeasured_s = 0.0
         self.noise = 0.0  # as in `Capacity`, and set by the owner
         self._overhead = 0.0  # a step's fixed time, in items
 
     @property
     def capacity(self) -> Capacity:
-        rate = alone = self.items_per_s
+        rate = self.items_per_s
+        alone = rate
         if rate and (size := self._mean_size) < self.micro:
             alone = rate * self.micro / size * (self._overhead + size) / (self._overhead + self.micro)
         least = next(self.shapes.available(self._least))

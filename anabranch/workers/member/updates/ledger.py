@@ -110,7 +110,8 @@ class _Page:
             self.in_flight[self.version] = _Sent(processed - self.tokens, self.sent)
         discarded = self.tokens - self.kept
         self.discarded += discarded
-        self.tokens = self.steps = 0
+        self.tokens = 0
+        self.steps = 0
         self._begin(version)
         return discarded
 

@@ -58,7 +58,8 @@ class OwnWeights:
         with self._lock:
             halves = self._kept.get(fragment.index)
             if halves is None:
-                halves = self._kept[fragment.index] = split(store.initial(fragment.index), fragment.exact)
+                halves = split(store.initial(fragment.index), fragment.exact)
+                self._kept[fragment.index] = halves
         if codec == "bf16":
             return halves[0]
         return as_version(self.read(store, fragment), codec, fragment.exact)
@@ -132,17 +133,20 @@ class InitialUpload:
         connection = self.connection
         claims = dict[int, messages.Claim]()
         is_second = connection.name in self.together[1:]
-        missing = sorted(self.layout.fragments, key=lambda one: (one.size, one.index), reverse=not is_second)
+        missing = sorted(
+            self.layout.fragments, key=lambda fragment: (fragment.size, fragment.index), reverse=not is_second
+        )
         while missing:
             for fragment in missing:
                 # With a sharded model it waits for the other ranks, and must not hold up the end of the process.
                 encoded = await in_daemon_thread(partial(self._encoded, fragment))
                 store = partial(self._store, fragment.index, *encoded)
-                claims[fragment.index] = claim = await connection.persist(store, "upload version 0", bounded=False)
+                claim = await connection.persist(store, "upload version 0", bounded=False)
+                claims[fragment.index] = claim
                 if claim.owner == connection.name:
                     sent.append(claim)
                 del encoded, store  # Otherwise two fragments would be in memory at a time.
-            missing = [one for one in missing if await self._has_expired(claims[one.index])]
+            missing = [fragment for fragment in missing if await self._has_expired(claims[fragment.index])]
         return [claims[fragment.index] for fragment in self.layout.fragments]
 
     async def _store(self, index: int, data: memoryview, codec: Codec) -> messages.Claim:
