@@ -27,7 +27,7 @@ from benchmarks.quality.workloads import WORKLOADS, Folders
 PAGE = Path(__file__).parents[2] / "docs" / "quality.md"
 RESULTS = PAGE.parent / "results" / "quality.jsonl"
 NOTES = Path(__file__).with_name("README.md")
-IN_NOTES = ("rates", "drift", "staleness")
+IN_NOTES = ("rates", "drift", "skew", "networks", "staleness")
 
 
 def page_of(study: str) -> Path:

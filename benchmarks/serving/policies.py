@@ -434,7 +434,7 @@ def write(rows: Sequence[Row], results: Path) -> None:
     results.write_text("[\n" + ",\n".join(json.dumps(each) for each in rows) + "\n]\n")
     if results == RESULTS:
         (DOCS / "serving.svg").write_text(draw(rows))
-        rewrite(DOCS / "serving.md", summary(rows), "serving")
+        rewrite(NOTES, summary(rows), "summary")
         rewrite(NOTES, table(rows), "serving")
 
 
