@@ -29,7 +29,6 @@ from anabranch.orchestrator.core.status import findings
 from anabranch.orchestrator.core.status.view import ledger_rows
 from anabranch.orchestrator.reporting.history import RunHistory
 from anabranch.orchestrator.reporting.tape import ROUTINE
-from anabranch.orchestrator.storage.checkpoint_schedule import NO_MODEL, NO_PLACE
 from anabranch.queue.client.connection import connect, plainly, url_of, whole_cluster
 from anabranch.queue.client.durability import NotStored, confirm_appended
 from anabranch.queue.client.preflight import check_server
@@ -50,6 +49,7 @@ from anabranch.queue.protocol.records import (
     read_run,
     read_status,
 )
+from anabranch.queue.protocol.refusals import had_nothing_to_write
 from anabranch.spec import RunSpec, TaskSpec
 
 if TYPE_CHECKING:
@@ -123,7 +123,7 @@ async def _check_outcome(redis: Redis, action: str, event: dict[str, Any]) -> No
     if event["kind"] == "refused":
         raise UsageError(reason)
     if event["kind"] == "trouble" and event.get("where") == "":
-        if not reason.endswith((NO_MODEL, NO_PLACE)):
+        if not had_nothing_to_write(reason):
             raise CheckpointError(f"{reason}; free space, or run `anabranch checkpoint DIR --to FOLDER` on the host")
         if action == "checkpoint":
             raise CheckpointError(reason)

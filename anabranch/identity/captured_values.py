@@ -9,6 +9,7 @@ from __future__ import annotations
 import dis
 import io
 import logging
+import math
 import os
 import random
 import re
@@ -27,7 +28,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from anabranch.identity.machine import NAMES, portable, short_digest
+from anabranch.identity.machine import MACHINE_OPTIONS, portable, short_digest
 from anabranch.identity.names import is_clock_reading
 from anabranch.identity.source_code import file_of, is_project
 from anabranch.workers.common.library_types import library_types
@@ -38,6 +39,7 @@ log = logging.getLogger("anabranch.worker")
 MOST_OBJECTS = 400_000
 MOST_ENTRIES = 256  # of one container, evenly spread
 MOST_TENSORS = 256  # that are read under one name, since each read waits for the device
+SMALL_TENSOR = 4096  # elements, up to which a tensor is read whole
 
 GENERATORS = (random.Random, np.random.RandomState, np.random.Generator, torch.Generator)
 SCALARS = (type(None), int, float, str, bytes, range, re.Pattern, Enum, os.PathLike, np.generic)
@@ -96,11 +98,13 @@ def project_code() -> object:
 
 
 class CapturedValues:
-    """Attributes:
-    mutable: The containers, cells, classes, tensors and generators in which the script keeps its state.
-    arrays: The tensors and arrays in the script's own variables and attributes.
-    has_iterator: Whether the script holds an iterator, whose state cannot be restored.
-    is_complete: Whether everything was reached.
+    """Everything that can be reached from some roots. The constructor searches, and `digests` sums up the values.
+
+    Attributes:
+        mutable: The containers, cells, classes, tensors and generators in which the script keeps its state.
+        arrays: The tensors and arrays in the script's own variables and attributes.
+        has_iterator: Whether the script holds an iterator, whose state cannot be restored.
+        is_complete: Whether everything was reached.
     """
 
     def __init__(self, roots: Mapping[str, Any], without: Iterable[object] = ()) -> None:
@@ -121,11 +125,11 @@ class CapturedValues:
         for _ in range(MOST_OBJECTS):
             if not self._waiting and not self._take_named():
                 break
-            place, value = self._waiting.popleft()
+            location, value = self._waiting.popleft()
             try:
-                self._visit(place, value)
+                self._visit(location, value)
             except Exception as error:  # The objects are the script's, and its threads may change them.
-                log.debug("%s cannot be compared: %r", place.key, error)
+                log.debug("%s cannot be compared: %r", location.key, error)
                 self.is_complete = False
         self.is_complete &= not self._waiting
 
@@ -140,146 +144,161 @@ class CapturedValues:
         """Each digest begins with its grade, which `Outline.held` explains."""
         texts = defaultdict[str, list[str]](list)
         grades = {}
-        for place, values in self._values.items():
-            texts[place.key] += values if len(set(values)) > 1 else values[:1]  # Several modules may import it.
+        for location, values in self._values.items():
+            if len(set(values)) > 1:
+                texts[location.key] += values
+            else:  # Several modules may have imported the same value.
+                texts[location.key] += values[:1]
             is_plain = all(_CHOICE.fullmatch(value) or _is_number(value) for value in values)
-            if place.name and place.name in self._names and is_plain:
-                grades[place.key] = "!"
+            if location.name and location.name in self._names and is_plain:
+                grades[location.key] = "!"
             else:
-                grades[place.key] = "?"
-        for place, tensors in self._tensors.items():
-            key = f"{place.key} (tensors)"
+                grades[location.key] = "?"
+        for location, tensors in self._tensors.items():
+            key = f"{location.key} (tensors)"
             texts[key].append(f"{sum(tensors):.4g}")
             grades[key] = "~"
         return {key: grades[key] + short_digest("\0".join(values)) for key, values in texts.items()}
 
     def _take_named(self) -> bool:
+        """Queue the attributes that the code found so far names. Returns whether anything is waiting now."""
         reads_all = not self._names.isdisjoint({"vars", "__dict__", "getattr"})
         unnamed = self._unnamed
         self._unnamed = []
-        for place, value in unnamed:
-            is_read = place.name in self._names or (reads_all and isinstance(value, SCALARS))
-            (self._waiting if is_read else self._unnamed).append((place, value))
+        for location, value in unnamed:
+            is_read = location.name in self._names or (reads_all and isinstance(value, SCALARS))
+            if is_read:
+                self._waiting.append((location, value))
+            else:
+                self._unnamed.append((location, value))
         return bool(self._waiting)
 
-    def _visit(self, place: ValueLocation, value: Any) -> None:
+    def _visit(self, location: ValueLocation, value: Any) -> None:
         kind = type(value)  # A proxy would compute its `__class__` for `isinstance`.
-        if place.name in NAMES or issubclass(kind, self._skipped):
+        if location.name in MACHINE_OPTIONS or issubclass(kind, self._skipped):
             return
         if issubclass(kind, SCALARS):
-            self._values[place].append("time" if is_clock_reading(place.name, value) else portable(value))
+            self._values[location].append("time" if is_clock_reading(location.name, value) else portable(value))
         elif id(value) not in self._seen:
             self._seen[id(value)] = value
             if issubclass(kind, (torch.Tensor, np.ndarray)):
-                self._visit_tensor(place, value)
+                self._visit_tensor(location, value)
             elif id(value) not in self._without:
-                self._visit_compound(place, value, kind)
+                self._visit_compound(location, value, kind)
         elif issubclass(kind, (FunctionType, type)):
-            self._values[place].append(value.__name__)
+            self._values[location].append(value.__name__)
 
-    def _visit_compound(self, place: ValueLocation, value: Any, kind: type) -> None:
+    def _visit_compound(self, location: ValueLocation, value: Any, kind: type) -> None:
         if issubclass(kind, GENERATORS):
             self.mutable.append(value)
         elif issubclass(kind, _CONTAINERS):
-            self._visit_container(place, value)
-            self._waiting.extend((place, cls) for cls in [kind] if is_own_class(kind))
+            self._visit_container(location, value)
+            if is_own_class(kind):
+                self._waiting.append((location, kind))
         elif issubclass(kind, torch.nn.parallel.DistributedDataParallel):  # It lists the model's buffers as its own.
-            self._waiting.appendleft((place, value.module))
+            self._waiting.appendleft((location, value.module))
         elif kind is _Callers:
             for frame in project_frames(sys._getframe()):
                 self._visit_code(frame.f_code, frame.f_lasti, frame.f_globals, frame.f_locals)
         elif kind is FunctionType:
-            self._visit_function(place, value)
+            self._visit_function(location, value)
         elif kind is MethodType:
-            self._waiting.extend((place, part) for part in (value.__func__, value.__self__))
+            self._waiting.extend((location, part) for part in (value.__func__, value.__self__))
         elif issubclass(kind, partial):
-            self._waiting.extend((place, part) for part in (value.func, value.args, value.keywords))
+            self._waiting.extend((location, part) for part in (value.func, value.args, value.keywords))
         elif kind in (property, staticmethod, classmethod):
-            self._waiting.append((place, value.fget if kind is property else value.__func__))
+            self._waiting.append((location, value.fget if kind is property else value.__func__))
         elif issubclass(kind, type):
-            self._visit_class(place, value)
+            self._visit_class(location, value)
         elif issubclass(kind, ModuleType):
             self._visit_module(value)
         elif issubclass(kind, self._tables):
-            if len(value):
-                rows = value.with_format("arrow")[:: max(1, len(value) // 16)].to_pydict()
-            else:
-                rows = {}
-            self._waiting.append(
-                (place._replace(name=""), (len(value), list(rows.values()), value.format["format_kwargs"]))
-            )
+            self._visit_table(location, value)
         elif not str(kind.__module__).startswith("anabranch."):
-            self._visit_object(place, value, kind)
+            self._visit_object(location, value, kind)
 
-    def _visit_tensor(self, place: ValueLocation, value: Any) -> None:
+    def _visit_table(self, location: ValueLocation, table: Any) -> None:
+        rows = {}
+        if len(table):
+            rows = table.with_format("arrow")[:: max(1, len(table) // 16)].to_pydict()
+        summary = (len(table), list(rows.values()), table.format["format_kwargs"])
+        self._waiting.append((location._replace(name=""), summary))
+
+    def _visit_tensor(self, location: ValueLocation, value: Any) -> None:
         self.mutable.append(value)
-        if id(value) not in self._without and len(self._tensors[place]) < MOST_TENSORS:
-            self._tensors[place].append(_weight(value))
-        if place.name and value.ndim and id(value) not in self._without:
-            self.arrays.setdefault(place.key, value)
-        for hooks in ("_backward_hooks", "_post_accumulate_grad_hooks"):
-            self._waiting.extend(
-                (ValueLocation("a gradient hook"), hook) for hook in (getattr(value, hooks, None) or {}).values()
-            )
+        if id(value) not in self._without and len(self._tensors[location]) < MOST_TENSORS:
+            self._tensors[location].append(_checksum(value))
+        if location.name and value.ndim and id(value) not in self._without:
+            self.arrays.setdefault(location.key, value)
+        for name in ("_backward_hooks", "_post_accumulate_grad_hooks"):
+            hooks = getattr(value, name, None) or {}
+            self._waiting.extend((ValueLocation("a gradient hook"), hook) for hook in hooks.values())
 
-    def _visit_container(self, place: ValueLocation, value: Any) -> None:
-        if place.depth <= 0:
+    def _visit_container(self, location: ValueLocation, value: Any) -> None:
+        if location.depth <= 0:
             self.mutable.append(value)
-        every = -(-len(value) // MOST_ENTRIES) or 1
-        if every > 1:
-            place = place._replace(name="")
-        if every > 1 or not isinstance(value, dict):
-            self._values[place].append(f"+{len(value)}")
+        stride = max(1, math.ceil(len(value) / MOST_ENTRIES))
+        if stride > 1:
+            location = location._replace(name="")
+        if stride > 1 or not isinstance(value, dict):
+            self._values[location].append(f"+{len(value)}")
         if isinstance(value, dict):
-            for key, part in list(islice(dict.items(value), 0, None, every)):
-                if not isinstance(key, str):
-                    self._waiting.extend([(place, key), (place, part)])
-                elif key not in NAMES:  # A key that the code does not name may be private data.
-                    is_named = place.name and key in self._names and key.isidentifier()
-                    self._waiting.append(
-                        (place._replace(key=f"{place.key}.{key}", name=key) if is_named else place, part)
-                    )
-                    self._waiting.extend([(place, key)] * (not is_named))
+            for key, part in list(islice(dict.items(value), 0, None, stride)):
+                self._visit_entry(location, key, part)
         elif isinstance(value, set | frozenset):
-            self._values[place] += sorted(portable(part) for part in list(value) if isinstance(part, SCALARS))
+            self._values[location] += sorted(portable(part) for part in list(value) if isinstance(part, SCALARS))
         else:
-            self._waiting.extend([(place, part) for part in list(islice(value, 0, None, every))])
+            self._waiting.extend([(location, part) for part in list(islice(value, 0, None, stride))])
 
-    def _visit_object(self, place: ValueLocation, value: Any, kind: type) -> None:
+    def _visit_entry(self, location: ValueLocation, key: Any, value: Any) -> None:
+        if not isinstance(key, str):
+            self._waiting.append((location, key))
+            self._waiting.append((location, value))
+        elif key in MACHINE_OPTIONS:
+            return
+        elif location.name and key in self._names and key.isidentifier():
+            self._waiting.append((location._replace(key=f"{location.key}.{key}", name=key), value))
+        else:  # A key that the code does not name may be private data, so it counts as a value.
+            self._waiting.append((location, value))
+            self._waiting.append((location, key))
+
+    def _visit_object(self, location: ValueLocation, value: Any, kind: type) -> None:
         is_own = is_own_class(kind)
         found = attributes(value)
-        self.has_iterator |= place.depth <= 0 and not is_own and hasattr(kind, "__next__")
-        self._waiting.append((place, kind))
+        self.has_iterator |= location.depth <= 0 and not is_own and hasattr(kind, "__next__")
+        self._waiting.append((location, kind))
         if callable(value) and not found:  # A compiled function, such as `torch.abs`, has only its name.
-            self._values[place].append(str(getattr(value, "__name__", "")))
-        is_bundle = bool(place.name) and kind.__module__ in ("argparse", "types")
+            self._values[location].append(str(getattr(value, "__name__", "")))
+        is_bundle = bool(location.name) and kind.__module__ in ("argparse", "types")
         if is_own or is_bundle or issubclass(kind, torch.nn.Module):
             depth = 0
         else:
-            depth = place.depth + 1
+            depth = location.depth + 1
         if depth <= 1:
             self.mutable.append(found)
         of_library = ValueLocation(f"a setting of {kind.__name__}", depth=depth)
         for name, part in [*found.items(), *slots(value, kind)]:
-            if name.lstrip("_") in NAMES or (name == "state" and issubclass(kind, torch.optim.Optimizer)):
+            if name.lstrip("_") in MACHINE_OPTIONS or (name == "state" and issubclass(kind, torch.optim.Optimizer)):
                 continue
-            own = ValueLocation(
-                f"{place.key if is_bundle else kind.__name__}.{name}", name.replace("_hparams", "hparams")
-            )
+            owner = location.key if is_bundle else kind.__name__
+            own = ValueLocation(f"{owner}.{name}", name.replace("_hparams", "hparams"))
             if type(part) in _CONTAINERS and not part:
-                self.mutable += [part] * (depth <= 0)
+                if depth <= 0:
+                    self.mutable.append(part)
             elif "hooks" in name and isinstance(part, dict):  # Their keys count all hooks of the process.
                 self.mutable.append(part)
                 self._waiting.extend((of_library, hook) for hook in part.values())
             elif is_bundle and kind is Namespace:
                 self._unnamed.append((own, part))
-            elif not (is_own or is_bundle) and is_clock_reading(name, part, is_declared="time" in name):
+            elif is_own or is_bundle:
+                self._waiting.append((own, part))
+            elif is_clock_reading(name, part, is_declared="time" in name):
                 self._waiting.append((of_library, "time"))
             else:
-                self._waiting.append((own if is_own or is_bundle else of_library, part))
+                self._waiting.append((of_library, part))
 
-    def _visit_class(self, place: ValueLocation, kind: type) -> None:
-        self._values[place].append(kind.__name__)
+    def _visit_class(self, location: ValueLocation, kind: type) -> None:
+        self._values[location].append(kind.__name__)
         for base in filter(is_own_class, kind.__mro__):
             self.mutable.append(base)
             for name, part in vars(base).items():
@@ -291,27 +310,30 @@ class CapturedValues:
 
     def _visit_module(self, module: ModuleType) -> None:
         if module is sys:
-            self._unnamed.append(
-                (ValueLocation("sys.argv", "argv"), " ".join(["argv:", *map(portable, sys.argv[1:])]))
-            )
-        elif (file := file_of(module)) and is_project(file):
+            arguments = " ".join(["argv:", *map(portable, sys.argv[1:])])
+            self._unnamed.append((ValueLocation("sys.argv", "argv"), arguments))
+            return
+        file = file_of(module)
+        if file and is_project(file):
             variables = attributes(module)
             self.mutable.append(variables)
-            self._unnamed += [
-                (ValueLocation(name, name), part) for name, part in variables.items() if name[:2] != "__"
-            ]
+            public = [(name, value) for name, value in variables.items() if name[:2] != "__"]
+            self._unnamed += [(ValueLocation(name, name), value) for name, value in public]
 
-    def _visit_function(self, place: ValueLocation, function: FunctionType) -> None:
+    def _visit_function(self, location: ValueLocation, function: FunctionType) -> None:
         code = function.__code__
         if str(function.__globals__.get("__name__")).startswith("anabranch."):
             return
         is_own = is_project(code.co_filename)
-        self._values[place].append(function.__name__)
-        inside = place._replace(name="", depth=0 if is_own else 2)
+        self._values[location].append(function.__name__)
+        inside = location._replace(name="", depth=0 if is_own else 2)
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             with suppress(ValueError):  # The variable has no value yet.
-                self._waiting.append((ValueLocation(name, name) if is_own else inside, cell.cell_contents))
-                self.mutable += [cell] * is_own
+                if is_own:
+                    self._waiting.append((ValueLocation(name, name), cell.cell_contents))
+                    self.mutable.append(cell)
+                else:
+                    self._waiting.append((inside, cell.cell_contents))
         if is_own:
             self._waiting.extend(
                 (inside, value) for value in (function.__defaults__, function.__kwdefaults__, vars(function))
@@ -319,37 +341,53 @@ class CapturedValues:
             self._visit_code(code, 0, function.__globals__, {})
 
     def _visit_code(self, code: CodeType, start: int, outer: dict[str, Any], inner: Mapping[str, Any]) -> None:
+        """Queue what the code loads from `start` on. `outer` has its globals, and `inner` its locals."""
         self.mutable.append(outer)
         for instruction in _instructions(code, start):
-            if isinstance(instruction.argval, tuple):
-                names = instruction.argval
-            else:
-                names = (instruction.argval,)
-            for name in (name for name in names if isinstance(name, str) and "LOAD" in instruction.opname):
+            for name in _loaded_names(instruction):
                 self._names.add(name)
-                is_global = instruction.opname in ("LOAD_GLOBAL", "LOAD_NAME")
-                if instruction.opname == "LOAD_CONST":
-                    scope: Mapping[str, Any] = os.environ if name.isidentifier() and name[:10] != "ANABRANCH_" else {}
-                else:
-                    if is_global:
-                        scope = outer
-                    elif re.search("FAST|DEREF", instruction.opname):
-                        scope = inner
-                    else:
-                        scope = {}
-                if name in scope and name[:2] != "__" and (mark := hash((id(scope), name))) not in self._seen:
-                    self._seen[mark] = scope
+                scope = _scope_of(instruction, name, outer, inner)
+                if name not in scope or name.startswith("__"):
+                    continue
+                variable = hash((id(scope), name))
+                if variable not in self._seen:
+                    self._seen[variable] = scope
                     self._waiting.append((ValueLocation(name, name), scope[name]))
-        if not os.path.isfile(code.co_filename):  # `source.py` cannot read a notebook's cells.
-            words = [
-                (instruction.opname, instruction.argrepr)
-                for instruction in _instructions(code, 0)
-                if isinstance(instruction.argval, SCALARS)
-            ]
-            self._names.add(code.co_name)
-            self._values[ValueLocation(f"the code of {code.co_name}", code.co_name)].append(
-                str(int(short_digest(str(words)), 16))
-            )
+        if not os.path.isfile(code.co_filename):  # `source_code.py` cannot read a notebook's cells.
+            self._describe_code(code)
+
+    def _describe_code(self, code: CodeType) -> None:
+        words = [
+            (instruction.opname, instruction.argrepr)
+            for instruction in _instructions(code, 0)
+            if isinstance(instruction.argval, SCALARS)
+        ]
+        self._names.add(code.co_name)
+        location = ValueLocation(f"the code of {code.co_name}", code.co_name)
+        self._values[location].append(str(int(short_digest(str(words)), 16)))
+
+
+def _loaded_names(instruction: dis.Instruction) -> list[str]:
+    """Return the names of variables and attributes, and the constant texts, that an instruction loads."""
+    if "LOAD" not in instruction.opname:
+        return []
+    arguments = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
+    return [name for name in arguments if isinstance(name, str)]
+
+
+def _scope_of(
+    instruction: dis.Instruction, name: str, outer: Mapping[str, Any], inner: Mapping[str, Any]
+) -> Mapping[str, Any]:
+    """Return where the instruction finds this name. A constant text may name a variable of the environment."""
+    if instruction.opname == "LOAD_CONST":
+        if name.isidentifier() and not name.startswith("ANABRANCH_"):
+            return os.environ
+        return {}
+    if instruction.opname in ("LOAD_GLOBAL", "LOAD_NAME"):
+        return outer
+    if "FAST" in instruction.opname or "DEREF" in instruction.opname:
+        return inner
+    return {}
 
 
 def _instructions(code: CodeType, start: int) -> Iterator[dis.Instruction]:
@@ -384,21 +422,23 @@ def _is_number(text: str) -> bool:
     return bool(re.fullmatch(r"[-+\d.e]+", text))
 
 
-def _weight(value: Any) -> float:
+def _checksum(value: Any) -> float:
     """Reduce a tensor to a number that depends on its values and their order."""
-    if isinstance(value, np.ndarray):
-        if value.dtype.kind in "fiub":
-            numbers = value.flat[:: value.size // 4096 + 1]
-        else:
-            numbers = np.zeros(0)
-    elif (
-        type(value) is torch.Tensor and value.numel() <= 4096 and value.layout == torch.strided and not value.is_meta
-    ):
-        if not value.is_quantized:
-            numbers = np.real(value.detach().flatten().tolist())
-        else:
-            numbers = np.zeros(0)
-    else:
-        numbers = sample(value) if is_readable(value) else np.zeros(0)
-    numbers = np.nan_to_num(numbers.astype(float), posinf=0, neginf=0)
+    numbers = np.nan_to_num(_sampled_values(value).astype(float), posinf=0, neginf=0)
     return float((2 * np.abs(numbers) + numbers) @ (2 + np.cos(np.arange(numbers.size))))
+
+
+def _sampled_values(value: Any) -> Any:
+    """Return all values of a small tensor or array, a sample of a large one, and none if it has no plain numbers."""
+    if isinstance(value, np.ndarray):
+        if value.dtype.kind not in "fiub":
+            return np.zeros(0)
+        return value.flat[:: value.size // SMALL_TENSOR + 1]
+    is_small = type(value) is torch.Tensor and value.numel() <= SMALL_TENSOR
+    if is_small and value.layout == torch.strided and not value.is_meta:
+        if value.is_quantized:
+            return np.zeros(0)
+        return np.real(value.detach().flatten().tolist())
+    if is_readable(value):
+        return sample(value)
+    return np.zeros(0)

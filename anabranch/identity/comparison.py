@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from anabranch.identity.machine import SCRIPT, plain_name
@@ -30,13 +30,14 @@ Aspect = Literal["stage", "model", "data", "size", "setting", "code", "input", "
 _Cause = Literal["ignored", "machine", "path", "file", "label", "place", "value"]
 
 LENGTH_TOLERANCE = 0.05  # An epoch's last batch is rounded up, and its size depends on the number of devices.
-#: Relative tolerances on one platform, and between platforms, whose decoders, kernels and precisions differ.
-DATA_TOLERANCES = (1e-6, 0.01)
-LOSS_TOLERANCES = (1e-4, 0.03)
-NAMED = 3  # differences in a message
+# Tolerances are relative. They are wider between platforms, whose decoders, kernels and precisions differ.
+DATA_TOLERANCE = 1e-6
+DATA_TOLERANCE_BETWEEN_PLATFORMS = 0.01
+LOSS_TOLERANCE = 1e-4
+LOSS_TOLERANCE_BETWEEN_PLATFORMS = 0.03
+MAX_NAMED_DIFFERENCES = 3  # differences in a message
 OF_THE_DATASET = "the dataset's "
 WHOLE_FILE = "the content of a file"
-_REORDERED = "the dataset has the same rows in another order than in JOB"
 
 _OF_DATA = {
     "split": "the dataset is another split than that of JOB",
@@ -47,20 +48,20 @@ _OF_DATA = {
 
 @dataclass(frozen=True)
 class ScriptDifference:
+    """Programs decide by the other fields, and never by the `text`, which is for people."""
+
     kind: Kind
     aspect: Aspect
     text: str
+    is_reordering: bool = False  # The dataset has the same rows in another order.
 
 
 def differences(ours: Outline, theirs: Outline, job: str) -> list[ScriptDifference]:
     """Compare a script with a script of `job`, such as "job 3". The decisive differences come first."""
     found = sorted(_Comparison(ours, theirs).found, key=lambda difference: difference.kind != "experiment")
-    return list(
-        dict.fromkeys(
-            ScriptDifference(difference.kind, difference.aspect, job.join(difference.text.rsplit("JOB", 1)))
-            for difference in found
-        )
-    )
+    # Each text has JOB in the place of the job's name.
+    with_name = [replace(difference, text=job.join(difference.text.rsplit("JOB", 1))) for difference in found]
+    return list(dict.fromkeys(with_name))
 
 
 def decisive(found: Sequence[ScriptDifference]) -> list[ScriptDifference]:
@@ -69,15 +70,14 @@ def decisive(found: Sequence[ScriptDifference]) -> list[ScriptDifference]:
 
 def named(found: Sequence[ScriptDifference]) -> str:
     found = decisive(found) or found
-    if len(found) > NAMED:
-        more = f"; and {len(found) - NAMED} more"
-    else:
-        more = ""
-    return "; ".join(difference.text for difference in found[:NAMED]) + more
+    texts = [difference.text for difference in found[:MAX_NAMED_DIFFERENCES]]
+    if len(found) > MAX_NAMED_DIFFERENCES:
+        texts.append(f"and {len(found) - MAX_NAMED_DIFFERENCES} more")
+    return "; ".join(texts)
 
 
 def is_reordering(difference: ScriptDifference) -> bool:
-    return difference.text.startswith(_REORDERED.removesuffix("JOB"))
+    return difference.is_reordering
 
 
 def remedy(found: Sequence[ScriptDifference]) -> str:
@@ -106,16 +106,23 @@ def short_name(name: str) -> str:
 
 
 def other_inputs(ours: Outline, theirs: Outline) -> dict[str, tuple[Input | None, Input | None]]:
-    pairs = ((name, ours.inputs.get(name), theirs.inputs.get(name)) for name in ours.inputs | theirs.inputs)
-    return {
-        name: (a, b)
-        for name, a, b in pairs
-        if a is None or b is None or a.digest != b.digest or _are_other_files(a, b)
-    }
+    """Return the inputs that differ, each as this script and as the job's has it."""
+    differing = {}
+    for name in ours.inputs | theirs.inputs:
+        here = ours.inputs.get(name)
+        there = theirs.inputs.get(name)
+        if here is None or there is None or here.digest != there.digest or _are_other_files(here, there):
+            differing[name] = (here, there)
+    return differing
 
 
 def _are_other_files(here: Input, there: Input) -> bool:
-    return "" != here.content != there.content != ""
+    return _are_known_to_differ(here.content, there.content)
+
+
+def _are_known_to_differ(here: object, there: object) -> bool:
+    """An empty digest or a size of 0 is unknown."""
+    return bool(here) and bool(there) and here != there
 
 
 def _changed(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> list[str]:
@@ -130,6 +137,11 @@ def _contrast(name: str, here: str, there: str) -> str:
 
 
 class _Comparison:
+    """The constructor compares one aspect after another, and lists the results in `found`.
+
+    The order matters: a later aspect is judged by what the earlier ones have shown, such as unseeded weights.
+    """
+
     def __init__(self, ours: Outline, theirs: Outline) -> None:
         self._ours = ours
         self._theirs = theirs
@@ -142,15 +154,18 @@ class _Comparison:
         self._has_same_loss = False
         self._has_same_values = False
         self.found = [*self._of_model(), *self._of_data(), *self._of_size(), *self._of_settings()]
-        self.found += self._of_code() if self._is_current else self._of_older_outlines()
+        if self._is_current:
+            self.found += self._of_code()
+        else:
+            self.found += self._of_older_outlines()
         if self._is_current and ours.key == theirs.key and not decisive(self.found):  # The rest would repeat it.
             of_loss = list(self._of_loss())
             self.found += [*self._of_inputs(), *of_loss]
-        self.found[:0] = self._of_stage()
-        for what in dict.fromkeys([*ours.unchecked, *theirs.unchecked] * self._is_current):
-            self.found.append(
-                ScriptDifference("unchecked", "data", f"it was not possible to compare {what} with JOB")
-            )
+        self.found = [*self._of_stage(), *self.found]
+        if self._is_current:
+            for what in dict.fromkeys([*ours.unchecked, *theirs.unchecked]):
+                text = f"it was not possible to compare {what} with JOB"
+                self.found.append(ScriptDifference("unchecked", "data", text))
 
     def _of_stage(self) -> Iterator[ScriptDifference]:
         """A machine that skips the folds whose results exist comes to the same training as another stage."""
@@ -176,12 +191,15 @@ class _Comparison:
         if is_quantized:
             yield ScriptDifference("doubt", "model", "the base model is quantized either here or in JOB")
         frozen = {name: is_quantized or are_two_draws(a, b) for name, a, b in unequal(ours.frozen, theirs.frozen)}
-        for name in sorted(frozen, key=frozen.__getitem__)[:1]:  # Joining shares a small random layer, or refuses it.
+        if frozen:
+            name = min(frozen, key=frozen.__getitem__)  # A tensor that is no random draw comes first.
             is_renamed = "model" in _changed(ours.details, theirs.details) and 2 * len(frozen) > len(ours.frozen)
+            # Joining shares a small random layer, or refuses it.
             kind: Kind = "doubt" if frozen[name] and (is_quantized or not is_renamed) else "experiment"
             yield ScriptDifference(kind, "model", f"the frozen weights are not those of JOB, as in {name}")
         trained = {name: are_two_draws(a, b) for name, a, b in unequal(ours.trained, theirs.trained)}
-        is_redrawn = "" != ours.weights != theirs.weights != "" and not self._is_other_platform  # beyond the samples
+        # This digest also covers the tensors beyond the samples.
+        is_redrawn = _are_known_to_differ(ours.weights, theirs.weights) and not self._is_other_platform
         self._is_unseeded = bool(trained or frozen or is_redrawn) and not self._resumes
         if self._resumes:
             if trained and (not ours.resumes or ours.arguments != theirs.arguments):
@@ -199,34 +217,39 @@ class _Comparison:
         unused = ("any row", "content") if self._is_current else ("any row",)
         changed = [name for name in _changed(ours.data, theirs.data) if not name.startswith(unused)]
         are_close = self._is_current or "source" in _changed(ours.details, theirs.details) or _are_close(ours, theirs)
+        tolerance = DATA_TOLERANCE_BETWEEN_PLATFORMS if self._is_other_platform else DATA_TOLERANCE
         kind: Kind = "experiment"
+        is_reordering = False
         if ours.examples != theirs.examples:
-            sizes = [
-                "a stream" if side.examples is None else f"{side.examples:,} examples" for side in (ours, theirs)
-            ]
-            text = _contrast("the dataset", *sizes)
-        elif changed or distance > DATA_TOLERANCES[self._is_other_platform] or not are_close:
-            texts = (text for word, text in _OF_DATA.items() if any(word in name for name in changed))
-            is_reordered = any(name.startswith("any row") for name, _ in ours.data.items() & theirs.data.items())
-            text = next(texts, _REORDERED if is_reordered else "the dataset has other values than that of JOB")
-        elif distance > DATA_TOLERANCES[0]:
+            text = _contrast("the dataset", _size_of_dataset(ours), _size_of_dataset(theirs))
+        elif changed or distance > tolerance or not are_close:
+            texts = [text for word, text in _OF_DATA.items() if any(word in name for name in changed)]
+            equal_digests = ours.data.items() & theirs.data.items()
+            if texts:
+                text = texts[0]
+            elif any(name.startswith("any row") for name, _ in equal_digests):
+                is_reordering = True
+                text = "the dataset has the same rows in another order than in JOB"
+            else:
+                text = "the dataset has other values than that of JOB"
+        elif distance > DATA_TOLERANCE:
             kind = "doubt"
             text = f"the dataset's values differ from those of JOB by {100 * distance:.2g} %"
         else:
             self._is_site = (ours.own_data or theirs.own_data) and bool(ours.unchecked or theirs.unchecked)
             return
         self._is_site = ours.own_data or theirs.own_data
-        yield ScriptDifference("doubt" if self._is_site else kind, "data", text)
+        if self._is_site:
+            kind = "doubt"
+        yield ScriptDifference(kind, "data", text, is_reordering)
 
     def _of_size(self) -> Iterator[ScriptDifference]:
         ours = self._ours
         theirs = self._theirs
         has_adapted = ours.adapts_batch and ours.batch != theirs.batch
         kind: Kind = "doubt" if self._is_site or has_adapted else "experiment"
-        is_alike = (ours.batch, ours.devices) == (theirs.batch, theirs.devices) and theirs.micro_batch in (
-            0,
-            ours.micro_batch,
-        )
+        has_same_micro_batch = theirs.micro_batch in (0, ours.micro_batch)  # An older outline has 0.
+        is_alike = ours.batch == theirs.batch and ours.devices == theirs.devices and has_same_micro_batch
         examples = ours.steps * ours.batch, theirs.steps * theirs.batch
         rounding = max(ours.batch, theirs.batch) / (ours.examples or math.inf)
         if is_alike:
@@ -239,18 +262,20 @@ class _Comparison:
             )
         if ours.batch != theirs.batch and ours.batch * theirs.devices != theirs.batch * ours.devices:
             yield ScriptDifference(kind, "size", _contrast("the batch", f"{ours.batch:,}", f"{theirs.batch:,}"))
-        here, there = (side.micro_batch * side.devices for side in (ours, theirs))
-        if (
-            ours.examples is None and theirs.examples is None and 0 != here != there != 0
-        ):  # A job deals them out whole.
+        here = ours.micro_batch * ours.devices
+        there = theirs.micro_batch * theirs.devices
+        are_streams = ours.examples is None and theirs.examples is None
+        if are_streams and _are_known_to_differ(here, there):  # A job deals a stream's micro-batches out whole.
             yield ScriptDifference(
                 kind, "size", _contrast("the stream's micro-batch on all devices", f"{here:,}", f"{there:,}")
             )
 
     def _of_settings(self) -> Iterator[ScriptDifference]:
-        ours, theirs = (
-            (side.configuration if self._is_current else {}) | side.settings for side in (self._ours, self._theirs)
-        )
+        ours = self._ours.settings
+        theirs = self._theirs.settings
+        if self._is_current:
+            ours = self._ours.configuration | ours
+            theirs = self._theirs.configuration | theirs
         for name in _changed(ours, theirs):
             if short_name(name) not in self._ignored:
                 is_scaled = name.startswith(("learning rate", "learning_rate", "lr")) and self._scales_its_rate()
@@ -283,7 +308,9 @@ class _Comparison:
         ours = self._ours
         theirs = self._theirs
         if ours.key != theirs.key:  # Nothing that is keyed can be compared.
-            what = "the code of the script" + " or ANABRANCH_KEY" * (ours.has_users_key or theirs.has_users_key)
+            what = "the code of the script"
+            if ours.has_users_key or theirs.has_users_key:
+                what += " or ANABRANCH_KEY"
             yield ScriptDifference(
                 "doubt" if SCRIPT in self._ignored else "experiment", "code", f"{what} is not that of JOB"
             )
@@ -296,10 +323,11 @@ class _Comparison:
         theirs = self._theirs
         if self._resumes or self._is_site or ours.quantized != theirs.quantized:
             return
+        tolerance = LOSS_TOLERANCE_BETWEEN_PLATFORMS if self._is_other_platform else LOSS_TOLERANCE
         for name in ours.losses.keys() & theirs.losses.keys():
             here = ours.losses[name]
             there = theirs.losses[name]
-            self._has_same_loss = math.isclose(here, there, rel_tol=LOSS_TOLERANCES[self._is_other_platform])
+            self._has_same_loss = math.isclose(here, there, rel_tol=tolerance)
             if not self._has_same_loss and not self._is_unseeded:
                 text = _contrast("the loss on the same examples", f"{here:.5g}", f"{there:.5g}")
                 # Another device draws other noise, as for diffusion, and a later stage begins with a worker's state.
@@ -346,18 +374,18 @@ class _Comparison:
             for name, (a, b) in inputs.items()
             if a and b and roles[name] in ("ignored", "machine", "label")
         }
-        held = self._other_values(excused)
-        self._has_same_values = not held
-        if self._is_other_platform or self._is_unseeded:
+        other_values = self._other_values(excused)
+        self._has_same_values = not other_values
+        if self._is_other_platform or self._is_unseeded:  # Tensors, whose grade is "~", then differ anyway.
             grades = "!"
         else:
             grades = "!~"
-        telling = {name: grade for name, grade in held.items() if grade in grades}
+        significant = {name: grade for name, grade in other_values.items() if grade in grades}
         # A value can also have seeded the weights, chosen examples that were not read, or imported a patch.
         is_unproven = (
             self._is_unseeded or bool(ours.unchecked or theirs.unchecked) or ours.code.keys() != theirs.code.keys()
         )
-        is_one_launch = ours.group == theirs.group != ""
+        is_one_launch = bool(ours.group) and ours.group == theirs.group
         if is_one_launch:  # Its workers are told apart only on evidence.
             is_unproven = self._is_unseeded and (ours.draw == theirs.draw or ours.seeds_its_model)
         for name, pair in inputs.items():
@@ -365,21 +393,25 @@ class _Comparison:
                 text = f"{name} is not given here, unlike in JOB"
             else:
                 text = _contrast(name, "", "")
-            is_open = {"value": held or (is_unproven and not self._is_site), "place": telling}.get(roles[name])
-            if is_open:
+            may_matter = False
+            if roles[name] == "value":
+                may_matter = bool(other_values) or (is_unproven and not self._is_site)
+            elif roles[name] == "place":
+                may_matter = bool(significant)
+            if may_matter:
                 yield ScriptDifference("experiment", "input", text)
             elif roles[name] == "label" or (is_one_launch and roles[name] == "value" and "an argument" in name):
                 yield ScriptDifference("doubt", "input", text)
         if {"value", "place", "ignored"}.isdisjoint(roles.values()) and not self._resumes:
-            yield from self._of_unexplained(telling, set(roles.values()))
+            yield from self._of_unexplained(significant, set(roles.values()))
 
-    def _of_unexplained(self, held: Mapping[str, str], causes: set[_Cause]) -> Iterator[ScriptDifference]:
+    def _of_unexplained(self, other_values: Mapping[str, str], causes: set[_Cause]) -> Iterator[ScriptDifference]:
         """Judge values that differ although no input could be blamed, such as a random draw."""
         ours = self._ours
         theirs = self._theirs
         is_other_machine = (ours.devices, ours.micro_batch) != (theirs.devices, theirs.micro_batch) or self._is_site
         is_other_machine |= self._is_other_platform or ("machine" in causes and "file" not in causes)
-        for name, grade in held.items():
+        for name, grade in other_values.items():
             is_named = grade == "!" and name in ours.held and name in theirs.held
             is_certain = (is_named or causes & {"path", "file"}) and not is_other_machine and not ours.after
             text = f"the value of {name} differs from that in JOB"
@@ -403,6 +435,12 @@ class _Comparison:
         return {name: grade for name, grade in found.items() if grade == "!" or not self._is_site}
 
 
+def _size_of_dataset(outline: Outline) -> str:
+    if outline.examples is None:
+        return "a stream"
+    return f"{outline.examples:,} examples"
+
+
 def _distance(ours: Sequence[float], theirs: Sequence[float]) -> float:
     """Estimate the relative distance of two sets of floats from their sketches."""
     if len(ours) != len(theirs) or not ours:
@@ -414,7 +452,7 @@ def _are_close(ours: Outline, theirs: Outline) -> bool:
     if not (ours.values and theirs.values):
         return True
     return len(ours.values) == len(theirs.values) and all(
-        abs(a - b) <= DATA_TOLERANCES[1] * here[1] + 1e-9
+        abs(a - b) <= DATA_TOLERANCE_BETWEEN_PLATFORMS * here[1] + 1e-9
         for here, there in zip(ours.values, theirs.values, strict=True)
         for a, b in zip(here, there, strict=True)
     )

@@ -21,12 +21,17 @@ _SECRET = re.compile(r"password|secret|(^|_)(token|key)$", re.IGNORECASE)
 
 def configuration_of(options: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
     """Describe every option that is not the machine's. A path counts by what is loaded from it."""
-    texts = {name: _text(value) for name, value in options.items() if not name.startswith("_") and not is_local(name)}
-    return {
-        prefix + name: text if _READABLE.fullmatch(text) and not _SECRET.search(name) else f"#{short_digest(text)}"
-        for name, text in texts.items()
-        if text != PATH
-    }
+    described = {}
+    for name, value in options.items():
+        if name.startswith("_") or is_local(name):
+            continue
+        text = _text(value)
+        if text == PATH:
+            continue
+        if not _READABLE.fullmatch(text) or _SECRET.search(name):
+            text = f"#{short_digest(text)}"
+        described[prefix + name] = text
+    return described
 
 
 def _text(value: Any, depth: int = 6) -> str:
@@ -56,9 +61,13 @@ def optimizer_settings(optimizers: Sequence[Any]) -> dict[str, str]:
     """Describe optimizers by their constructors' arguments, which neither a scheduler nor a checkpoint changes."""
     settings = {}
     for number, optimizer in enumerate(map(inner, optimizers), 1):
-        suffix = f" of optimizer {number}" * (len(optimizers) > 1)
+        label = "optimizer"
+        suffix = ""
+        if len(optimizers) > 1:
+            label = f"optimizer {number}"
+            suffix = f" of {label}"
         defaults = getattr(optimizer, "defaults", {})
-        settings[f"optimizer{suffix and f' {number}'}"] = type(optimizer).__name__
+        settings[label] = type(optimizer).__name__
         settings |= {name + suffix: _shown(defaults[key]) for key, name in _OF_OPTIMIZERS.items() if key in defaults}
     return settings
 
@@ -68,9 +77,10 @@ def group_settings(optimizers: Sequence[Any]) -> dict[str, str]:
     groups = [group for optimizer in map(inner, optimizers) for group in optimizer.param_groups]
     decays = {_shown(group["weight_decay"]) for group in groups if group.get("weight_decay")}
     rates = dict.fromkeys(_shown(group.get("initial_lr", group.get("lr"))) for group in groups)
-    return {"weight decay": ", ".join(sorted(decays)) or "0"} | (
-        {"learning rate per group": ", ".join(rates)} if len(rates) > 1 else {}
-    )
+    settings = {"weight decay": ", ".join(sorted(decays)) or "0"}
+    if len(rates) > 1:
+        settings["learning rate per group"] = ", ".join(rates)
+    return settings
 
 
 def _shown(value: Any) -> str:

@@ -32,21 +32,22 @@ from anabranch.workers.sampling.generators import seeded
 
 log = logging.getLogger("anabranch.worker")
 
-READ_S = 3.0
-FEWEST = 8  # examples, which are read however long they take
-SAMPLED = 512  # examples that pass through a table's transform, once the whole table has been read
+READ_BUDGET_S = 3.0
+MIN_EXAMPLES = 8  # examples, which are read however long they take
+SAMPLED_EXAMPLES = 512  # examples that pass through a table's transform, once the whole table has been read
 MOST_FIELDS = 8  # of floats that are kept apart, so that large inputs do not hide a changed label
 MOST_INDEXED = 1 << 23  # elements of a tensor that the loop indexes
 TABLE_ROWS = 8192  # that are read at a time
-SORTED = 4096  # examples up to which a message can say that only their order differs
+TABLE_ELEMENTS = 2**22  # of one tensor that are read at a time
+MAX_SORTED_EXAMPLES = 4096  # examples up to which a message can say that only their order differs
 
 _WIDTH = 1 << 14
 _PROJECTIONS = 6
-_DEEPEST = 5
+_MAX_DEPTH = 5
 
 
 @dataclass
-class Summary:
+class DatasetSummary:
     """Its keys say which examples were read, because a slower machine reads fewer."""
 
     digests: dict[str, str] = field(default_factory=dict)
@@ -93,7 +94,7 @@ class _Sketch:
             self._sums += (rows * self._draws.choice([-1, 1], rows.shape)).sum(axis=0)
             self._parts = []
             self._size = 0
-            self._square = self._square + float(values @ values)
+            self._square += float(values @ values)
         return [float(f"{number:.10g}") for number in (math.sqrt(self._square), *self._sums)]
 
 
@@ -113,15 +114,19 @@ class Content:
     def sketches(self) -> dict[str, list[float]]:
         return {short_digest(name): sketch.result() for name, sketch in self._floats.items()}
 
-    def add(self, value: Any, name: str = "", depth: int = _DEEPEST) -> None:
+    def add(self, value: Any, name: str = "", depth: int = _MAX_DEPTH) -> None:
         if isinstance(value, str):
             # Machines keep their files in different folders.
             text = os.path.basename(value) if is_path(value) else value
             self._hash.update(text.encode(errors="backslashreplace") + b"\0")
-        elif value is None or isinstance(value, int | bytes):
-            self._hash.update(value if isinstance(value, bytes) else f"{value},".encode())
+        elif isinstance(value, bytes):
+            self._hash.update(value)
+        elif value is None or isinstance(value, int):
+            self._hash.update(f"{value},".encode())
         elif isinstance(value, torch.Tensor):
-            self._add_array((value.float() if value.dtype == torch.bfloat16 else value).numpy(force=True), name)
+            if value.dtype == torch.bfloat16:  # numpy lacks this type.
+                value = value.float()
+            self._add_array(value.numpy(force=True), name)
         elif isinstance(value, float) or hasattr(type(value), "__array_interface__"):
             self._add_array(np.asarray(value), name)
         elif isinstance(value, os.PathLike):
@@ -129,8 +134,8 @@ class Content:
         elif depth and isinstance(value, list | tuple):
             if len(value) > MOST_FIELDS and set(map(type, value)) in ({int}, {float}):
                 return self._add_array(np.asarray(value), name)
-            for place, part in enumerate(value):
-                self.add(part, f"{name}.{min(place, 2)}", depth - 1)
+            for index, part in enumerate(value):
+                self.add(part, f"{name}.{min(index, 2)}", depth - 1)
         elif depth and (isinstance(value, Mapping) or (value := attributes(value))):
             for key in sorted(value, key=str):
                 self.add(value[key], f"{name}.{key}", depth - 1)
@@ -142,7 +147,9 @@ class Content:
         self._hash.update(str(values.shape).encode())
         is_image = values.dtype == np.uint8 and values.ndim > 2  # Decoders round differently.
         if values.dtype.kind == "f" or is_image:
-            self._floats[name if name in self._floats or len(self._floats) < MOST_FIELDS else ""].add(values)
+            if name not in self._floats and len(self._floats) >= MOST_FIELDS:
+                name = ""  # The remaining fields share one sketch.
+            self._floats[name].add(values)
         elif values.dtype.kind in "OU":
             for value in values.ravel().tolist():
                 self.add(value, name, 2)
@@ -156,36 +163,40 @@ class Content:
             self.add(column.value_lengths().fill_null(-1).to_numpy(), name)
             self.add_column(column.flatten(), name)
         elif column.type.num_fields:
-            for place, part in enumerate(column.flatten()):
-                self.add_column(part, f"{name}.{place}")
+            for index, part in enumerate(column.flatten()):
+                self.add_column(part, f"{name}.{index}")
         else:
             self.add(column.to_numpy(zero_copy_only=False), name)
 
 
-def summary_of(dataset: Any, held: CapturedValues, arrays: Mapping[str, Any], *, is_drawn: bool) -> Summary:
-    """`held` is the dataset's state, and `arrays` are those of the rest of the script. The examples of a dataset
+def summary_of(
+    dataset: Any, captured: CapturedValues, arrays: Mapping[str, Any], *, is_drawn: bool
+) -> DatasetSummary:
+    """`captured` is the dataset's state, and `arrays` are those of the rest of the script. The examples of a dataset
     that `is_drawn` are random batches."""
-    summary = Summary()
-    until = time.monotonic() + READ_S
+    summary = DatasetSummary()
+    deadline = time.monotonic() + READ_BUDGET_S
     is_stored = type(dataset) in (list, tuple, range, TensorDataset)  # Reading it runs none of the script's code.
-    is_safe = is_stored or can_be_undone(held)
+    is_safe = is_stored or can_be_undone(captured)
     try:
-        with undone(held) if is_safe and not is_stored else nullcontext():
-            table = _table(dataset, until - READ_S / 4)
+        with undone(captured) if is_safe and not is_stored else nullcontext():
+            table = _table(dataset, deadline - READ_BUDGET_S / 4)
             if table is not None:
                 summary.add("the table", table)
             if is_drawn or not is_safe:
-                most = FEWEST
+                max_examples = MIN_EXAMPLES
             elif table is None:
-                most = len(dataset)
+                max_examples = len(dataset)
             else:
-                most = SAMPLED
-            summary.is_complete = _read_examples(dataset, held, summary, most, until) or table is not None
-            with same_draws(held):
-                if is_safe and not is_drawn and time.monotonic() < until:
+                max_examples = SAMPLED_EXAMPLES
+            summary.is_complete = (
+                _read_examples(dataset, captured, summary, max_examples, deadline) or table is not None
+            )
+            with same_draws(captured):
+                if is_safe and not is_drawn and time.monotonic() < deadline:
                     _add_first_format(dataset, summary)
-                if is_safe and not is_drawn and len(dataset) <= SORTED:
-                    _add_rows_in_any_order(dataset, summary, min(until, time.monotonic() + READ_S / 10))
+                if is_safe and not is_drawn and len(dataset) <= MAX_SORTED_EXAMPLES:
+                    _add_rows_in_any_order(dataset, summary, min(deadline, time.monotonic() + READ_BUDGET_S / 10))
                 if isinstance(dataset[0], int | np.integer):
                     _add_indexed(arrays, len(dataset), summary)
     except Exception as error:  # A custom sampler may use other keys, or avoid examples that cannot be read.
@@ -193,7 +204,7 @@ def summary_of(dataset: Any, held: CapturedValues, arrays: Mapping[str, Any], *,
     return summary
 
 
-def _add_indexed(arrays: Mapping[str, Any], rows: int, summary: Summary) -> None:
+def _add_indexed(arrays: Mapping[str, Any], rows: int, summary: DatasetSummary) -> None:
     """A loader may yield only row numbers, with which the loop indexes its own tensors."""
     for name, array in [(name, array) for name, array in arrays.items() if len(array) >= rows][:MOST_FIELDS]:
         every = 1 + math.prod(array.shape) // MOST_INDEXED
@@ -201,21 +212,21 @@ def _add_indexed(arrays: Mapping[str, Any], rows: int, summary: Summary) -> None
         summary.is_complete &= every == 1
 
 
-def _add_rows_in_any_order(dataset: Any, summary: Summary, until: float) -> None:
-    rows = [row_digest(dataset[place]) for place in range(len(dataset)) if time.monotonic() < until]
+def _add_rows_in_any_order(dataset: Any, summary: DatasetSummary, deadline: float) -> None:
+    rows = [row_digest(dataset[index]) for index in range(len(dataset)) if time.monotonic() < deadline]
     if len(rows) == len(dataset):
         summary.digests["any row"] = digest(sorted(rows))
 
 
-def _add_first_format(dataset: Any, summary: Summary) -> None:
+def _add_first_format(dataset: Any, summary: DatasetSummary) -> None:
     """Add what release 0.7 has stored about its jobs' data."""
 
     def read(count: int) -> list[Any]:
         with seeded(0):
-            return [dataset[place] for place in np.linspace(0, len(dataset) - 1, count).astype(int).tolist()]
+            return [dataset[index] for index in np.linspace(0, len(dataset) - 1, count).astype(int).tolist()]
 
-    first = read(FEWEST)
-    second = read(FEWEST)
+    first = read(MIN_EXAMPLES)
+    second = read(MIN_EXAMPLES)
     values = float_summary(first)
     if values == float_summary(second):
         summary.values = values
@@ -223,23 +234,22 @@ def _add_first_format(dataset: Any, summary: Summary) -> None:
         summary.digests["content"] = digest(list(map(exact_values, read(64))))
 
 
-def _table(dataset: Any, until: float) -> Content | None:
+def _table(dataset: Any, deadline: float) -> Content | None:
     """Read whole columns, if the dataset has them and the time allows it."""
     content = Content()
     while type(dataset) is Subset:
         content.add(np.asarray(dataset.indices))
         dataset = dataset.dataset
     if type(dataset) is TensorDataset:
-        rows = max(
-            1, min(TABLE_ROWS, 2**22 * len(dataset) // max(1, *(tensor.numel() for tensor in dataset.tensors)))
-        )
+        elements = max(1, *(tensor.numel() for tensor in dataset.tensors))
+        rows = max(1, min(TABLE_ROWS, TABLE_ELEMENTS * len(dataset) // elements))
         parts: Iterable[Any] = (dataset[start : start + rows] for start in range(0, len(dataset), rows))
     elif is_a(dataset, "datasets.arrow_dataset.Dataset"):
         parts = dataset.with_format("arrow").iter(TABLE_ROWS // 8)
     else:
         return None
     for part in parts:
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             return None
         if isinstance(part, tuple):
             content.add(part)
@@ -249,28 +259,31 @@ def _table(dataset: Any, until: float) -> Content | None:
     return content
 
 
-def _read_examples(dataset: Any, held: CapturedValues, summary: Summary, most: int, until: float) -> bool:
+def _read_examples(
+    dataset: Any, captured: CapturedValues, summary: DatasetSummary, max_examples: int, deadline: float
+) -> bool:
     """Read ever larger samples, and return whether they have covered the dataset."""
     size = len(dataset)
     start = 0
     is_complete = True
+    # A stride near the golden section, without a common divisor, visits every example once and spreads them evenly.
     stride = next(candidate for candidate in range(int(0.618 * size), 2 * size + 2) if math.gcd(candidate, size) == 1)
 
     def read(numbers: range) -> Content | None:
         content = Content()
-        with same_draws(held):
-            for place in sorted(number * stride % size for number in numbers):
-                if numbers.start and time.monotonic() > until:
+        with same_draws(captured):
+            for index in sorted(number * stride % size for number in numbers):
+                if numbers.start and time.monotonic() > deadline:
                     return None
-                content.add(dataset[place])
+                content.add(dataset[index])
         return content
 
-    while start < min(size, most):
-        numbers = range(start, min(size, max(FEWEST, 2 * start)))
+    while start < min(size, max_examples):
+        numbers = range(start, min(size, max(MIN_EXAMPLES, 2 * start)))
         content = read(numbers)
         again = content if type(dataset) in (list, tuple) else read(numbers)  # An augmentation may be unseeded.
         if content is None or again is None or not summary.add(f"{numbers.stop} examples", content, again):
             return False
         start = numbers.stop
-        is_complete = is_complete and content.is_readable
+        is_complete &= content.is_readable
     return is_complete and start == size

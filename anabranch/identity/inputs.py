@@ -20,7 +20,7 @@ from anabranch.launch.hook.startup.sitecustomize import SETTINGS
 from anabranch.queue.protocol.host import Input, Role
 
 MOST_FILES = 32
-PARTS = 16
+SAMPLED_PARTS = 16
 PART_BYTES = 4096
 MOST_KEYS = 200  # A file with more holds data, and is compared as a whole.
 
@@ -53,7 +53,8 @@ def arguments(words: Sequence[str]) -> dict[str, str]:
     position = 0
     for word in words:
         awaits_value = bool(option) and not found[option] and not word.startswith("-")
-        if not awaits_value and (assignment := _ASSIGNMENT.fullmatch(word)):
+        assignment = _ASSIGNMENT.fullmatch(word)
+        if assignment and not awaits_value:
             found.setdefault(assignment[1], []).append(assignment[2])
             option = ""
         elif word.startswith("-") and not _NUMBER.fullmatch(word):
@@ -62,16 +63,18 @@ def arguments(words: Sequence[str]) -> dict[str, str]:
         elif option and not (found[option] and is_local(option)):  # An excused option must not hide what follows.
             found[option].append(word)
         else:
-            found[str(position := position + 1)] = [word]
+            position += 1
+            found[str(position)] = [word]
     return {name: " ".join(values) or "True" for name, values in found.items()}
 
 
 def _input(name: str, value: str, local: Mapping[str, Any], role: Role, file: str = "") -> Input:
-    text = portable(float(value) if _NUMBER.fullmatch(value) and not value.isdecimal() else value)
+    is_float = _NUMBER.fullmatch(value) and not value.isdecimal()
+    text = portable(float(value) if is_float else value)
     if text == PATH:
         role = "path"
         text = value
-    elif is_local(name) or text == HARDWARE or ((launch := launched()) is not None and value == launch.name):
+    elif is_local(name) or text == HARDWARE or _is_name_of_this_worker(value):
         role = "machine"
     sets = [setting for setting, its in local.items() if str(its) == value]
     shown = text if _SHOWN.fullmatch(text) else ""
@@ -81,6 +84,11 @@ def _input(name: str, value: str, local: Mapping[str, Any], role: Role, file: st
     )
 
 
+def _is_name_of_this_worker(value: str) -> bool:
+    launch = launched()
+    return launch is not None and value == launch.name
+
+
 def _content(path: str) -> str:
     """Sample a file such as a checkpoint, whose weights may look like another random initialization."""
     with suppress(OSError, ValueError):
@@ -88,7 +96,7 @@ def _content(path: str) -> str:
             with open(path, "rb") as file:
                 size = os.path.getsize(path)
                 parts = []
-                for start in range(0, size, max(PART_BYTES, size // PARTS)):
+                for start in range(0, size, max(PART_BYTES, size // SAMPLED_PARTS)):
                     file.seek(start)
                     parts.append(file.read(PART_BYTES))
             return short_digest(b"".join(parts))
@@ -106,7 +114,8 @@ def _settings_files() -> Iterator[tuple[str, dict[str, str]]]:
         else:
             name = Path(path).name
         names.append(name)
-        name += f" ({names.count(name)})" * (names.count(name) > 1)
+        if names.count(name) > 1:
+            name += f" ({names.count(name)})"
         yield name[-100:], _settings(Path(path).suffix, content)
 
 
@@ -116,7 +125,8 @@ def _settings(suffix: str, content: bytes) -> dict[str, str]:
     if parse is not None and content.count(b"\n") <= 10 * MOST_KEYS:
         with suppress(Exception):  # The script has its own parser, which may accept more.
             parsed = parse(content.decode(json.detect_encoding(content)))
-            if isinstance(parsed, dict) and 0 < len(flat := dict(_flattened(parsed))) <= MOST_KEYS:
+            flat = dict(_flattened(parsed)) if isinstance(parsed, dict) else {}
+            if 0 < len(flat) <= MOST_KEYS:
                 return flat
     return {"the content": f"#{short_digest(b' '.join(content.splitlines()))}"}
 

@@ -47,7 +47,7 @@ _GROUPS = {
     "compared as weights": "resume resume_from_checkpoint base_model_name_or_path name_or_path",
     "installation": "transformers_version peft_version hf_token wandb_api_key",
 }
-NAMES = frozenset(name for names in _GROUPS.values() for name in names.split())
+MACHINE_OPTIONS = frozenset(name for names in _GROUPS.values() for name in names.split())
 
 _IDENTITY = re.compile(
     r"(\w+_)?(MACHINE|HOST|HOSTNAME|NODE|NODENAME|USER)|RANK|SLURM_(JOB_?ID|PROCID|LOCALID|NODEID)"
@@ -68,7 +68,7 @@ def plain_name(name: str) -> str:
 
 
 def is_local(name: str) -> bool:
-    return plain_name(name) in NAMES
+    return plain_name(name) in MACHINE_OPTIONS
 
 
 def names_the_machine(variable: str) -> bool:
@@ -83,7 +83,10 @@ def is_location(text: str) -> bool:
 def is_path(text: str) -> bool:
     if len(text) > 1024 or not ("/" in text or "\\" in text):
         return False
-    return is_location(text) or ((start := _RELATIVE.fullmatch(text)) is not None and os.path.isdir(start[1]))
+    if is_location(text):
+        return True
+    relative = _RELATIVE.fullmatch(text)
+    return relative is not None and os.path.isdir(relative[1])
 
 
 def portable(value: Any) -> str:
@@ -92,7 +95,10 @@ def portable(value: Any) -> str:
         value = value.value
     if isinstance(value, float):
         return f"{value:.9g}"
-    if isinstance(value, os.PathLike) or is_path(text := str(value)):
+    if isinstance(value, os.PathLike):
+        return PATH
+    text = str(value)
+    if is_path(text):
         return PATH
     if text == _HOST or _HARDWARE.fullmatch(text):
         return HARDWARE

@@ -31,7 +31,14 @@ def project_names(also: str = "") -> SourceNames:
 
 @lru_cache(maxsize=8)
 def _joined(also: str, _modules: int) -> SourceNames:
-    return SourceNames(*(set().union(*each) for each in zip(*map(names_in, {also, *parsed_files()}), strict=True)))
+    """The number of imported `_modules` is part of the cache's key, because an import may add a file."""
+    joined = SourceNames(set(), set(), set())
+    for file in {also, *parsed_files()}:
+        names = names_in(file)
+        joined.literals.update(names.literals)
+        joined.assigned.update(names.assigned)
+        joined.clocks.update(names.clocks)
+    return joined
 
 
 @cache
@@ -43,9 +50,10 @@ def names_in(file: str) -> SourceNames:
     assigned = {_name(node) for node in nodes if isinstance(getattr(node, "ctx", None), ast.Store)} - {""}
     clocks = set(_MONOTONIC)
     for _ in range(2):  # A reading may be copied, or come from a function of the script.
-        clocks |= {
-            _name(part) for node in nodes for receiver in _receivers(node, clocks) for part in ast.walk(receiver)
-        } - {""}
+        receivers = [receiver for node in nodes for receiver in _receivers(node, clocks)]
+        for receiver in receivers:
+            clocks.update(_name(part) for part in ast.walk(receiver))
+        clocks.discard("")
     return SourceNames(literals, assigned, clocks)
 
 
@@ -57,23 +65,23 @@ def _name(node: ast.AST) -> str:
 def _receivers(node: ast.AST, clocks: set[str]) -> Iterator[ast.AST]:
     """Yield the places in which this statement or expression stores a reading of a clock."""
     match node:
-        case ast.Assign(targets=places, value=value):
-            pairs = [(place, value) for place in places]
-        case ast.AnnAssign(target=place, value=ast.expr() as value) | ast.NamedExpr(target=place, value=value):
-            pairs = [(place, value)]
-        case ast.Call(func=ast.Attribute(value=place, attr="append"), args=[value]):
-            pairs = [(place, value)]
+        case ast.Assign(targets=targets, value=value):
+            pairs = [(target, value) for target in targets]
+        case ast.AnnAssign(target=target, value=ast.expr() as value) | ast.NamedExpr(target=target, value=value):
+            pairs = [(target, value)]
+        case ast.Call(func=ast.Attribute(value=target, attr="append"), args=[value]):
+            pairs = [(target, value)]
         case ast.Dict(keys=keys, values=values):
             pairs = [(key, value) for key, value in zip(keys, values, strict=False) if key]
         case ast.FunctionDef(body=[*_, ast.Return(value=ast.expr() as value)]) | ast.keyword(value=value):
             pairs = [(ast.Name(_name(node)), value)]
         case _:
             return
-    for place, value in pairs:
-        if isinstance(place, ast.Tuple) and isinstance(value, ast.Tuple):
-            yield from _receivers(ast.Dict(list(place.elts), value.elts), clocks)
+    for target, value in pairs:
+        if isinstance(target, ast.Tuple) and isinstance(value, ast.Tuple):
+            yield from _receivers(ast.Dict(list(target.elts), value.elts), clocks)
         elif _name(getattr(value, "func", value)) in clocks or _MONOTONIC & set(map(_name, ast.walk(value))):
-            yield place
+            yield target
 
 
 def is_clock_reading(name: object, value: Any, *, also: str = "", is_declared: bool = False) -> bool:
@@ -81,5 +89,7 @@ def is_clock_reading(name: object, value: Any, *, also: str = "", is_declared: b
     by the `name` to which the source assigns them."""
     if not issubclass(type(value), int | float) or not 0 < value < 1e10:
         return False
+    if 0 <= time.time() - value < _DAY_S:
+        return True
     is_recent = isinstance(value, float) and 0 <= time.monotonic() - value < _DAY_S and round(value, 5) != value
-    return 0 <= time.time() - value < _DAY_S or (is_recent and (is_declared or name in project_names(also).clocks))
+    return is_recent and (is_declared or name in project_names(also).clocks)

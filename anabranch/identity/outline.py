@@ -23,7 +23,7 @@ from anabranch.identity.configuration import (
     optimizer_options,
     optimizer_settings,
 )
-from anabranch.identity.dataset import Content, Summary, summary_of
+from anabranch.identity.dataset import Content, DatasetSummary, summary_of
 from anabranch.identity.inputs import inputs_of
 from anabranch.identity.machine import short_digest
 from anabranch.identity.script import Script
@@ -40,10 +40,10 @@ from anabranch.workers.sampling.order import BatchOrder, is_stream, plain_loader
 
 log = logging.getLogger("anabranch.worker")
 
-TENSORS = 32  # that are sampled among the trained ones, and again among the frozen ones
-PROBED = 2  # examples, which fit wherever a micro-batch does
+SAMPLED_TENSORS = 32  # that are sampled among the trained ones, and again among the frozen ones
+PROBED_EXAMPLES = 2  # examples, which fit wherever a micro-batch does
 MOST_ENTRIES = 400  # of one table, so that the outline fits into a visit
-_TEXT = 100
+_MAX_TEXT = 100
 
 
 def outline_of(
@@ -55,7 +55,8 @@ def outline_of(
     source = SourceCode()
     micro = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None) or 1
     local = {"micro-batch": micro, "accumulation": script.accumulation, "loader processes": loader.num_workers}
-    inputs = inputs_of(sys.argv[1:], source.texts, local | {"devices": ranks * script.devices} | dict(script.local))
+    local["devices"] = ranks * script.devices
+    inputs = inputs_of(sys.argv[1:], source.texts, local | dict(script.local))
     description = described(model)
     launch = launched() or LaunchOptions("")
     return Outline(
@@ -85,9 +86,13 @@ def outline_of(
 
 def _settings(script: Script, optimizers: Sequence[Any]) -> dict[str, str]:
     settings = optimizer_settings(optimizers) | dict(script.settings)
-    settings |= {} if script.start else group_settings(optimizers)
-    settings |= {name: value for name, value in script.options.items() if name not in settings}
-    return settings | ({"seed": str(script.seed)} if script.is_seeded else {})
+    if not script.start:  # A checkpoint has changed these.
+        settings |= group_settings(optimizers)
+    for name, value in script.options.items():
+        settings.setdefault(name, value)
+    if script.is_seeded:
+        settings["seed"] = str(script.seed)
+    return settings
 
 
 def _configuration(script: Script, description: Mapping[str, Any], optimizers: Sequence[Any]) -> dict[str, str]:
@@ -97,19 +102,21 @@ def _configuration(script: Script, description: Mapping[str, Any], optimizers: S
         options = {
             key: sorted(value, key=str) if isinstance(value, list) else value for key, value in adapter.items()
         }
-        found |= configuration_of(options, "the adapter's " if name == "default" else f"adapter {name}'s ")
+        prefix = "the adapter's " if name == "default" else f"adapter {name}'s "
+        found |= configuration_of(options, prefix)
     return found | configuration_of(description.get("architecture", {}), "the model's ")
 
 
 def _dropout(model: torch.nn.Module) -> dict[str, str]:
     """The probe of the loss turns it off."""
     layers = (module for module in model.modules() if isinstance(module, torch.nn.modules.dropout._DropoutNd))
-    return configuration_of({"the model's dropout": list(dict.fromkeys(layer.p for layer in layers if layer.p)) or 0})
+    rates = list(dict.fromkeys(layer.p for layer in layers if layer.p))
+    return configuration_of({"the model's dropout": rates or 0})
 
 
 def _weights(model: torch.nn.Module, precision: str) -> dict[str, Any]:
-    named = {plain_name(name): p for name, p in unwrapped(model).named_parameters()}
-    trained = {name: p for name, p in named.items() if p.requires_grad}
+    named = {plain_name(name): parameter for name, parameter in unwrapped(model).named_parameters()}
+    trained = {name: parameter for name, parameter in named.items() if parameter.requires_grad}
     device = next(iter(trained.values()), torch.empty(0)).device
     if device.type == "cuda":
         hardware = torch.cuda.get_device_name(device)
@@ -117,17 +124,19 @@ def _weights(model: torch.nn.Module, precision: str) -> dict[str, Any]:
         hardware = device.type
     decoder = getattr(sys.modules.get("PIL"), "__version__", "")
     software = platform.machine(), torch.backends.cpu.get_cpu_capability(), torch.__version__, np.__version__, decoder
-    readable = {name: p for name, p in trained.items() if is_readable(p)}
+    readable = {name: parameter for name, parameter in trained.items() if is_readable(parameter)}
     frozen = frozen_tensors(model)
     return {
-        "layout": digest([(name, tuple(p.shape)) for name, p in trained.items()]),
-        "parameters": sum(p.numel() for p in trained.values()),
+        "layout": digest([(name, tuple(parameter.shape)) for name, parameter in trained.items()]),
+        "parameters": sum(parameter.numel() for parameter in trained.values()),
         "trained": _samples(readable),
         "frozen": _samples(frozen),
         "weights": short_digest(b"".join(sample(tensor).tobytes() for tensor in (readable | frozen).values())),
-        "quantized": any(p.element_size() == 1 or not p.is_floating_point() for p in named.values()),
+        "quantized": any(
+            parameter.element_size() == 1 or not parameter.is_floating_point() for parameter in named.values()
+        ),
         "platform": short_digest(
-            str([hardware, software, precision, sorted({str(p.dtype) for p in named.values()})])
+            str([hardware, software, precision, sorted({str(parameter.dtype) for parameter in named.values()})])
         ),
     }
 
@@ -139,45 +148,45 @@ def _behavior(
     loader = plain_loader(script.loader)
     dataset: Any = loader.dataset
     roots = {"the model": model, "the optimizer": list(optimizers), "the loader": loader, **script.holds}
-    held = CapturedValues(roots, without=[dataset, *model.parameters()])
+    captured = CapturedValues(roots, without=[dataset, *model.parameters()])
     of_data = CapturedValues({"content": script.draws or dataset}, without=model.parameters())
-    digests = held.digests() | {f"the dataset's {key}": digest for key, digest in of_data.digests().items()}
+    digests = captured.digests() | {f"the dataset's {key}": digest for key, digest in of_data.digests().items()}
     layers = [
         type(module).__name__ for module in model.modules() if type(module).__module__.startswith("torch.nn.modules")
     ]
     digests["the model's layers"] = f"!{short_digest(str(layers))}"
-    if held.is_complete and of_data.is_complete:
-        unchecked = []
-    else:
-        unchecked = ["all of the script's objects"]
+    unchecked = []
+    if not (captured.is_complete and of_data.is_complete):
+        unchecked.append("all of the script's objects")
     if is_stream(loader):
-        summary = Summary()
+        summary = DatasetSummary()
         probed = f"a stream in batches of {loader.batch_size}"
         if batches:
             summary.add(probed, Content(batches[:1]))
         unchecked.append("the whole stream")
     else:
-        summary = summary_of(dataset, of_data, held.arrays, is_drawn=script.draws is not None)
+        summary = summary_of(dataset, of_data, captured.arrays, is_drawn=script.draws is not None)
         order = BatchOrder(loader, 1)
-        count = min(PROBED, order.micro)
+        count = min(PROBED_EXAMPLES, order.micro)
         probed = f"{count} examples"
         if isinstance(dataset, Subset):
             summary.digests["split"] = digest(np.asarray(dataset.indices).tolist())
         if isinstance(order.style, int):
             summary.digests[f"order on {rank_and_size()[1]} ranks"] = str(order.style)
-        unchecked += [] if summary.is_complete else ["every example"]
+        if not summary.is_complete:
+            unchecked.append("every example")
 
     def batch() -> Any:
         if is_stream(loader):
             return copy.deepcopy(batches[0])
-        examples = copy.deepcopy([dataset[place * len(dataset) // count] for place in range(count)])
+        examples = copy.deepcopy([dataset[number * len(dataset) // count] for number in range(count)])
         return loader.collate_fn(examples if loader.batch_sampler is not None else examples[0])
 
     loss = None
     launch = launched()
     are_alike = launch is not None and launch.are_alike  # The probe takes seconds, and tells nothing.
     if script.loss is not None and rank_and_size()[1] == 1 and not are_alike:  # A loss may need all ranks.
-        loss = probed_loss(model, script.loss, batch, held.including(of_data))
+        loss = probed_loss(model, script.loss, batch, captured.including(of_data))
     return {
         "examples": None if is_stream(loader) else len(dataset),
         "data": summary.digests,
@@ -190,7 +199,7 @@ def _behavior(
 
 
 def _samples(tensors: Mapping[str, torch.Tensor]) -> dict[str, Any]:
-    return {name[-2 * _TEXT :]: digest for name, digest in fingerprint(tensors, TENSORS).items()}
+    return {name[-2 * _MAX_TEXT :]: digest for name, digest in fingerprint(tensors, SAMPLED_TENSORS).items()}
 
 
 def _bounded(texts: Mapping[str, str]) -> dict[str, str]:
@@ -212,9 +221,9 @@ def _bounded_inputs(inputs: Mapping[str, Input]) -> dict[str, Input]:
 
 def _text(value: str) -> str:
     text = value.encode(errors="backslashreplace").decode()
-    if len(text) <= _TEXT:
+    if len(text) <= _MAX_TEXT:
         return text
-    return f"{text[:_TEXT]}… #{short_digest(text)}"
+    return f"{text[:_MAX_TEXT]}… #{short_digest(text)}"
 
 
 def _details(description: Mapping[str, Any]) -> dict[str, str]:

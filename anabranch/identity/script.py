@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from anabranch.identity.trials.independence import Trial
+from anabranch.identity.trials.independence import LossTrial
 from anabranch.workers.sampling.groups import Groups
 from anabranch.workers.sampling.order import is_stream, plain_loader
 
@@ -18,7 +18,7 @@ class Script:
     loader: Any
     steps: int
     accumulation: int = 1
-    divisible: bool | Callable[[], bool] | Trial = False
+    divisible: bool | Callable[[], bool] | LossTrial = False
     whole_steps: bool = False
     own_data: bool = False
     seed: int = 0
@@ -27,7 +27,7 @@ class Script:
     settings: Mapping[str, str] = field(default_factory=dict)  # compared with the first worker's
     groups: Groups | None = None  # if the trainer generates its examples from prompts
     strict: bool = False  # A difference from the job is an error, and not only a warning.
-    # Only the comparison with a job uses these (`experiment/outline.py`):
+    # Only the comparison with a job uses these (`outline.py`):
     is_seeded: bool = True  # The seed is the same in every process.
     seeds_its_model: bool = False  # with a seed that may not be `seed`
     devices: int = 1  # among which each rank divides its micro-batch

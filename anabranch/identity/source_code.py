@@ -14,7 +14,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from anabranch.identity.machine import NAMES, PATH, SCRIPT, is_location, short_digest
+from anabranch.identity.machine import MACHINE_OPTIONS, PATH, SCRIPT, is_location, short_digest
 from anabranch.identity.notebook_cells import notebook_code
 from anabranch.launch.hook.options import files_seen
 
@@ -39,9 +39,11 @@ def file_of(module: Any) -> str:
 
 
 class SourceCode:
-    """Attributes:
-    digests: One for each module. Comments, docstrings, layout and a machine's paths do not change it.
-    texts: The string constants, among which are the names of the environment variables that the code reads.
+    """The project's modules, including those that a function may import later.
+
+    Attributes:
+        digests: One for each module. Comments, docstrings, layout and a machine's paths do not change it.
+        texts: The string constants, among which are the names of the environment variables that the code reads.
     """
 
     def __init__(self, files: dict[str, str] | None = None) -> None:
@@ -56,7 +58,8 @@ class SourceCode:
         large = _large_packages(files)
         waiting = list(files.items())
         for name, file in waiting:
-            if name.partition(".")[0] in large or (tree := _parsed(file)) is None:
+            tree = None if name.partition(".")[0] in large else _parsed(file)
+            if tree is None:
                 self.digests[name] = short_digest(_content(file).replace(b"\r\n", b"\n"))
                 continue
             self.digests[name] = short_digest("\0".join(self._words(tree)))
@@ -69,26 +72,35 @@ class SourceCode:
         """Unlike `ast.dump`, this gives the same words in every release of Python."""
         waiting: list[Any] = [tree]
         while waiting:
-            match node := waiting.pop():
+            node = waiting.pop()
+            match node:
                 case ast.Expr(value=ast.Constant()) | ast.Constant(value=""):
                     pass
-                case ast.keyword(arg=name, value=ast.Constant()) if name in NAMES:
+                case ast.keyword(arg=name, value=ast.Constant()) if name in MACHINE_OPTIONS:
                     pass
                 case ast.Constant(value=str(text)):
                     self.texts.add(text)
                     yield PATH if is_location(text) else repr(text)
                 case ast.AST():
                     yield type(node).__name__
-                    for name, part in ast.iter_fields(node):
-                        if part is not None:
-                            waiting += (
-                                [name, *part] if name in ("body", "orelse") and isinstance(part, list) else [part]
-                            )
-                            waiting += [name] * isinstance(part, ast.AST)
+                    waiting += _fields_of(node)
                 case list():
                     waiting += node
                 case _:
                     yield repr(node)
+
+
+def _fields_of(node: ast.AST) -> list[Any]:
+    """List a node's parts. The names of some go along, so that an `else` block differs from the same `if` block."""
+    fields: list[Any] = []
+    for name, part in ast.iter_fields(node):
+        if name in ("body", "orelse") and isinstance(part, list):
+            fields += [name, *part]
+        elif isinstance(part, ast.AST):
+            fields += [part, name]
+        elif part is not None:
+            fields.append(part)
+    return fields
 
 
 def script_file() -> str:
@@ -101,7 +113,9 @@ def script_file() -> str:
 
 @cache
 def digest_of(script: str) -> str:
-    return script and SourceCode({SCRIPT: script}).digests[SCRIPT]
+    if not script:
+        return ""
+    return SourceCode({SCRIPT: script}).digests[SCRIPT]
 
 
 def parsed_files() -> list[str]:
@@ -149,14 +163,14 @@ def _imported_later(tree: ast.AST, name: str, file: Path) -> Iterator[tuple[str,
     for node in ast.walk(tree):
         names = []
         if isinstance(node, ast.Import):
-            names = [name.name.split(".") for name in node.names]
+            names = [alias.name.split(".") for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
+            base = []
             if node.level:
                 base = package[: len(package) + 1 - node.level]
-            else:
-                base = []
-            base += node.module.split(".") if node.module else []
-            names = [base, *([*base, name.name] for name in node.names)]
+            if node.module:
+                base += node.module.split(".")
+            names = [base, *([*base, alias.name] for alias in node.names)]
         for parts in filter(None, names):
             for path in (f"{root.joinpath(*parts)}.py", str(root.joinpath(*parts, "__init__.py"))):
                 if is_project(path) and os.path.isfile(path):

@@ -4,22 +4,21 @@ from __future__ import annotations
 
 import logging
 import math
-import re
 from collections.abc import Callable
 from typing import Any
 
 from anabranch.errors import DatasetMismatch, UsageError
 from anabranch.identity.script import Script
-from anabranch.identity.trials.independence import Trial
+from anabranch.identity.trials.independence import LossTrial
 from anabranch.job.facts import JobFacts
-from anabranch.job.host_client import JobLink
+from anabranch.job.host_client import HostClient
 from anabranch.job.loss_checks import LossChecks
 from anabranch.job.optimizer.fixed_scaling import can_boost
 from anabranch.job.optimizer.rates import RateComparison
-from anabranch.job.optimizer.response import Response, response_of
+from anabranch.job.optimizer.response import OptimizerResponse, response_of
 from anabranch.job.optimizer.scaling import Scaling
 from anabranch.job.selection import choice_of
-from anabranch.job.splitting import Splitting, by_groups, choose
+from anabranch.job.splitting import Splitting, choose_splitting, split_by_groups
 from anabranch.job.verification import check_joined, check_order
 from anabranch.launch.hook.options import launched
 from anabranch.queue.protocol.messages import JobRecipe, JobStatus
@@ -36,17 +35,33 @@ from anabranch.workers.session.participation import Participation
 log = logging.getLogger("anabranch.worker")
 
 AVERAGING_SCHEMA = 8  # the first message schema with `JobRecipe.averaged`
-GROUPS_SCHEMA = 9  # and the first whose workers know jobs of prompts
-AHEAD_STEPS = 2  # by which any checkpoint may be ahead of the job
+GROUPS_SCHEMA = 9  # the first message schema whose workers know jobs of prompts
+MAX_STEPS_AHEAD = 2  # Any checkpoint may be this far ahead of the job.
 
 
 class Admission:
-    """All ranks construct it together. Only rank 0 has `facts`, a `link` and `rates`."""
+    """Enters the run's job, or raises an error that says how the script differs from it.
+
+    All ranks construct it together. The constructor reads the run's job, opens the script's data, decides how finely
+    a batch may be divided, asks the run for a part of the batch, and finally compares the script with the job.
+
+    Attributes:
+        recipe: The job's length and batch, which are those of its first worker.
+        status: The job as it was at the admission, or None if the run has none.
+        source: Loads the script's examples by their positions in the job.
+        groups: How the script groups its rows by prompt, if the job counts prompts.
+        steps_per_generation: The optimizer steps that train on one generation. It is 1 unless there are `groups`.
+        facts: The job's facts. Only rank 0 has this attribute.
+        client: The connection to the job on rank 0, unless the run has stopped.
+        rates: Compares learning rates on rank 0, if this script has the job's length and batch.
+        loss_checks: The checks of the loss, if only they show that micro-batches may be divided.
+        scales_clipping: Whether a part of a batch gets a higher limit on its gradient norm.
+    """
 
     facts: JobFacts
-    link: JobLink | None = None  # None also if the run has stopped
-    rates: RateComparison | None = None  # None also if this script's steps are not the job's
-    loss_checks: LossChecks | None = None  # None unless only trials show that micro-batches may be divided
+    client: HostClient | None = None
+    rates: RateComparison | None = None
+    loss_checks: LossChecks | None = None
     scales_clipping = False
 
     def __init__(self, session: Participation, script: Script) -> None:
@@ -54,50 +69,57 @@ class Admission:
         self._script = script
         self._choice = choice_of(session)
         self._strict = script.strict and not self._choice.is_forced
-        lead = session._on_rank_0
-        least = 1
-        existing, start = lead(self._look)
-        setting = lead(lambda controls: _settings(controls).job.micro_batch)
-        groups = self._groups(existing, setting)
-        self.groups = groups
-        reuse = groups.reuse if groups else 1
-        self.reuse = reuse
-        source = self._source(existing)
-        self.source = source
-        self._own = JobRecipe(
-            steps=-(-script.steps // reuse),
-            batch=groups.batch if groups else source.micro * script.accumulation,
-            epoch_steps=script.epoch_steps // reuse,
-            start=start // reuse,
-            seed=script.order_seed,
-        )
+        on_rank_0 = session._on_rank_0
+
+        existing, start = on_rank_0(self._read_job)
+        setting = on_rank_0(lambda controls: _settings(controls).job.micro_batch)
+        self.groups = self._groups(existing, setting)
+        self.steps_per_generation = self.groups.reuse if self.groups else 1
+        self.source = self._open_source(existing)
+        self._own_recipe = self._recipe_of_script(start)
+
+        min_part = 1
         if session.stopped is None:
-            self.scales_clipping = lead(lambda controls: _settings(controls).job.scale_clipping)
+            self.scales_clipping = on_rank_0(lambda controls: _settings(controls).job.scale_clipping)
             splitting = self._splitting(setting)
             self.loss_checks = splitting.checks
-            least = splitting.least
-            lead(lambda controls: self._enter(controls, splitting))
-        self.status = lead(lambda controls: controls.client.job)
-        self.recipe = self._own if self.status is None else self.status.recipe
-        if isinstance(source, DatasetSource) and not script.own_data:
-            source.order.follow(lead(lambda _: self.facts.agree("order", source.order.style)))
-        data = source.begin(self.recipe, least)
-        if self.status is not None:
-            lead(lambda _: self._compare(data))
+            min_part = splitting.least
+            on_rank_0(lambda controls: self._enter(controls, splitting))
+        self.status = on_rank_0(lambda controls: controls.client.job)
+        self.recipe = self._own_recipe if self.status is None else self.status.recipe
 
-    def _look(self, controls: Controls) -> tuple[JobStatus | None, int]:
+        source = self.source
+        if isinstance(source, DatasetSource) and not script.own_data:
+            style = on_rank_0(lambda _: self.facts.agree("order", source.order.style))
+            source.order.follow(style)
+        data_description = source.begin(self.recipe, min_part)
+        if self.status is not None:
+            on_rank_0(lambda _: self._compare(data_description))
+
+    def _recipe_of_script(self, start: int) -> JobRecipe:
+        """Return the recipe that a new job gets from this script."""
+        script = self._script
+        if self.groups:
+            batch = self.groups.batch
+        else:
+            batch = self.source.micro * script.accumulation
+        return JobRecipe(
+            steps=math.ceil(script.steps / self.steps_per_generation),
+            batch=batch,
+            epoch_steps=script.epoch_steps // self.steps_per_generation,
+            start=start // self.steps_per_generation,
+            seed=script.order_seed,
+        )
+
+    def _read_job(self, controls: Controls) -> tuple[JobStatus | None, int]:
         """Return the run's job, and the step of the run's initial weights, at which a new job would begin."""
         self.facts = JobFacts(controls)
         if controls.initial_step is None:
             start = self._script.start
         else:
             start = controls.initial_step
-        if (
-            controls.client.job is None
-            and start + AHEAD_STEPS < self._script.start
-            and launched()
-            and not self._choice.is_forced
-        ):
+        is_ahead = start + MAX_STEPS_AHEAD < self._script.start
+        if controls.client.job is None and is_ahead and launched() and not self._choice.is_forced:
             raise UsageError(
                 f"this script resumes from a checkpoint of step {self._script.start:,}, but another worker has given "
                 "the run other weights. To continue from the checkpoint, start a new run (`anabranch up --dir NEW`) "
@@ -112,7 +134,8 @@ class Admission:
             return None
         schema = self._session._on_rank_0(_schema)  # An older run may have workers that would read prompts as rows.
         counts_prompts = schema >= GROUPS_SCHEMA and (groups.is_known or setting == "divide")
-        rows = BatchOrder(plain_loader(self._script.loader), rank_and_size()[1]).micro * rank_and_size()[1]
+        ranks = rank_and_size()[1]
+        rows = BatchOrder(plain_loader(self._script.loader), ranks).micro * ranks
         if existing is not None and existing.recipe.batch in (groups.batch, rows * self._script.accumulation):
             counts_prompts = existing.recipe.batch == groups.batch
         if not counts_prompts and groups.reuse > 1:
@@ -123,7 +146,7 @@ class Admission:
             )
         return groups if counts_prompts else None
 
-    def _source(self, existing: JobStatus | None) -> BatchSource:
+    def _open_source(self, existing: JobStatus | None) -> BatchSource:
         script = self._script
         plain = plain_loader(self._script.loader)
         rank, ranks = rank_and_size()
@@ -148,19 +171,22 @@ class Admission:
     def _splitting(self, setting: str) -> Splitting:
         script = self._script
         if self.groups is not None:
-            return by_groups(self.groups, setting)
+            return split_by_groups(self.groups, setting)
         divisible: bool | Callable[[], bool] | LossChecks = False
-        if not isinstance(script.divisible, Trial):
+        if not isinstance(script.divisible, LossTrial):
             divisible = script.divisible
         elif isinstance(self.source, DatasetSource):
             divisible = LossChecks(script.divisible, self.source.order, script.steps, self._on_rank_0)
         model = self._session._model
-        return choose(self.source, self._own.batch, model, setting, divisible, whole_steps=script.whole_steps)
+        return choose_splitting(
+            self.source, self._own_recipe.batch, model, setting, divisible, whole_steps=script.whole_steps
+        )
 
     def _on_rank_0(self, work: Callable[[], Any]) -> Any:
         return self._session._on_rank_0(lambda _: work())
 
     def _enter(self, controls: Controls, splitting: Splitting) -> None:
+        """Ask the run for a part of the batch. The first worker's request also declares the job."""
         source = self.source
         sizes = splitting.sizes()
         own_data = self._script.own_data
@@ -168,61 +194,63 @@ class Admission:
         optimizers = [inner(optimizer) for optimizer in self._session._optimizers]
         responses = [response_of(optimizer) for optimizer in optimizers]
         may_average = settings.measures_rates and not own_data and _schema(controls) >= AVERAGING_SCHEMA
-        recipe = self._own.model_copy(update={"averaged": may_average and bool(responses) and all(responses)})
-        self.link = JobLink(controls, recipe, sizes, source.size, source.fingerprint(), own_data=own_data)
-        self.link.planner.boosts = (
+        is_averaged = may_average and bool(responses) and all(responses)
+        recipe = self._own_recipe.model_copy(update={"averaged": is_averaged})
+        client = HostClient(controls, recipe, sizes, source.size, source.fingerprint(), own_data=own_data)
+        self.client = client
+        client.planner.boosts = (
             settings.job.rate_boost
             and not own_data  # Larger steps on different data would drift further apart.
             and controls.store is not None
             and can_boost(self._session._optimizers, controls.store.parameters)
         )
-        try:
-            status = self._admit(self.link)
-        except DatasetMismatch as error:
-            if not isinstance(source, StreamSource) or "fingerprint" not in str(error):
-                raise
-            raise DatasetMismatch(
-                f"the job does not read a stream in micro-batches of {source.examples} examples: every worker needs "
-                "the first worker's stream and batch size (per device, times the devices), or --own-data"
-            ) from None
-        if status is not None and status.stage == "training":
-            if self.reuse == 1:
-                steps = status.recipe.steps
-            else:
-                steps = self._script.steps
-            show(
-                splitting.describe(
-                    status.recipe.model_copy(update={"steps": steps}),
-                    source.unit,
-                    others=len(status.incarnations) - 1,
-                )
-            )
+        status = self._await_admission(client)
+        if status is None:
+            return
+        if status.stage == "training":
+            self._announce(status, splitting)
             if may_average and not all(responses):
+                uncorrected = optimizers[responses.index(None)]
                 show(
-                    f"the steps of {type(optimizers[responses.index(None)]).__name__} cannot be corrected for a "
+                    f"the steps of {type(uncorrected).__name__} cannot be corrected for a "
                     "divided batch, so several workers may learn more slowly per step than one. Compare the loss"
                 )
-        if status is not None and status.recipe.averaged:
-            batch = status.recipe.batch
-            earlier = self._script.start // self.reuse
-            self.link.scalings = [Scaling(response or Response(), batch, earlier) for response in responses]
+        if status.recipe.averaged:
+            earlier_steps = self._script.start // self.steps_per_generation
+            for response in responses:
+                client.scalings.append(Scaling(response or OptimizerResponse(), status.recipe.batch, earlier_steps))
 
-    def _admit(self, link: JobLink) -> JobStatus | None:
+    def _announce(self, status: JobStatus, splitting: Splitting) -> None:
+        recipe = status.recipe
+        if self.steps_per_generation > 1:  # The user counts optimizer steps, and the recipe counts generations.
+            recipe = recipe.model_copy(update={"steps": self._script.steps})
+        show(splitting.describe(recipe, self.source.unit, others=len(status.incarnations) - 1))
+
+    def _await_admission(self, client: HostClient) -> JobStatus | None:
+        """Return the job, or None if the worker must stop. Raises `DatasetMismatch`."""
         try:
-            return link.admission()
-        except DatasetMismatch as error:  # An earlier release's job has a digest of its data, which this names.
-            if isinstance(self.source, DatasetSource):
-                earlier = self.source.order.fingerprint()
-            else:
-                earlier = ""
-            if not earlier or f"({earlier[:12]})" not in str(error):
-                raise DatasetMismatch(re.sub(r" \((fingerprint )?0+\)", "", str(error))) from None
-        link.ask_again(earlier)
-        return link.admission()
+            return client.await_admission()
+        except DatasetMismatch:
+            refusal = client.planner.feed.refusal
+            if refusal is None:
+                raise
+        if isinstance(self.source, StreamSource) and refusal.is_other_dataset:
+            raise DatasetMismatch(
+                f"the job does not read a stream in micro-batches of {self.source.examples} examples: every worker "
+                "needs the first worker's stream and batch size (per device, times the devices), or --own-data"
+            )
+        if isinstance(self.source, DatasetSource) and refusal.run_fingerprint:
+            # An earlier release's job has an unkeyed digest of its data. Ours is sent only if the run has the same.
+            fingerprint = self.source.order.fingerprint()
+            if fingerprint.startswith(refusal.run_fingerprint):
+                client.ask_again(fingerprint)
+                return client.await_admission()
+        raise DatasetMismatch(refusal.text_without_placeholders)
 
     def _compare(self, data: dict[str, Any]) -> None:
+        """Compare the script with the job that has admitted it. `data` describes its dataset."""
         assert self.status is not None
-        own = self._own
+        own = self._own_recipe
         recipe = self.recipe
         facts = self.facts
         finished = self.status.stage == "trained"
@@ -233,20 +261,23 @@ class Admission:
             log.warning(
                 "the run's job has %s, and this script asks for %s: the run's job applies, and this script's "
                 "schedule is stretched to it",
-                *(f"{side.steps:,} steps with a batch of {side.batch:,}" for side in (recipe, own)),
+                _length_of(recipe),
+                _length_of(own),
             )
-        step = int(self.status.done / recipe.batch * own.steps / recipe.steps) * self.reuse
+        step = int(self.status.done / recipe.batch * own.steps / recipe.steps) * self.steps_per_generation
         if (own.steps, own.batch) == (recipe.steps, recipe.batch):
             self.rates = RateComparison(facts, self._script.steps, step, strict=self._strict)
-        if not finished and self.link is not None:
+        if not finished and self.client is not None:
             self._check_checkpoint(step)
 
     def _check_checkpoint(self, step: int) -> None:
         """A checkpoint of this job is ahead of it if its worker died with unmerged work."""
         start = self._script.start
-        point = round(start * self.recipe.steps / self._own.steps)
-        is_first = point // self.reuse == self.recipe.start
-        if start <= step + AHEAD_STEPS * self.reuse or is_first or self.facts.known(f"checkpoint at {point}"):
+        job_step = round(start * self.recipe.steps / self._own_recipe.steps)
+        if start <= step + MAX_STEPS_AHEAD * self.steps_per_generation:
+            return
+        began_the_job = job_step // self.steps_per_generation == self.recipe.start
+        if began_the_job or self.facts.known(f"checkpoint at {job_step}"):
             return
         problem = f"this script resumes from a checkpoint of step {start:,}, but the job is at step {step:,}"
         if self._strict and self.facts.are_shared:
@@ -255,6 +286,10 @@ class Admission:
                 "To continue from the checkpoint, start a new run (`anabranch up --dir NEW`) and this script first"
             )
         log.warning("%s: its schedule waits there until the job has caught up", problem)
+
+
+def _length_of(recipe: JobRecipe) -> str:
+    return f"{recipe.steps:,} steps with a batch of {recipe.batch:,}"
 
 
 def _batch_size(loader: Any) -> int | None:

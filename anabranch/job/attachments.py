@@ -34,7 +34,9 @@ class Attachments:
                 for start in range(0, len(data), STATE_LIMIT):
                     claim = await put(memoryview(data)[start : start + STATE_LIMIT], "msgpack")
                     claims.append(claim)
-                return (await put(memoryview(pack([claim.model_dump() for claim in claims])), "msgpack")).model_dump()
+                listing = pack([claim.model_dump() for claim in claims])
+                reference = await put(memoryview(listing), "msgpack")
+                return reference.model_dump()
 
         return self._transfer(work, "upload an attachment", within_s)
 
@@ -54,8 +56,13 @@ class Attachments:
             names = [CORE_FIELD.encode(), (NEW_PREFIX + CORE_FIELD).encode()]
             values: Any = await connection.redis.hmget(connection.keys.state, names)
             record = latest(dict(zip(names, values, strict=True)), CORE_FIELD)
-            job = record and unpack(record)["state"].get("job")
-            return {key: value for page in (job or {}).get("facts", ()) for key, value in page.items()}
+            if not record:
+                return {}
+            job = unpack(record)["state"].get("job") or {}
+            facts = {}
+            for page in job.get("facts", ()):
+                facts.update(page)
+            return facts
 
         facts: dict[str, bytes] = self._transfer(work, "read the facts of the stopped job", TRANSFER_S)
         return facts

@@ -13,16 +13,18 @@ from anabranch.workers.common.notes import show
 UNFINISHED = 75  # EX_TEMPFAIL: the same command may succeed later
 
 
-def end_script(reason: str, number: int | None, exit_with: type[SystemExit] = SystemExit) -> NoReturn:
-    """Die by the signal `number` as the script would alone, or else exit with a status that is not 0."""
+def end_script(reason: str, signal_number: int | None, exit_with: type[SystemExit] = SystemExit) -> NoReturn:
+    """Die by the signal `signal_number` as the script would alone, or else exit with a status that is not 0."""
     show(f"this script ends without the job's final model ({reason}). The same command joins the job again")
     if (
-        number
-        and signal.getsignal(number) == signal.SIG_DFL
+        signal_number
+        and signal.getsignal(signal_number) == signal.SIG_DFL
         and threading.current_thread() is threading.main_thread()
     ):
         for stream in (sys.stdout, sys.stderr):
             with suppress(AttributeError, OSError, ValueError):
                 stream.flush()
-        signal.raise_signal(number)
-    raise exit_with(128 + number if number else UNFINISHED)
+        signal.raise_signal(signal_number)
+    if signal_number:
+        raise exit_with(128 + signal_number)
+    raise exit_with(UNFINISHED)

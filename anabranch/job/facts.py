@@ -22,17 +22,22 @@ from anabranch.workers.session.controls import Controls
 SCHEMA = 6  # the first message schema with facts
 POLL_S = 0.002
 ASK_AGAIN_S = 3.0  # An answer is lost in a gap of the broadcast.
-APPEND_S = 5.0
-COMPARABLE_S = 60.0  # to wait for the result of a worker that has the job's held-out data
+APPEND_TIMEOUT_S = 5.0
+COMPARABLE_WAIT_S = 60.0  # to wait for the result of a worker that has the job's held-out data
 
 _TRANSIENT = re.compile(r"evaluation at (\d+)[^,]*, (?!by callbacks)")
 
 
 class JobFacts:
+    """`known` reads a fact, `propose` offers a value, and `agree` does both and waits for the run's answer.
+
+    A *series* is a list of facts under one name, to which any worker may `append`.
+    """
+
     def __init__(self, controls: Controls) -> None:
         self._controls = controls
         self._client = controls.client
-        self._read_by = 0  # the incarnation that has read all pages
+        self._pages_read_by = 0  # the incarnation that has read all pages
         self._has_read_stored = False
         self.attachments = Attachments(controls.client.connection)
 
@@ -42,16 +47,17 @@ class JobFacts:
         return incarnation is not None and incarnation.record.schema >= SCHEMA
 
     @property
-    def has_company(self) -> bool:
+    def has_other_workers(self) -> bool:
         """Whether another worker may still propose a fact."""
         job = self._client.job
-        workers = () if job is None or not self.are_shared else job.incarnations
-        return any(worker != self._client.incarnation for worker in workers)
+        if job is None or not self.are_shared:
+            return False
+        return any(worker != self._client.incarnation for worker in job.incarnations)
 
     def known(self, key: str) -> Any:
         """Return the value, or None if the run has none yet. Waits only once per incarnation."""
-        if self._read_by != self._client.incarnation:
-            self._read_by = self._client.incarnation
+        if self._pages_read_by != self._client.incarnation:
+            self._pages_read_by = self._client.incarnation
             self._read_pages()
         self._read_stopped_job()
         value = self._client.facts.get(key)
@@ -67,13 +73,13 @@ class JobFacts:
 
     def agree(self, key: str, value: Any, *, comparable_only: bool = False, transient: bool = False) -> Any:
         """Return the job's value, which is this one unless another came first. Waits during an outage."""
-        until = time.monotonic() + COMPARABLE_S
-        self._await(
-            lambda: key in self._client.facts,
-            lambda: self.propose(
-                key, value, comparable_only=comparable_only and time.monotonic() < until, transient=transient
-            ),
-        )
+        deadline = time.monotonic() + COMPARABLE_WAIT_S
+
+        def ask() -> None:
+            insists = comparable_only and time.monotonic() < deadline
+            self.propose(key, value, comparable_only=insists, transient=transient)
+
+        self._await(lambda: key in self._client.facts, ask)
         self._read_stopped_job()
         return messages.unpack(self._client.facts.get(key) or messages.pack(value))
 
@@ -91,16 +97,16 @@ class JobFacts:
             values.append(value)
         return values
 
-    def append(self, name: str, value: Any, within_s: float = APPEND_S) -> None:
+    def append(self, name: str, value: Any, within_s: float = APPEND_TIMEOUT_S) -> None:
         """Add a value that the series lacks. This works in any thread, and while the worker is leaving."""
         data = messages.pack(value)
         number = 0
         proposed = -1
-        until = time.monotonic() + within_s
+        deadline = time.monotonic() + within_s
         while (found := self._client.facts.get(f"{name} {number}")) != data:
             if found is not None:
                 number += 1
-            elif not self.are_shared or self._client.stopped is not None or time.monotonic() > until:
+            elif not self.are_shared or self._client.stopped is not None or time.monotonic() > deadline:
                 return
             elif proposed != number:
                 self.propose(f"{name} {number}", value)
@@ -110,18 +116,20 @@ class JobFacts:
 
     def awaited(self, key: str, within_s: float) -> Any:
         """Like `known`, but wait for another worker to propose the value."""
-        until = time.monotonic() + within_s * self.has_company
-        while (value := self.known(key)) is None and time.monotonic() < until and not self._controls.stopped():
+        deadline = time.monotonic()
+        if self.has_other_workers:
+            deadline += within_s
+        while (value := self.known(key)) is None and time.monotonic() < deadline and not self._controls.stopped():
             time.sleep(10 * POLL_S)
         return value
 
     def _read_pages(self) -> None:
-        heard = self._client.fact_pages
+        pages = self._client.fact_pages
         page = 0
-        heard.clear()
-        while page < max(heard.copy().values(), default=1):
+        pages.clear()
+        while page < max(pages.copy().values(), default=1):
             request = partial(messages.FactsRequest, page=page)
-            if not self._await(partial(heard.__contains__, page), partial(self._send, request)):
+            if not self._await(partial(pages.__contains__, page), partial(self._send, request)):
                 return
             page += 1
 

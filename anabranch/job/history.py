@@ -14,20 +14,29 @@ NO_HOST = 0  # the number of the one job of a run without a host
 
 @dataclass
 class JobHistory:
-    name: str = ""  # of this process in the run, unless the script chooses one
-    joined: int | None = None  # the job that this process has joined last
-    finished: int = 0  # the last one whose result it has received, so that its next job is a later stage
+    """The jobs of this process. Those of the whole launch are listed in a file that all of its processes share.
+
+    Attributes:
+        name: This process's name in the run, unless the script chooses one.
+        joined: The job that this process has joined last.
+        finished: The last job whose result it has received, so that its next job is a later stage.
+    """
+
+    name: str = ""
+    joined: int | None = None
+    finished: int = 0
     _lines: list[str] = field(default_factory=list)
-    _marks: dict[int, int] = field(default_factory=dict)  # of the outline with which it has joined each job
+    _outline_hashes: dict[int, int] = field(default_factory=dict)  # by the job that was joined with that outline
 
     def left_for(self, outline: Outline) -> list[int]:
         """Return the jobs for which this process has asked with anything else, since no machine explains that."""
         if outline.resumes or outline.adapts_batch:
             return []
-        return [job for job, mark in self._marks.items() if mark != _mark(outline)]
+        return [job for job, earlier in self._outline_hashes.items() if earlier != _hash_of(outline)]
 
     def note_join(self, job: int, outline: Outline) -> None:
-        self.joined, self._marks[job] = job, _mark(outline)
+        self.joined = job
+        self._outline_hashes[job] = _hash_of(outline)
         self._note(f"joined {job}")
         keep_draw(is_used_up=False)
         own_folder = _own_folder()
@@ -45,22 +54,27 @@ class JobHistory:
 
     def of_launch(self) -> tuple[list[int], list[int]]:
         """Return the jobs that all processes of the launch have joined, and those that they have finished."""
-        file = _file()
-        lines = dict.fromkeys(file.read_text().split("\n")[:-1] if file and file.exists() else self._lines)
-        joined, finished = (
-            [int(line.split()[1]) for line in lines if line.startswith(word)] for word in ("joined", "finished")
-        )
-        return joined, finished
+        file = _history_file()
+        if file and file.exists():
+            lines = file.read_text().split("\n")[:-1]
+        else:
+            lines = self._lines
+        jobs: dict[str, list[int]] = {"joined": [], "finished": []}
+        for line in dict.fromkeys(lines):
+            event, _, job = line.partition(" ")
+            if event in jobs:
+                jobs[event].append(int(job))
+        return jobs["joined"], jobs["finished"]
 
     def _note(self, line: str) -> None:
         self._lines.append(line)
-        file = _file()
+        file = _history_file()
         if file:
             with file.open("a") as opened:
                 opened.write(f"{line}\n")
 
 
-def _mark(outline: Outline) -> int:
+def _hash_of(outline: Outline) -> int:
     return hash(outline.model_dump_json(include={"held", "losses", "trained"}))
 
 
@@ -71,12 +85,11 @@ def _own_folder() -> str:
     return options.own_folder
 
 
-def _file() -> Path | None:
+def _history_file() -> Path | None:
     options = launched()
-    if options is not None and options.started:
-        file = Path(f"{options.started}.jobs")
-    else:
-        file = None
-    if file is not None and file.parent.is_dir():
-        return file
-    return None
+    if options is None or not options.started:
+        return None
+    file = Path(f"{options.started}.jobs")
+    if not file.parent.is_dir():
+        return None
+    return file

@@ -22,10 +22,10 @@ from anabranch.workers.member.versions.final_model import publish_fragments
 from anabranch.workers.session.controls import Controls
 
 SCHEMA = 5  # the first message schema with jobs
-NOISE_SCHEMA = 9  # and the first with `Capacity.noise`
+NOISE_SCHEMA = 9  # the first message schema with `Capacity.noise`
 POLL_S = 0.02
-MERGES_S = 10.0  # before an evaluation
-RESULT_S = 1800.0  # to wait for the final or the best model, and to download it
+MERGE_TIMEOUT_S = 10.0  # to wait for the merge of this worker's work before an evaluation
+RESULT_TIMEOUT_S = 1800.0  # to wait for the final or the best model, and to download it
 RETRY_S = 1.0
 ASK_AGAIN_S = 10.0  # A new leader has forgotten a request for the best model.
 
@@ -42,7 +42,12 @@ class Turn:
     factors: Sequence[Factors] = ()  # for each optimizer
 
 
-class JobLink:
+class HostClient:
+    """`Admission` creates it and calls `await_admission`. The `JobWorker` then calls `next_turn` before each step.
+
+    Once a turn is empty and the job `is_complete`, `load` or `load_best` brings the result.
+    """
+
     def __init__(
         self, controls: Controls, recipe: JobRecipe, sizes: StepSizes, items: int, fingerprint: str, *, own_data: bool
     ) -> None:
@@ -57,7 +62,7 @@ class JobLink:
             )
         self._controls = controls
         self._vitals = client.vitals
-        self._tells_noise = incarnation.record.schema >= NOISE_SCHEMA
+        self._reports_noise = incarnation.record.schema >= NOISE_SCHEMA
         wake = partial(client.range_requests.wake_through, background.call_soon)
         request = JobRequest(recipe, sizes.capacity, own_data)
         feed = DataFeed(items, fingerprint, incarnation.record.spec.seed, incarnation.ledger, wake, request)
@@ -70,7 +75,7 @@ class JobLink:
         self._clock = StepClock(controls.store.accelerators if controls.store is not None else ())
         background.call_soon(partial(client.feed, feed))
 
-    def admission(self) -> JobStatus | None:
+    def await_admission(self) -> JobStatus | None:
         """Wait for a part of the batch, or return None if the worker must stop. Raises `DatasetMismatch`."""
         while not self.planner.is_admitted:
             self.planner.feed.next(0, POLL_S)
@@ -85,7 +90,7 @@ class JobLink:
         feed.take([])
         feed.on_low()
 
-    def turn(self, ahead: int = 0, *, timed: bool = True, with_held: bool = False) -> Turn:
+    def next_turn(self, ahead: int = 0, *, timed: bool = True, with_held: bool = False) -> Turn:
         """End the previous step, which says nothing about the speed unless it was `timed`, and wait for the next."""
         planner = self.planner
         reserved = []
@@ -93,23 +98,34 @@ class JobLink:
             self._clock.discard()
         self._end_step()
         while not self._controls.stopped():
-            latest = self._controls.client.current
-            if latest and latest.has_model:  # A head start has its own spares.
-                self._spares.update(planner.status, latest.number)
+            incarnation = self._controls.client.current
+            if incarnation and incarnation.has_model:  # A head start has its own spares.
+                self._spares.update(planner.status, incarnation.number)
             if not planner.is_training:
                 self._reserved.clear()
-            while len(self._reserved) <= ahead and (items := planner.reserve(0 if self._reserved else POLL_S)):
-                self._reserved.append(items)
-                reserved.append(items)
+            reserved += self._reserve(ahead + 1)
             if self._reserved and not self._has_weights:
                 time.sleep(POLL_S)
             elif self._reserved:
                 size, boost = self._begin_step()
                 factors = [scaling.next(size, *planner.stride) for scaling in self.scalings]
-                return Turn(reserved, size, planner.done, planner.feed.held if with_held else [], boost, factors)
+                held = planner.feed.held if with_held else []
+                return Turn(reserved, size, planner.done, held, boost, factors)
             if self.is_trained or not self._wait(idle=planner.idle):
                 break
         return Turn([], 0, planner.done, [])
+
+    def _reserve(self, steps: int) -> list[Items]:
+        """Reserve up to so many steps, and return the new ones. It waits briefly only if none is reserved."""
+        new = []
+        while len(self._reserved) < steps:
+            timeout_s = 0 if self._reserved else POLL_S
+            items = self.planner.reserve(timeout_s)
+            if not items:
+                break
+            self._reserved.append(items)
+            new.append(items)
+        return new
 
     @property
     def _has_weights(self) -> bool:
@@ -131,7 +147,7 @@ class JobLink:
             for size, seconds in self._clock.read():
                 self.planner.sizes.record(size, seconds)
             self.planner.end(self._current, None)
-            self.planner.sizes.noise = self._tells_noise * noise_of(self.scalings)
+            self.planner.sizes.noise = noise_of(self.scalings) if self._reports_noise else 0.0
             self._vitals.capacity = self.planner.sizes.capacity
             self._current = None
 
@@ -147,9 +163,14 @@ class JobLink:
 
     # --- evaluation and the end ---------------------------------------------------------------------------
 
+    @property
+    def _has_head_start(self) -> bool:
+        incarnation = self._controls.client.current
+        return incarnation is not None and not incarnation.has_model
+
     def _await_model(self) -> None:
         """End a head start. Its steps may still be discarded, so no checkpoint or evaluation may depend on them."""
-        while (latest := self._controls.client.current) and not latest.has_model and not self._controls.stopped():
+        while self._has_head_start and not self._controls.stopped():
             self._controls.background.check()
             self._controls.await_data(False)
             time.sleep(POLL_S)
@@ -162,17 +183,17 @@ class JobLink:
         """
         self._await_model()
         controls = self._controls
-        deadline = time.monotonic() + MERGES_S
-        while (latest := controls.client.current) and latest.ledger.most_held():
+        deadline = time.monotonic() + MERGE_TIMEOUT_S
+        while (incarnation := controls.client.current) and incarnation.ledger.most_held():
             if controls.stopped() or controls.client.paused or time.monotonic() > deadline:
                 break
             controls.await_data(True)
             time.sleep(POLL_S)
         self._vitals.idle = False
         self._vitals.waiting_for_data = False
-        return latest is not None and not latest.ledger.most_held()
+        return incarnation is not None and not incarnation.ledger.most_held()
 
-    def pause(self, paused: bool) -> None:
+    def set_paused(self, paused: bool) -> None:
         """Keep an evaluation or a save out of the speed, and tell the run that this worker is not stuck."""
         self._await_model()
         self._vitals.evaluating = paused
@@ -207,8 +228,8 @@ class JobLink:
 
     def load(self, published: Any = None) -> None:
         """Load the final model, or the one of a `published` reference. Waits for a host that is restarting."""
-        claim = published and messages.Claim.model_validate(published)
-        deadline = time.monotonic() + RESULT_S
+        claim = messages.Claim.model_validate(published) if published else None
+        deadline = time.monotonic() + RESULT_TIMEOUT_S
         while True:
             try:
                 return self._controls.load_final(deadline - time.monotonic(), claim)
@@ -229,11 +250,11 @@ class JobLink:
         assert store is not None
         assert layout is not None
         weights = (store.initial(fragment.index) for fragment in layout.fragments)
-        return publish_fragments(connection, weights, 2 * RESULT_S).model_dump()
+        return publish_fragments(connection, weights, 2 * RESULT_TIMEOUT_S).model_dump()
 
     def load_best(self) -> str:
         """Load the run's best checkpoint. Returns "", or why that is not possible."""
-        deadline = time.monotonic() + RESULT_S
+        deadline = time.monotonic() + RESULT_TIMEOUT_S
         ask_at = 0.0
         while (status := self.planner.status) is None or not (status.best or status.no_best):
             stopped = self._controls.stopped()

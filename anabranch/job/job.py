@@ -144,9 +144,9 @@ class Job:
         Args:
             step: The step for which the evaluation was scheduled, which is the same on all workers.
         """
-        self._worker.begin_evaluation(whole("step", step, 0))
+        self._worker.evaluation.begin(whole("step", step, 0))
         with self._worker.paused():
-            yield partial(self._worker.report, step)
+            yield partial(self._worker.evaluation.report, step)
 
     def stop(self, reason: str = "early stopping") -> None:
         """Stop the job for all workers, and load the final model. Call it between steps.
@@ -164,7 +164,7 @@ class Job:
         Returns:
             Whether it was loaded. Otherwise the reason is logged.
         """
-        missing = self._worker.load_best()
+        missing = self._worker.result.load_best()
         if missing and is_rank_0():
             log.warning("the run's best checkpoint was not loaded (%s): use `anabranch export --best`", missing)
         elif not missing:

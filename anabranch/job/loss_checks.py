@@ -6,7 +6,7 @@ and `check` for each of them. A check is due
 - for a size of part, or a rare label, that the checks have not seen yet;
 - in each epoch, and at growing intervals, because a loss may gain a term later.
 
-Together the checks may take `SHARE` of the job's time. Only the first batch is compared whatever that costs.
+Together the checks may take `TIME_BUDGET` of the job's time. Only the first batch is compared whatever that costs.
 """
 
 from __future__ import annotations
@@ -27,25 +27,25 @@ from anabranch.identity.trials.independence import (
     Examples,
     FailsOnOneExample,
     LossComparison,
+    LossTrial,
     MustStayWhole,
-    Trial,
 )
 from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.sampling.examples import leaves
 from anabranch.workers.sampling.order import ORDERED, BatchOrder
 
-SHARE = 0.01
-LEAST_JOB_S = 50.0  # A shorter job gets the checks of this one, since starting the script takes longer than they do.
-FEW = 4  # parts of the first comparison, which is cheap enough to repeat with every seed
-FIRST_BATCHES = 3
-FIRST_INTERVAL = 8
-INTERVALS = 16  # The steps between two checks double from the first, up to a share of the job.
-MOST_VALUES = 16
-MOST_ELEMENTS = 4096  # of a tensor that is taken for labels or a mask
-SIGHTINGS = 2  # checks that must have had a label
+TIME_BUDGET = 0.01  # the share of the job's time that all checks may take
+MIN_JOB_S = 50.0  # A shorter job gets the checks of this one, since starting the script takes longer than they do.
+FIRST_PARTS = 4  # The first comparison has so few parts that it can be repeated with every seed.
+FIRST_BATCHES = 3  # Up to so many whole batches are compared before the job.
+FIRST_INTERVAL = 8  # steps before the next check. The interval doubles from here.
+MIN_LATER_CHECKS = 16  # The interval stops growing at the job's length divided by this.
+MAX_LABEL_VALUES = 16  # A tensor with more distinct values does not hold labels or a mask.
+MAX_LABEL_ELEMENTS = 4096  # A larger tensor is not searched for labels.
+CHECKS_PER_LABEL = 2  # So many checks must have had each label.
 
 
-class WholeBatchReason(NamedTuple):
+class LossVerdict(NamedTuple):
     """Why micro-batches must stay whole. The `reason` is empty if they need not."""
 
     reason: str
@@ -61,7 +61,7 @@ class LossChecks:
 
     def __init__(
         self,
-        trial: Trial,
+        trial: LossTrial,
         order: BatchOrder,
         steps: int,
         on_rank_0: Callable[[Callable[[], Any]], Any],
@@ -82,11 +82,11 @@ class LossChecks:
         self._first_step: int | None = None
         self._next_step = 0
 
-    def first_checks(self, least: int) -> WholeBatchReason:
+    def first_checks(self, least: int) -> LossVerdict:
         """Find out whether micro-batches can be divided into parts of `least` examples or more."""
-        refusal = self._on_all_ranks(partial(self._check_first, least))
+        verdict = self._on_all_ranks(partial(self._check_first, least))
         self.smallest_part = self._on_rank_0(lambda: self.smallest_part)
-        return refusal
+        return verdict
 
     def _check_first(self, least: int) -> None:
         micro = self._order.micro
@@ -101,7 +101,7 @@ class LossChecks:
                 self._try_few(comparison)
         sizes = _halves(micro, max(self.smallest_part, min(least, micro // 2)))
         for number in range(FIRST_BATCHES):
-            is_required = number == 0 and micro > FEW  # Otherwise the few examples were a whole batch.
+            is_required = number == 0 and micro > FIRST_PARTS  # Otherwise the few examples were a whole batch.
             if not is_required and not self._affords_more_at_first():
                 break
             with self._timed():
@@ -116,9 +116,10 @@ class LossChecks:
         """The smallest parts show an interaction most clearly."""
         items = self._order.first(ORDERED * self._order.micro)
         size = self.smallest_part
-        parts = max(2, min(FEW, self._order.micro // size))
+        parts = max(2, min(FIRST_PARTS, self._order.micro // size))
         count = parts * size
-        examples = Examples(self._trial.loader, [items[place * len(items) // count] for place in range(count)])
+        evenly_spread = [items[number * len(items) // count] for number in range(count)]
+        examples = Examples(self._trial.loader, evenly_spread)
         comparison.compare(examples, [size] * parts)
         if comparison.has_noise:
             for seed in range(1, len(QUANTILES)):
@@ -126,16 +127,16 @@ class LossChecks:
 
     def _affords_more_at_first(self) -> bool:
         """The job's time is still unknown, so it counts as a short one. Several ranks would not agree on the time."""
-        return rank_and_size()[1] == 1 and self._spent_s + self._last_s <= SHARE * LEAST_JOB_S / 2
+        return rank_and_size()[1] == 1 and self._spent_s + self._last_s <= TIME_BUDGET * MIN_JOB_S / 2
 
-    def _on_all_ranks(self, check: Callable[[], None]) -> WholeBatchReason:
+    def _on_all_ranks(self, check: Callable[[], None]) -> LossVerdict:
         """A sharded model needs every rank for its loss, but only the result of rank 0 counts."""
         found = ("", False)
         try:
             check()
-        except MustStayWhole as refusal:
-            found = (str(refusal), refusal.is_proven)
-        return WholeBatchReason(*self._on_rank_0(lambda: found))
+        except MustStayWhole as error:
+            found = (str(error), error.is_proven)
+        return LossVerdict(*self._on_rank_0(lambda: found))
 
     def begin_epoch(self) -> None:
         self._next_step = 0
@@ -150,7 +151,7 @@ class LossChecks:
         is_new = size not in self._sizes
         if step < self._next_step and not (is_new and batch is not None):
             return False
-        interval = min(step - self._first_step, self._steps // INTERVALS)
+        interval = min(step - self._first_step, self._steps // MIN_LATER_CHECKS)
         self._next_step = step + max(FIRST_INTERVAL, interval)
         return bool(self._on_rank_0(lambda: self._affords(step, is_urgent=is_new)))
 
@@ -158,13 +159,13 @@ class LossChecks:
         """The regular checks get half of the time at once, and the rest as the job goes on."""
         assert self._first_step is not None
         progress = (step - self._first_step) / max(1, self._steps - self._first_step)
-        job_s = (time.monotonic() - self._began_at) / max(progress, 1 / INTERVALS)
-        allowed_s = SHARE * max(job_s, LEAST_JOB_S)
+        job_s = (time.monotonic() - self._began_at) / max(progress, 1 / MIN_LATER_CHECKS)
+        allowed_s = TIME_BUDGET * max(job_s, MIN_JOB_S)
         if not is_urgent:
             allowed_s *= (1 + progress) / 2
         return self._spent_s + self._last_s <= allowed_s
 
-    def check(self, items: Sequence[Any], size: int) -> WholeBatchReason:
+    def check(self, items: Sequence[Any], size: int) -> LossVerdict:
         """Fill the `items` up to a micro-batch, and compare that with parts of this size."""
         count, rest = divmod(self._order.micro, size)
         sizes = [size] * count
@@ -209,30 +210,34 @@ class _Labels:
     """
 
     def __init__(self) -> None:
-        self._sightings: defaultdict[int, Counter[Any]] = defaultdict(Counter)  # by the tensor's place in the batch
-        self._varied: set[int] = set()
+        self._check_counts: defaultdict[int, Counter[Any]] = defaultdict(
+            Counter
+        )  # by the tensor's index in the batch
+        self._not_labels: set[int] = set()
 
     def note_checked(self, batch: Any) -> None:
-        for place, values in self._values(batch):
-            self._sightings[place].update(values)
+        for index, values in self._values(batch):
+            self._check_counts[index].update(values)
 
     def has_unchecked(self, batch: Any) -> bool:
-        counts = (self._sightings[place][value] for place, values in self._values(batch) for value in values)
-        return any(count < SIGHTINGS for count in counts)
+        for index, values in self._values(batch):
+            if any(self._check_counts[index][value] < CHECKS_PER_LABEL for value in values):
+                return True
+        return False
 
     def _values(self, batch: Any) -> Iterator[tuple[int, set[Any]]]:
         tensors = (leaf for leaf in leaves(batch) if isinstance(leaf, torch.Tensor))
-        for place, leaf in enumerate(tensors):
-            if place in self._varied or not _is_small_on_host(leaf):
+        for index, leaf in enumerate(tensors):
+            if index in self._not_labels or not _is_small_on_host(leaf):
                 continue
             values = set(np.unique(np.nan_to_num(leaf.detach().float().numpy(), nan=-1.0)).tolist())
-            if len(values.union(self._sightings[place])) > MOST_VALUES:
-                self._varied.add(place)
+            if len(values.union(self._check_counts[index])) > MAX_LABEL_VALUES:
+                self._not_labels.add(index)
             else:
-                yield place, values
+                yield index, values
 
 
 def _is_small_on_host(leaf: Any) -> bool:
     if type(leaf) is not torch.Tensor or not leaf.is_cpu or leaf.layout != torch.strided:
         return False
-    return not leaf.is_nested and not leaf.is_complex() and leaf.numel() <= MOST_ELEMENTS
+    return not leaf.is_nested and not leaf.is_complex() and leaf.numel() <= MAX_LABEL_ELEMENTS

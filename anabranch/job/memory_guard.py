@@ -24,19 +24,20 @@ from anabranch.workers.sampling.examples import leaves
 T = TypeVar("T")
 
 FACT = "worker that carries the state"
-TRACES = 3  # for each tensor, since a step may begin a sequence and so not read its memory
+MAX_TRACES = 3  # for each tensor, since a step may begin a sequence and so not read its memory
 
 
 class GuardedWorker(Protocol):
     """The part of `JobWorker` that a guard needs."""
 
     script: Script
-    complete: bool
 
+    @property
+    def complete(self) -> bool: ...
     def known(self, key: str) -> Any: ...
     def agree(self, key: str, value: Any) -> Any: ...
-    def has_company(self) -> bool: ...
-    def ignore_time(self) -> None: ...
+    def has_other_workers(self) -> bool: ...
+    def discard_step_time(self) -> None: ...
     def on_rank_0(self, work: Callable[[], T]) -> T: ...
 
 
@@ -56,7 +57,7 @@ def may_carry_state(worker: GuardedWorker) -> bool:
 
 def claim_job(worker: GuardedWorker, name: str, where: str = "") -> None:
     """Stop this worker, unless it is the first to call this or the only one. `where` names the state."""
-    if worker.agree(FACT, name) != name and worker.has_company():
+    if worker.agree(FACT, name) != name and worker.has_other_workers():
         refuse(
             f"the script carries a recurrent state{where} from one batch to the next, which needs consecutive "
             "batches, so the job continues on one worker. Launch it on one machine only. To share it, make the "
@@ -83,7 +84,7 @@ class MemoryGuard:
         self._memories: list[str] = []
         may_carry = may_carry_state(worker)
         # The override also helps a script that cannot run without compilation.
-        self._is_looking = may_carry and not worker.on_rank_0(lambda: allowed(False))
+        self._is_searching = may_carry and not worker.on_rank_0(lambda: allowed(False))
         stack.callback(self.stop_tracing)
         if may_carry and worker.known(FACT) is not None:
             claim_job(worker, name)
@@ -91,7 +92,7 @@ class MemoryGuard:
     def begin_step(self, batches: list[Any]) -> None:
         step = self._steps
         self._steps += 1
-        if not self._is_looking or not (_is_traced(step) or _is_traced(step + 1)):
+        if not self._is_searching or not (_is_traced(step) or _is_traced(step + 1)):
             return
         kept = self._kept()
         if self._versions is not None and _is_traced(step):
@@ -101,10 +102,10 @@ class MemoryGuard:
     def end_step(self) -> None:
         """Call this as late as possible, since a script may store its memory after the optimizer's step."""
         self.stop_tracing()
-        if self._is_looking and _is_traced(self._steps - 1):
+        if self._is_searching and _is_traced(self._steps - 1):
             memories = self._worker.on_rank_0(lambda: self._memories)
             if memories:
-                self._is_looking = False
+                self._is_searching = False
                 claim_job(self._worker, self._name, f" in `{memories[0]}`")
 
     def stop_tracing(self) -> None:
@@ -119,10 +120,10 @@ class MemoryGuard:
         return kept_tensors(self._model, self._worker.script.holds.get("the trainer"))
 
     def _trace(self, kept: Kept, changed: set[str], batches: list[Any]) -> None:
-        if self._dataflow is not None or all(self._traces[name] >= TRACES for name in changed):
+        if self._dataflow is not None or all(self._traces[name] >= MAX_TRACES for name in changed):
             return
         self._traces.update(changed)
-        self._worker.ignore_time()
+        self._worker.discard_step_time()
         tensors = [leaf for leaf in leaves(batches) if isinstance(leaf, torch.Tensor)]
         self._dataflow = Dataflow(kept, changed, tensors).__enter__()  # type: ignore[no-untyped-call]
         # A compiled graph would hide its operations, and would be compiled again for the mode.

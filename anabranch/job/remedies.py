@@ -18,7 +18,7 @@ from anabranch.workers.model.devices import is_out_of_memory
 class Suspects:
     """How the current step differs from the script alone."""
 
-    new_shape: int = 0  # examples per rank, in the first step of a divided micro-batch of that size
+    new_batch_size: int = 0  # examples per rank, in the first step of a divided micro-batch of that size
     holds_memory: bool = False
     shares_folder: bool = False  # A plain loop may be saving at the same time as another worker.
 
@@ -26,7 +26,9 @@ class Suspects:
         if not isinstance(error, Exception) or isinstance(error, AnabranchError):
             return ""
         if is_out_of_memory(error):
-            return self.holds_memory * (
+            if not self.holds_memory:
+                return ""
+            return (
                 "anabranch: this worker kept its base weights on the device, because earlier steps had left room "
                 "for them. Launch it with --offload-base"
             )
@@ -35,10 +37,12 @@ class Suspects:
                 "anabranch: another worker may have written to the same folder at the same time. If the folder is "
                 "shared, put the lines that save under `if job.is_writer:`"
             )
-        return bool(self.new_shape) * (
-            f"anabranch: this was the script's first micro-batch of {self.new_shape} examples. If it needs a fixed "
-            "size, start the host with --set job.micro_batch=keep, or do not pass divisible=True"
-        )
+        if self.new_batch_size:
+            return (
+                f"anabranch: this was the script's first micro-batch of {self.new_batch_size} examples. If it needs "
+                "a fixed size, start the host with --set job.micro_batch=keep, or do not pass divisible=True"
+            )
+        return ""
 
 
 _latest = [Suspects()]

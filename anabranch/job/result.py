@@ -1,7 +1,4 @@
-"""The weights with which a finished job's workers end: the final model, the best one, or the script's own average.
-
-It runs in the training thread of rank 0.
-"""
+"""The weights with which a finished job's workers end: the final model, the best one, or the script's own average."""
 
 from __future__ import annotations
 
@@ -10,59 +7,94 @@ from typing import Any
 
 import torch
 
-from anabranch.job.facts import JobFacts
-from anabranch.job.host_client import JobLink
+from anabranch.job.rank_zero import RankZero
 from anabranch.workers.model.tensors import local
 
 log = logging.getLogger("anabranch.worker")
 
-AVERAGE_S = 30.0  # that a worker waits for another's average, if it has missed the whole job
-MISSED = 0.1  # the share of the job that an average may lack without a warning
+AVERAGE_WAIT_S = 30.0  # A worker that has missed the whole job waits this long for another worker's average.
+MAX_MISSED_SHARE = 0.1  # An average that lacks more of the job causes a warning.
+_AVERAGE_FACT = "averaged model"
 
 
-class Result:
-    def __init__(self, model: torch.nn.Module, link: JobLink | None, facts: JobFacts) -> None:
-        """Without a `link` the run has stopped, and the model has its final weights already."""
+class JobResult:
+    """A front end reaches it as `worker.result`, and makes the same calls on all ranks.
+
+    `JobWorker.finish` loads the final model first. A trainer may then call `load_best`, go back with `load_final`,
+    and call `share_average` after its last hooks.
+
+    Attributes:
+        is_loaded: Whether the job has ended for this script, so that the model has had its final weights.
+    """
+
+    def __init__(self, model: torch.nn.Module, total_steps: int, rank_zero: RankZero) -> None:
         self._model = model
-        self._link = link
-        self._facts = facts
-        self._average: Any = None  # the reference to it, once it has replaced the final model
-        self._loaded: list[str] = []  # the checksum of the weights that were loaded last
+        self._total_steps = total_steps
+        self._rank_zero = rank_zero
+        self._client = rank_zero.client  # None if the run had stopped, and the session has loaded the final model
+        self._average: Any = None  # the reference to the common average, once it has replaced the final model
+        self._loaded_checksum: list[str] = []
+        self._max_missed_steps = 0
+        self.is_loaded = False
+
+    def note_missed_steps(self, count: int) -> None:
+        """Other workers have trained so many steps in a row, which this script's average therefore lacks."""
+        self._max_missed_steps = max(self._max_missed_steps, count)
 
     def load_final(self) -> None:
-        if self._link is not None:
-            self._link.load(self._average)
-        self._loaded = self._checksum()
+        self._rank_zero.run(self._load_final)
+        self.is_loaded = True
+
+    def _load_final(self) -> None:
+        if self._client is not None:
+            self._client.load(self._average)
+        self._loaded_checksum = self._checksum()
 
     def load_best(self) -> str:
-        """Returns "", or why the run's best checkpoint cannot be loaded."""
-        if self._link is None:
-            missing = "the run has stopped"
-        else:
-            missing = self._link.load_best()
-        self._loaded = self._loaded if missing else self._checksum()
-        return missing
+        """Load the run's best checkpoint. Returns "", or why that is not possible."""
+        if not self.is_loaded:
+            return "the job is not finished"
+        return self._rank_zero.run(self._load_best)
 
-    def share_average(self, missed: float, *, is_last_chance: bool) -> None:
+    def _load_best(self) -> str:
+        if self._client is None:
+            return "the run has stopped"
+        problem = self._client.load_best()
+        if not problem:
+            self._loaded_checksum = self._checksum()
+        return problem
+
+    def load_published(self, reference: Any) -> None:
+        """Load weights that another worker has uploaded."""
+        self._rank_zero.with_client(lambda client: client.load(reference))
+
+    def share_average(self, *, is_last_chance: bool = False) -> None:
         """If the script has replaced the loaded weights, as by their average, give all workers one worker's.
 
-        `missed` is the longest share of the job that this worker has not seen. It waits in proportion, so that
-        the best average comes first.
+        At its last chance, a script that has replaced nothing also takes the average of a script that has.
         """
-        is_changed = self._checksum() != self._loaded
-        if not is_changed and (self._average or not is_last_chance or not self._facts.known("averaged model")):
-            return
-        if self._link is None or not self._facts.are_shared or not self._link.can_publish or self._average:
+        self._rank_zero.run(lambda: self._share_average(is_last_chance=is_last_chance))
+
+    def _share_average(self, *, is_last_chance: bool) -> None:
+        facts = self._rank_zero.facts
+        if self._checksum() == self._loaded_checksum:
+            lacks_an_average = not self._average and is_last_chance and facts.known(_AVERAGE_FACT)
+            if not lacks_an_average:
+                return
+        if self._client is None or not facts.are_shared or not self._client.can_publish or self._average:
             log.warning("the script has changed the final weights, and the run cannot give them to the other workers")
             return
-        average = self._await_better("averaged model", missed)
-        self._average = average or self._facts.agree("averaged model", self._link.publish())
-        self.load_final()
+        average = self._await_better_average()
+        self._average = average or facts.agree(_AVERAGE_FACT, self._client.publish())
+        self._load_final()
 
-    def _await_better(self, key: str, missed: float) -> Any:
-        average = self._facts.awaited(key, AVERAGE_S * missed)
-        if not average and missed > MISSED:
-            log.warning("the averaged weights lack %.0f %% of the job, which other workers trained", 100 * missed)
+    def _await_better_average(self) -> Any:
+        """Each worker waits in proportion to what it has missed, so that the best average comes first."""
+        missed_share = self._max_missed_steps / self._total_steps
+        average = self._rank_zero.facts.awaited(_AVERAGE_FACT, AVERAGE_WAIT_S * missed_share)
+        if not average and missed_share > MAX_MISSED_SHARE:
+            percent = 100 * missed_share
+            log.warning("the averaged weights lack %.0f %% of the job, which other workers trained", percent)
         return average
 
     def _checksum(self) -> list[str]:

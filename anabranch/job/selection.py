@@ -12,7 +12,7 @@ import time
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 from weakref import WeakKeyDictionary
 
 import torch
@@ -31,7 +31,7 @@ from anabranch.job.history import NO_HOST, JobHistory
 from anabranch.launch.hook.options import LaunchOptions, launched, member_name, note_start
 from anabranch.queue.client.connection import connect, plainly
 from anabranch.queue.client.retries import REPLY_S, STALL
-from anabranch.queue.client.server_errors import NO_ANSWER, out_of_reach, words
+from anabranch.queue.client.server_errors import is_unanswered, out_of_reach
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 from anabranch.queue.client.visits import Visitor, read_notice
 from anabranch.queue.protocol.host import REPEAT_S, Answer, AssignmentRequest, Outline, Visit
@@ -50,25 +50,40 @@ from anabranch.workers.session.participation import Participation
 
 log = logging.getLogger("anabranch.worker")
 
-QUIET_S = 5.0  # for which a script waits without a message
+SILENT_WAIT_S = 5.0  # A script waits this long before it says why.
 FIRST_POLL_S = 0.01
-LAST_POLL_S = 0.25
-ANSWER_S = 60.0  # that a host may need at least, as to store the previous job
+MAX_POLL_S = 0.25
+POLL_BACKOFF = 1.3
+MIN_ANSWER_WAIT_S = 60.0  # A host that has answered once may need this long, as to store the previous job.
 
 
 @dataclass
-class Choice:
-    """How a script came to its job. Only rank 0 knows."""
+class JobChoice:
+    """How a script came to its job. Only rank 0 knows that.
 
-    is_forced: bool  # The user has overruled the comparison.
-    sealer: Sealer | None = None  # of its outline
-    has_compared: bool = False  # The host has.
-    stream: StreamSource | None = None  # whose first batches were read for the outline
+    Attributes:
+        is_forced: Whether the user has overruled the comparison of the script with the job.
+        sealer: Holds the script's outline in the form in which it may leave this machine.
+        has_compared: Whether the host has compared that outline with the job's.
+        stream: The script's stream, if its first batches were read for the outline.
+    """
+
+    is_forced: bool
+    sealer: Sealer | None = None
+    has_compared: bool = False
+    stream: StreamSource | None = None
+
+
+class _Assignment(NamedTuple):
+    """The run that holds the script's job, and this worker's name in it."""
+
+    url: RunUrl
+    name: str
 
 
 _histories: dict[tuple[str, str], JobHistory] = {}  # by server and run
 _latest = [JobHistory()]
-_choices: WeakKeyDictionary[Participation, Choice] = WeakKeyDictionary()
+_choices: WeakKeyDictionary[Participation, JobChoice] = WeakKeyDictionary()
 
 
 def join_job(
@@ -76,17 +91,18 @@ def join_job(
 ) -> Participation:
     """Like `join`, for the job that the host assigns to this script. Waits while another job is running."""
     keep_warnings_apart()
-    choice = Choice(allowed(options.get("allow_differences", False)))
+    choice = JobChoice(allowed(options.get("allow_differences", False)))
     # The default group may be NCCL's, which times out and uses a GPU that the script may not have chosen.
     ranks = Ranks(None) if rank_and_size()[1] > 1 else None
-    answer: tuple[RunUrl, str] | AnabranchError | None = None
+    answer: _Assignment | AnabranchError | None = None
     launch = launched()
     if launch is not None and launch.dry_run:
-        _show_and_end(launch, script, model, optimizer, options.get("processor"))
+        _show_outline_and_exit(launch, script, model, optimizer, options.get("processor"))
     try:
         if is_rank_0():
-            asking = _Asking(url, options.get("name"), choice)
-            answer = asking.ask(outline_of(script, model, optimizers_of(optimizer), _first_batches(script, choice)))
+            inquiry = _HostInquiry(url, options.get("name"), choice)
+            outline = outline_of(script, model, optimizers_of(optimizer), _first_batches(script, choice))
+            answer = inquiry.ask(outline)
     except AnabranchError as error:  # The other ranks must hear of it.
         answer = error
     answer = answer if ranks is None else ranks.broadcast_object(answer)
@@ -94,19 +110,19 @@ def join_job(
         raise answer
     assert answer is not None
     # The collectives of further ranks could time out while an evaluation waits for the upload.
-    options |= {"name": answer[1], "head_start": ranks is None}
-    session = start_session(answer[0], model, optimizer, **options)
+    options |= {"name": answer.name, "head_start": ranks is None}
+    session = start_session(answer.url, model, optimizer, **options)
     _choices[session] = choice
     return session
 
 
-def _show_and_end(
+def _show_outline_and_exit(
     launch: LaunchOptions, script: Script, model: torch.nn.Module, optimizer: Optimizers, processor: object
 ) -> NoReturn:
     """The status is not 0, so that a shell script does not go on as if the model were trained."""
     note_start()
     if is_rank_0():
-        outline = outline_of(script, model, optimizers_of(optimizer), _first_batches(script, Choice(False)))
+        outline = outline_of(script, model, optimizers_of(optimizer), _first_batches(script, JobChoice(False)))
         description = full_description(Selection(model), processor)
         print(report(outline, Sealer(outline, users_key()), description, is_loop="the loop" in script.holds))  # noqa: T201
         Path(f"{launch.started}.shown").touch()
@@ -115,9 +131,9 @@ def _show_and_end(
     raise SystemExit(UNFINISHED)
 
 
-def choice_of(session: Participation) -> Choice:
+def choice_of(session: Participation) -> JobChoice:
     """A loop over `anabranch.Job` has joined without asking the host."""
-    return _choices.pop(session, None) or Choice(allowed(False))
+    return _choices.pop(session, None) or JobChoice(allowed(False))
 
 
 def forget_jobs() -> None:
@@ -129,7 +145,7 @@ def note_finish() -> None:
     _latest[0].note_finish()
 
 
-def _first_batches(script: Script, choice: Choice) -> list[Any]:
+def _first_batches(script: Script, choice: JobChoice) -> list[Any]:
     """Ranks read a stream together and a site seeds its own, so theirs are opened only after joining."""
     loader = plain_loader(script.loader)
     if not is_stream(loader) or script.own_data or rank_and_size()[1] > 1:
@@ -140,28 +156,34 @@ def _first_batches(script: Script, choice: Choice) -> list[Any]:
     return choice.stream.open(script.order_seed, script.accumulation)
 
 
-class _Asking:
-    def __init__(self, url: str | RunUrl | None, name: str | None, choice: Choice) -> None:
-        url = url if isinstance(url, RunUrl) else RunUrl.parse(url or os.environ.get(URL_VARIABLE, ""))
+class _HostInquiry:
+    """Asks the host for a script's job, and repeats the question for as long as the host lets the script wait."""
+
+    def __init__(self, url: str | RunUrl | None, name: str | None, choice: JobChoice) -> None:
+        if not isinstance(url, RunUrl):
+            url = RunUrl.parse(url or os.environ.get(URL_VARIABLE, ""))
         self._url = url
         self._launch = launched() or LaunchOptions("")
         self._choice = choice
-        self._ending = threading.Event()
-        history = _histories.setdefault((url.server, url.run), JobHistory())
-        self._history = history
-        _latest[0] = history
-        history.name = history.name or name_for(url, member_name(None))
-        self._name = name_for(url, member_name(name)) if name else history.name
-        self._said = ""
+        self._cancelled = threading.Event()
+        self._history = _histories.setdefault((url.server, url.run), JobHistory())
+        _latest[0] = self._history
+        if not self._history.name:
+            self._history.name = name_for(url, member_name(None))
+        if name:
+            self._name = name_for(url, member_name(name))
+        else:
+            self._name = self._history.name
+        self._shown_problem = ""
         self._has_host = False
 
-    def ask(self, outline: Outline) -> tuple[RunUrl, str]:
+    def ask(self, outline: Outline) -> _Assignment:
         """Ask from another thread, because this one may have an event loop already, as in a notebook."""
         request = self._request(outline)
         assert self._choice.sealer is not None
-        self._plain = outline
+        self._unsealed_outline = outline
         self._revealed = self._choice.sealer.revealed
-        chosen: queue.Queue[tuple[RunUrl, str] | BaseException] = queue.Queue()
+        chosen: queue.Queue[_Assignment | BaseException] = queue.Queue()
 
         def choose() -> None:
             try:
@@ -177,15 +199,18 @@ class _Asking:
                 raise answer
             return answer
         finally:
-            self._ending.set()
+            self._cancelled.set()
             thread.join(REPEAT_S)
 
     def _request(self, outline: Outline) -> AssignmentRequest:
         choice = self._choice
         joined, finished = self._history.of_launch()
-        job = 0 if finished or self._history.joined else self._launch.job
+        job = 0
+        if not finished and not self._history.joined:  # --job applies only to a launch's first training.
+            job = self._launch.job
         allows = choice.is_forced
-        choice.is_forced |= bool(job)
+        if job:
+            choice.is_forced = True
         stage = {"after": self._history.finished, "follows": joined[-1] if joined else 0}
         choice.sealer = Sealer(outline.model_copy(update=stage), users_key())
         choice.sealer.learn(text for text in names_in(script_file()).literals if text.startswith("--"))
@@ -201,7 +226,7 @@ class _Asking:
             allows_differences=allows,
         )
 
-    async def _choose(self, request: AssignmentRequest) -> tuple[RunUrl, str]:
+    async def _choose(self, request: AssignmentRequest) -> _Assignment:
         visit = Visit(launch=self._launch.id, machine=socket.gethostname(), request=request)
         async with aclosing(connect(self._url, name="anabranch-script", retries=0)) as redis:
             visitor = Visitor(redis, Keys(self._url.run), self._name, visit)
@@ -217,30 +242,30 @@ class _Asking:
                     "the program trains a second time, but this run's synchronizer serves only one job: host the run "
                     "with `anabranch up`, or launch each stage in its own run"
                 )
-            self._history.note_join(NO_HOST, self._plain)
-            return self._url, self._name
-        says = self._words(answer)
+            self._history.note_join(NO_HOST, self._unsealed_outline)
+            return _Assignment(self._url, self._name)
+        message = self._message_of(answer)
         if answer.verdict == "refuse":
-            raise UsageError(says)
-        if says and answer.warns:
-            log.warning("anabranch: %s", says)
-        elif says:
-            show(says)
-        self._history.note_join(answer.job, self._plain)
+            raise UsageError(message)
+        if message and answer.warns:
+            log.warning("anabranch: %s", message)
+        elif message:
+            show(message)
+        self._history.note_join(answer.job, self._unsealed_outline)
         self._choice.has_compared = answer.has_compared
-        return replace(self._url, run=answer.run), self._name
+        return _Assignment(replace(self._url, run=answer.run), self._name)
 
-    def _words(self, answer: Answer) -> str:
+    def _message_of(self, answer: Answer) -> str:
         return self._revealed(answer.says_with_aliases or answer.says)
 
     async def _await_answer(self, redis: Any, visitor: Visitor) -> Answer | None:
         """Return the final answer, or None if the run has no host."""
         repeat_at = 0.0
         poll_s = FIRST_POLL_S
-        heard_at = time.monotonic()
+        answered_at = time.monotonic()
         wait_s = self._launch.wait_s
-        began = heard_at
-        while not self._ending.is_set():
+        began = answered_at
+        while not self._cancelled.is_set():
             problem = "the host does not answer"
             try:
                 async with asyncio.timeout(REPLY_S):
@@ -251,21 +276,22 @@ class _Asking:
                         await visitor.repeat()
                         repeat_at = time.monotonic() + REPEAT_S
                     answer = await visitor.answer()
-                wait_s = max(self._launch.wait_s, ANSWER_S)
+                wait_s = max(self._launch.wait_s, MIN_ANSWER_WAIT_S)
                 if answer is not None and answer.verdict != "wait":
                     return answer
                 if answer is not None:
-                    problem, heard_at = self._words(answer), time.monotonic()
+                    problem = self._message_of(answer)
+                    answered_at = time.monotonic()
             except (CommandRefused, *STALL) as error:
-                if isinstance(error, CommandRefused) or words(error) != NO_ANSWER:
+                if isinstance(error, CommandRefused) or not is_unanswered(error):
                     raise
                 problem = f"{self._url.redacted}: {out_of_reach(error)}"
                 repeat_at = 0.0
-            if time.monotonic() - heard_at >= wait_s:
+            if time.monotonic() - answered_at >= wait_s:
                 raise ServerUnreachable(f"{problem.rstrip('.')}. Gave up after {wait_s:g} s (--wait-s)")
-            if problem != self._said and time.monotonic() - began > QUIET_S:
+            if problem != self._shown_problem and time.monotonic() - began > SILENT_WAIT_S:
                 show(f"waiting: {problem}")
-                self._said = problem
-            poll_s = min(1.3 * poll_s, LAST_POLL_S)
+                self._shown_problem = problem
+            poll_s = min(POLL_BACKOFF * poll_s, MAX_POLL_S)
             await asyncio.sleep(poll_s)
         raise MemberRefused("the script has stopped waiting for its job")

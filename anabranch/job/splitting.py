@@ -15,37 +15,48 @@ from anabranch.workers.member.steps.step_sizes import StepSizes
 from anabranch.workers.sampling.groups import Groups
 from anabranch.workers.sampling.sources import BatchSource
 
-BATCH_NORM_LEAST = 16  # examples per rank. Statistics of fewer are too noisy (Wu and He 2018, Group Normalization).
+# The statistics of fewer examples per rank are too noisy (Wu and He 2018, Group Normalization).
+MIN_BATCH_NORM_EXAMPLES = 16
 
 
 @dataclass(frozen=True)
 class Splitting:
-    """All sizes are items per step, summed over the ranks."""
+    """The sizes that a worker's part of a batch may have. All are items per step, summed over the ranks.
+
+    Attributes:
+        least: The smallest part.
+        most: The largest part.
+        grain: Every part is a multiple of this.
+        micro: The script's micro-batch.
+        why: The reason for a limit that the script's batch size does not explain.
+        checks: The checks of the loss that must go on while micro-batches are divided.
+    """
 
     least: int
     most: int
     grain: int
     micro: int
-    why: str = ""  # the reason for a limit that the script's batch size does not explain
-    checks: LossChecks | None = None  # that must go on while micro-batches are divided
+    why: str = ""
+    checks: LossChecks | None = None
 
     def sizes(self) -> StepSizes:
         return StepSizes(self.least, self.most, self.grain, max(self.micro, self.least))
 
     def describe(self, recipe: JobRecipe, unit: str, others: int) -> str:
         """Return the start-up message: the job, and how much further machines would help."""
-        if recipe.batch == 1:
-            count = f"one {unit}"
-        else:
-            count = f"{recipe.batch:,} {unit}{'es' * unit.endswith('h') or 's'}"
         if unit == "example":
             batch = f"with a batch of {recipe.batch:,}"
+        elif recipe.batch == 1:
+            batch = f"of one {unit}"
+        elif unit.endswith("h"):
+            batch = f"of {recipe.batch:,} {unit}es"
         else:
-            batch = f"of {count}"
-        if others:
-            company = f", together with {others} other worker{'s' * (others != 1)}"
-        else:
-            company = ""
+            batch = f"of {recipe.batch:,} {unit}s"
+        company = ""
+        if others == 1:
+            company = ", together with 1 other worker"
+        elif others:
+            company = f", together with {others} other workers"
         useful = recipe.batch // self.least
         why = f" ({self.why})" if self.why else ""
         if useful > 1:
@@ -60,17 +71,15 @@ class Splitting:
         return f"training a job of {recipe.steps:,} steps {batch}{company}. {gain}"
 
 
-def by_groups(groups: Groups, setting: str) -> Splitting:
+def split_by_groups(groups: Groups, setting: str) -> Splitting:
     """Divide a step's generations always, and their prompts unless `job.micro_batch` keeps them together."""
     prompts = groups.batch // groups.per_step
     if setting == "keep":
-        grain, why = (prompts, 'job.micro_batch is "keep"')
-    else:
-        grain, why = (groups.grain, groups.why)
-    return Splitting(grain, groups.batch, grain, prompts, why)
+        return Splitting(prompts, groups.batch, prompts, prompts, 'job.micro_batch is "keep"')
+    return Splitting(groups.grain, groups.batch, groups.grain, prompts, groups.why)
 
 
-def choose(
+def choose_splitting(
     source: BatchSource,
     batch: int,
     model: torch.nn.Module,
@@ -94,15 +103,11 @@ def choose(
         return Splitting(micro, batch, micro, micro, 'job.micro_batch is "keep"')
     if setting == "divide":
         return Splitting(ranks, batch, ranks, micro)
-    normalizes = any(isinstance(module, _BatchNorm) for module in model.modules())
-    if normalizes:
-        least = min(micro, BATCH_NORM_LEAST * ranks)
-    else:
-        least = ranks
-    if normalizes:
+    least = ranks
+    why = ""
+    if any(isinstance(module, _BatchNorm) for module in model.modules()):
+        least = min(micro, MIN_BATCH_NORM_EXAMPLES * ranks)
         why = f"BatchNorm needs {least} examples at a time"
-    else:
-        why = ""
     if least == micro:
         return Splitting(micro, batch, micro, micro, why)
     obstacle = _obstacle(divisible, least // ranks)
@@ -117,6 +122,7 @@ def choose(
 
 
 def _obstacle(divisible: bool | Callable[[], bool] | LossChecks, least: int) -> str:
+    """Return why micro-batches must stay whole, or ""."""
     advice = "if your loss is a plain mean over examples, {} allows a finer split"
     by_setting = advice.format('job.micro_batch = "divide"')
     if isinstance(divisible, LossChecks):

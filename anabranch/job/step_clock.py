@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-UNREAD = 256  # steps by which the host may be ahead of the device before later ones go untimed
+MAX_UNREAD_STEPS = 256  # steps by which the host may be ahead of the device before later ones go untimed
 
 
 class _HostEvent:
@@ -28,10 +28,14 @@ class _HostEvent:
 
 
 class StepClock:
+    """Call `begin` and `end` around each step, and `read` at any later time."""
+
     def __init__(self, accelerators: Iterable[torch.device]) -> None:
         self._modules: dict[torch.device, Any] = {device: torch.get_device_module(device) for device in accelerators}
         # Reading the time between two events of MPS waits for the device.
-        self._has_events = all(hasattr(module, "Event") and on.type != "mps" for on, module in self._modules.items())
+        self._has_events = all(
+            hasattr(module, "Event") and device.type != "mps" for device, module in self._modules.items()
+        )
         self._began: list[Any] | None = None
         self._is_compared = False
         self._unread: deque[tuple[int, list[Any], list[Any]]] = deque()
@@ -40,7 +44,7 @@ class StepClock:
         """A device without events is waited for if the step `is_compared` with one of another size. Otherwise the
         host's clock is right on average."""
         self._is_compared = is_compared
-        self._began = self._mark() if len(self._unread) < UNREAD else None
+        self._began = self._mark() if len(self._unread) < MAX_UNREAD_STEPS else None
 
     def discard(self) -> None:
         """Leave the current step untimed."""
@@ -68,6 +72,8 @@ class StepClock:
 
 def _recorded(module: Any, device: torch.device) -> Any:
     event = module.Event(enable_timing=True)
-    # The model's device need not be the current one.
-    event.record(*([module.current_stream(device)] if hasattr(module, "current_stream") else []))
+    if hasattr(module, "current_stream"):  # The model's device need not be the current one.
+        event.record(module.current_stream(device))
+    else:
+        event.record()
     return event

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
-from anabranch.job.host_client import JobLink
+from anabranch.job.host_client import HostClient
 from anabranch.queue.protocol.messages import JobRecipe
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.member.steps.step_sizes import StepSizes
@@ -22,16 +22,16 @@ class TaskJob:
             sizes = StepSizes(1, batch, 1, 1)
         else:
             sizes = StepSizes(fixed, fixed, fixed, fixed)
-        link = partial(JobLink, items=len(shards), fingerprint=shards.fingerprint, own_data=False)
-        self._link = session._on_rank_0(lambda controls: link(controls, JobRecipe(steps=0, batch=batch), sizes))
+        connect = partial(HostClient, items=len(shards), fingerprint=shards.fingerprint, own_data=False)
+        self._client = session._on_rank_0(lambda controls: connect(controls, JobRecipe(steps=0, batch=batch), sizes))
 
     @property
     def epochs(self) -> float:
         """The epochs that the whole run has trained, whether or not they are merged yet."""
-        return self._link.planner.done / len(self._shards)
+        return self._client.planner.done / len(self._shards)
 
     def batches(self) -> Iterator[Any]:
         with self._session.notice.heeded():
-            while (turn := self._link.turn()).size:
+            while (turn := self._client.next_turn()).size:
                 [items] = turn.reserved
                 yield self._shards.batch(items.indices, items.epoch)

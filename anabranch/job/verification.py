@@ -21,7 +21,7 @@ from anabranch.identity.machine import short_digest
 from anabranch.identity.outline import outline_of
 from anabranch.identity.script import Script
 from anabranch.job.facts import JobFacts
-from anabranch.job.selection import Choice
+from anabranch.job.selection import JobChoice
 from anabranch.launch.hook.options import launched
 from anabranch.queue.protocol.host import VISIT_BYTES, Outline
 from anabranch.queue.protocol.messages import FACT_LIMIT, JobRecipe, JobStatus
@@ -37,7 +37,7 @@ _PART_BYTES = FACT_LIMIT // 2
 def check_joined(
     session: Participation,
     script: Script,
-    choice: Choice,
+    choice: JobChoice,
     facts: JobFacts,
     own: JobRecipe,
     job: JobStatus,
@@ -52,12 +52,15 @@ def check_joined(
     if sealer is None and launched() is not None:  # The model has the run's weights by now.
         outline = outline_of(script, session._model, session._optimizers)
         sealer = Sealer(outline.model_copy(update={"trained": {}, "frozen": {}, "weights": ""}), users_key())
+    of_data = [difference for difference in found if difference.aspect == "data"]
     if choice.has_compared:
-        found = [difference for difference in found if difference.aspect == "data"]
-    elif sealer is not None and (first_outline := _agree(facts, sealer.outline)) is not None:
-        whole = differences(sealer.outline, sealed(first_outline), "the job")
-        found = [difference for difference in found if difference.aspect == "data"]
-        found += [replace(difference, text=sealer.revealed(difference.text)) for difference in whole]
+        found = of_data
+    elif sealer is not None:
+        first_outline = _agree_on_outline(facts, sealer.outline)
+        if first_outline is not None:
+            found = of_data
+            for difference in differences(sealer.outline, sealed(first_outline), "the job"):
+                found.append(replace(difference, text=sealer.revealed(difference.text)))
     judge(decisive(found), strict=script.strict, forced=choice.is_forced, finished=job.stage == "trained")
 
 
@@ -81,8 +84,9 @@ def _descriptions(facts: JobFacts, data: Mapping[str, Any]) -> tuple[Mapping[str
     """Return this worker's description of its data and the first worker's, in a form that can be compared."""
     if not data:
         return {}, {}
-    # The ranks of a worker may each read a shard of a stream.
-    ranks = f" on {rank_and_size()[1]} ranks" * ("stream" in data)
+    ranks = ""
+    if "stream" in data:  # The ranks of a worker may each read a shard of a stream.
+        ranks = f" on {rank_and_size()[1]} ranks"
     key = script_key()
     unsealed = facts.known(f"data{ranks}")
     if unsealed is not None:  # An earlier release has stored it.
@@ -117,16 +121,20 @@ def judge(found: list[ScriptDifference], *, strict: bool, forced: bool, finished
     else:
         way = "A job is one experiment"
     advice = f"{way}: start a new run (`anabranch up --dir NEW`)"
-    advice += ", or the next job with `anabranch launch --again`" * strict
+    if strict:
+        advice += ", or the next job with `anabranch launch --again`"
     if "data" in aspects:
-        raise DatasetMismatch(f"{problem}. {remedy(found)}" + f". {advice}" * (finished or strict))
+        message = f"{problem}. {remedy(found)}"
+        if finished or strict:
+            message += f". {advice}"
+        raise DatasetMismatch(message)
     if found and not forced and (strict or finished or "code" in aspects):
         raise UsageError(f"{problem}. {advice}. {remedy(found)}")
     if aspects - {"size"}:  # Admission explains another length.
         log.warning("%s", problem)
 
 
-def _agree(facts: JobFacts, outline: Outline) -> Outline | None:
+def _agree_on_outline(facts: JobFacts, outline: Outline) -> Outline | None:
     """Return the first worker's outline, or None if the job had none. It may not fit into one fact."""
     keys = facts.known("outline")
     if keys is None:

@@ -1,504 +1,394 @@
-"""One worker's share of a job, on all of its ranks. `share`, `Job` and the integrations use only its public members.
-
-A trainer passes through every step of the job. For each, it asks `has_turn`, and trains what `take` gives it, or
-nothing if the job is already further. It then trains the `extra_steps` until the job has done that step too. Steps
-are counted as the script counts them; `point` converts them to numbers that are the same on all workers.
-
-Where several optimizer steps train on one generation (`sampling/groups.py`), they are one step of the recipe, and the
-worker that has generated makes all of them.
-"""
+"""`JobWorker`, through which every front end trains its share of a job."""
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from enum import Enum, auto
 from typing import Any, NoReturn, TypeVar
 
-from anabranch.errors import AnabranchError
 from anabranch.identity.script import Script
-from anabranch.job import remedies
 from anabranch.job.admission import Admission
 from anabranch.job.departure import end_script
-from anabranch.job.evaluation.division import Division
+from anabranch.job.evaluation.coordinator import EvaluationCoordinator
 from anabranch.job.facts import JobFacts
-from anabranch.job.host_client import RESULT_S, JobLink, Turn
+from anabranch.job.host_client import RESULT_TIMEOUT_S, HostClient, Turn
 from anabranch.job.memory_guard import MemoryGuard
-from anabranch.job.optimizer.scaling import Factors
+from anabranch.job.micro_batches import MicroBatchLoader
 from anabranch.job.optimizer.step import WHOLE, BatchPart, OptimizerStep
-from anabranch.job.result import Result
+from anabranch.job.progress import EpochPosition, JobProgress
+from anabranch.job.rank_zero import RankZero
+from anabranch.job.result import JobResult
 from anabranch.job.selection import note_finish
-from anabranch.workers.common.notes import is_rank_0, rank_and_size, show
-from anabranch.workers.member.updates.outgoing import finite
-from anabranch.workers.model.devices import is_out_of_memory
-from anabranch.workers.sampling.sources import DatasetSource
+from anabranch.workers.common.notes import rank_and_size, show
 from anabranch.workers.sampling.streams import StreamSource
 from anabranch.workers.session.controls import Controls
 from anabranch.workers.session.participation import Participation
 
 T = TypeVar("T")
 
-FRESH_S = 0.5  # for which the job's progress is used without reading it again
-WHOLE_BATCHES = "whole micro-batches"  # the fact by which a worker tells the others that the loss is not a mean
 
-
-@dataclass(frozen=True)
-class EpochPosition:
-    """Where a step lies in the script's epochs."""
-
-    epoch: int
-    index: int  # steps of the epoch before it
-    size: int  # its micro-batches when the script runs alone
-    is_last: bool
+class _Stage(Enum):
+    UNRESERVED = auto()  # The worker may be within a step, but it has no items for the next one yet.
+    RESERVED = auto()  # `take` can begin the next step.
+    NO_MORE_STEPS = auto()  # The job is complete, or this worker must leave it.
 
 
 class JobWorker:
-    """All ranks call the same methods in the same order.
+    """One worker's share of a job. All of its ranks call the same methods in the same order.
+
+    Steps are counted as the script counts them (`progress.py`). A front end drives the worker in one of three ways.
+
+    A trainer passes through every step of the job, whoever trains it::
+
+        for step in range(worker.total_steps):
+            if worker.has_turn(step, micro_batches):
+                train(worker.take(step))
+            for batches in worker.extra_steps(step + 1):  # while this worker is ahead of the job
+                train(batches)
+
+    A loop of `anabranch.share` computes in every step that it passes. It calls `await_step`, moves its own counter to
+    `step`, and trains what `take` returns. `anabranch.Job` calls `take` for as long as `reserve` returns True.
+
+    When no more steps come, either the job is `complete`, and `finish` loads the final model, or the worker
+    `must_leave`, and `leave` ends the script. `stop` ends the job early for all workers.
 
     Attributes:
-        step: The number of steps that the whole job has done. Only a `complete` job reaches its last one.
         first_step: The step from which the run has stored the job's evaluations.
-        complete: Whether all of the job's work is merged.
-        finished: Whether the script has also passed its last step, and the model holds the final weights.
-        optimizer_step: The current step of the script's optimizers, which `take` begins.
-        division: Divides the job's evaluations. Only rank 0 may have one.
+        groups: How a GRPO trainer groups its rows by prompt, if the job counts prompts (`sampling/groups.py`).
         repeats: The optimizer steps that this worker has yet to make on its last generation.
+        has_trained: Whether this worker has begun any step.
+        optimizer_step: The current step of the script's optimizers, which `take` begins.
+        evaluation: Coordinates the script's evaluations with the other workers.
+        result: Loads the final and the best weights.
     """
 
     def __init__(self, session: Participation, script: Script, stack: ExitStack) -> None:
-        """Join the job. Its hooks on the optimizers are removed when `stack` closes."""
+        """Join the job. The worker's hooks on the optimizers are removed when `stack` closes."""
         self._session = session
         self.script = script
         self.total_steps = script.steps
         self.epoch_steps = script.epoch_steps
+
         admission = Admission(session, script)
         self._admission = admission
         self._source = admission.source
-        self._recipe = admission.recipe
-        self._link = admission.link
         self.groups = admission.groups
-        self._reuse = admission.reuse
+        rank_zero = RankZero(session, admission)
+        self._rank_zero = rank_zero
+
+        self._stage = _Stage.UNRESERVED
+        self._turn = Turn([], size=0, done=0.0, held=[])  # of the reserved step, or else of the current one
+        self._peeked: list[Any] = []
+        self._measures_step = True
         self.repeats = 0
-        self._turns = -(-script.steps // self._reuse)  # the script's length in steps of a recipe
-        if self._link is not None and isinstance(self._source, DatasetSource):
-            self._link.planner.is_ragged = self._source.is_ragged
-        self._placement = None if self._link is None else self._link.placement
-        self._shapes: set[int] = set()  # that the script has been given
-        self._suspects = remedies.watch()
-        self._size = 0  # items of the reserved or current step
-        self._boost = 1.0
-        self._factors: Sequence[Factors] = ()
-        self._reserved = False
         self.has_trained = False
-        self._loaded: list[Any] = []
-        self._timed = True
-        self._read_at = time.monotonic()
-        self._over = self._lead(lambda _: self._link is None)  # no more steps will come
-        self.complete = self._over and self._lead(_load_from_a_stopped_run)
-        self.step = 0
-        self.finished = False
-        self.division: Division | None = None
-        self._lead(self._equip)
-        self._read_progress()
-        self._most_missed = 0  # steps in a row that other workers trained
-        first = max(self.point(self.step), self._recipe.start * self._reuse)
-        self.first_step = self._own_step(self.agree("first step", first))
+        self._loader = MicroBatchLoader(admission, rank_zero, self.discard_step_time)
+
+        is_complete = False
+        if rank_zero.run(lambda: rank_zero.client is None):
+            self._stage = _Stage.NO_MORE_STEPS
+            is_complete = rank_zero.with_controls(_load_from_a_stopped_run)
+        self._progress = JobProgress(script, admission, rank_zero, is_complete=is_complete)
+        self.result = JobResult(session._model, script.steps, rank_zero)
+        self.evaluation = EvaluationCoordinator(self, session._model, rank_zero)
+        self._progress.refresh()
+        own_first_step = max(self.to_job_step(self.step), self._progress.start_job_step)
+        self.first_step = self._progress.to_script_step(self.agree("first step", own_first_step))
+
         self.optimizer_step = OptimizerStep(session._optimizers)
-        if self._link is None:
-            noises = []
-        else:
-            noises = [scaling.noise for scaling in self._link.scalings]
+        scalings = [] if rank_zero.client is None else rank_zero.client.scalings
+        noises = [scaling.noise for scaling in scalings]
         self.optimizer_step.install(stack, scales_clipping=admission.scales_clipping, noises=noises)
-        self._memory = MemoryGuard(self, session._model, session.name, stack)
+        self._memory_guard = MemoryGuard(self, session._model, session.name, stack)
         if admission.status is not None and admission.status.stage == "trained":
             self.reserve()
 
-    def _equip(self, controls: Controls) -> None:
-        self._result = Result(self._session._model, self._link, self.facts)
-        if self._link is not None and not self.script.own_data:  # A site's predictions stay with its data.
-            model = self.script.holds.get("the module", self._session._model)
-            has_one_rank = rank_and_size()[1] == 1
-            self.division = Division(controls, self.facts, model, self.script.precision, can_divide=has_one_rank)
+    # --- where the job is ---------------------------------------------------------------------------------
 
     @property
-    def facts(self) -> JobFacts:
-        """Only rank 0 has them."""
-        return self._admission.facts
+    def step(self) -> int:
+        """The number of steps that the whole job has done. Only a `complete` job reaches its last one."""
+        return self._progress.step
 
     @property
     def start(self) -> int:
         """The step of the checkpoint from which the job began, or 0."""
-        return self._own_step(self._recipe.start * self._reuse)
+        return self._progress.to_script_step(self._progress.start_job_step)
 
-    def synchronized(self) -> frozenset[str]:
-        """Return the names of the run's tensors."""
-        names = self._lead(
-            lambda controls: [tensor.name for tensor in controls.layout.tensors] if controls.layout else []
-        )
-        return frozenset(names)
+    @property
+    def has_steps_left(self) -> bool:
+        """Whether the run may still give this worker a step."""
+        return self._stage is not _Stage.NO_MORE_STEPS
 
-    def _lead(self, work: Callable[[Controls], T]) -> T:
-        return self._session._on_rank_0(work)
+    @property
+    def complete(self) -> bool:
+        """Whether all of the job's work is merged."""
+        return self._progress.is_complete
 
-    def on_rank_0(self, work: Callable[[], T]) -> T:
-        """Let rank 0 decide for all ranks."""
-        return self._lead(lambda _: work())
+    @property
+    def finished(self) -> bool:
+        """Whether the script has also passed its last step, and the model has got the final weights."""
+        return self.result.is_loaded
 
-    def _on_link(self, work: Callable[[JobLink], T]) -> T:
-        def lead(_: Controls) -> T:
-            assert self._link is not None
-            return work(self._link)
+    def to_job_step(self, step: int) -> int:
+        """Convert a step of this script to a number that is the same on all workers."""
+        return self._progress.to_job_step(step)
 
-        return self._lead(lead)
+    def epoch_position(self, step: int) -> EpochPosition:
+        """Locate the step that follows `step` completed ones."""
+        return self._progress.epoch_position(step)
 
-    # --- progress -----------------------------------------------------------------------------------------
+    def has_other_workers(self) -> bool:
+        return self._rank_zero.with_client(lambda client: client.planner.has_other_workers)
 
-    def point(self, step: int) -> int:
-        return round(step * self._recipe.steps / self._turns)
+    def synchronized_names(self) -> frozenset[str]:
+        """Return the names of the tensors that the run synchronizes."""
+        return frozenset(self._rank_zero.with_controls(_tensor_names))
 
-    def _own_step(self, point: int) -> int:
-        return round(point * self._turns / self._recipe.steps)
-
-    def place(self, step: int) -> EpochPosition:
-        """Locate the step that follows `step` completed ones. A stream is read up to there."""
-        accumulation = self.script.accumulation
-        source = self._source
-        if isinstance(source, StreamSource) and not (self.script.own_data and self.epoch_steps):
-            batch = self._recipe.batch
-            epoch = source.epoch_at(self.point(step) * batch, self.point(step + 1) * batch)
-            number = epoch.number
-            index = max(0, step - self._own_step(epoch.first // batch))
-            is_last = epoch.stop is not None
-            batches = epoch.batches
-        else:
-            number, index = divmod(step, self.epoch_steps)
-            is_last = index == self.epoch_steps - 1
-            batches = self.script.epoch_batches
-        return EpochPosition(number, index, (batches - 1) % accumulation + 1 if is_last else accumulation, is_last)
-
-    def _read_progress(self) -> None:
-        def read(controls: Controls) -> float:
-            if self._link is not None:
-                return self._link.planner.done
-            status = controls.client.job
-            return 0.0 if status is None else status.done
-
-        self._advance(self._lead(read))
-
-    def _advance(self, done: float) -> None:
-        done += 0.5 * self.complete  # as the run rounds
-        reached = int(done / (self._recipe.steps * self._recipe.batch) * self._turns * self._reuse + 1e-3)
-        self.step = max(self.step, min(reached, self.total_steps - (not self.complete)))
-        self._read_at = time.monotonic()
-
-    # --- steps --------------------------------------------------------------------------------------------
+    # --- before a step ------------------------------------------------------------------------------------
 
     def reserve(self) -> bool:
-        """End the previous step, and wait for the items of the next. Returns False if none will come."""
-        if self._session.stopped is not None and not self._over:
-            self._reserved = False
-        while not self._reserved and not self._over:
-            self._suspects.new_shape = 0
-            turn = self._on_link(self._turn)
-            for items in turn.reserved:
-                if isinstance(self._source, DatasetSource):
-                    self._source.expect(items.indices, items.shape)
-                else:
-                    self._source.expect(items.indices)
-            if isinstance(self._source, StreamSource):
-                self._source.held = turn.held
-            self._size = turn.size
-            self._boost = turn.boost
-            self._factors = turn.factors
-            self._timed = True
-            self._over = not turn.size
-            if self._over:
-                self._end()
-                break
-            self._advance(turn.done)
-            self._reserved = True
-            if self._source.is_empty():
-                self._drop()
-        return self._reserved
+        """End the previous step, and block until the run has leased the items of the next one.
 
-    def _turn(self, link: JobLink) -> Turn:
+        It has no effect if a step is already reserved.
+
+        Returns:
+            Whether `take` can begin a step. After False, the job is `complete`, or the worker `must_leave`.
+        """
+        if self._stage is _Stage.RESERVED and self._session.stopped is not None:
+            self._stage = _Stage.UNRESERVED
+        while self._stage is _Stage.UNRESERVED:
+            self._loader.suspects.new_batch_size = 0
+            self._turn = self._rank_zero.with_client(self._next_turn)
+            self._loader.expect(self._turn)
+            self._measures_step = True
+            if not self._turn.size:
+                self._end_steps()
+                break
+            self._progress.update(self._turn.done)
+            self._stage = _Stage.RESERVED
+            if self._source.is_empty():
+                self._drop_reserved_step()
+        return self._stage is _Stage.RESERVED
+
+    def _next_turn(self, client: HostClient) -> Turn:
         if self._admission.rates is not None:
             self._admission.rates.check()
-        return link.turn(self._source.ahead, timed=self._timed, with_held=isinstance(self._source, StreamSource))
+        is_stream = isinstance(self._source, StreamSource)
+        return client.next_turn(self._source.ahead, timed=self._measures_step, with_held=is_stream)
 
-    def _drop(self) -> None:
+    def _drop_reserved_step(self) -> None:
         self._source.drop()
-        self._reserved = False
-        self._timed = False
+        self._stage = _Stage.UNRESERVED
+        self.discard_step_time()
 
-    def _end(self) -> None:
-        self._over = True
-        self._reserved = False
-        self.repeats = 0
-        self.optimizer_step.set_part(WHOLE)
-        self._suspects.new_shape = 0
-        self._suspects.holds_memory = False
-        if self._placement is not None:
-            self._placement.vacate()
-        self.complete = self._on_link(lambda link: link.is_complete)
-        self._read_progress()
-        if self.complete and (last := self.known("last step")) is not None:
-            self.step = self._own_step(last)
+    def _reserve_with_fresh_progress(self) -> bool:
+        if self._stage is _Stage.RESERVED:
+            self._progress.refresh_if_stale()
+        return self.reserve()
 
-    def has_turn(self, step: int, most: int, *, late: int = 0) -> bool:
-        """Whether this worker trains the step after `step`, with at `most` micro-batches. It does not if the job is
-        more than `late` steps further."""
+    def has_turn(self, step: int, max_micro_batches: int, *, late: int = 0) -> bool:
+        """Decide whether this worker trains the step after `step`, in which case the trainer must call `take`.
+
+        Args:
+            step: The steps that the trainer has passed.
+            max_micro_batches: The micro-batches that the step has alone. A larger reservation waits for a later step.
+            late: The steps by which the job may be further. Beyond that, the trainer only passes through the step.
+        """
         if self.repeats:
             return True
-        self._most_missed = max(self._most_missed, self.step - step)
+        self.result.note_missed_steps(self.step - step)
         if step + late < self.step and self._session.stopped is None:
             return False
-        if not self._reserve_now() or step + late < self.step:
+        if not self._reserve_with_fresh_progress():
             return False
-        return (len(self._loaded) or self._source.count()) <= most
+        if step + late < self.step:
+            return False
+        micro_batches = len(self._peeked) or self._source.count()
+        return micro_batches <= max_micro_batches
 
-    def await_step(self, step: int) -> int:
-        """For a loop that has passed `step` steps and cannot pass through the others: return the number of
-        micro-batches that `take` will give it, or 0 if none will come."""
-        is_reserved = self._reserve_now()
-        self._most_missed = max(self._most_missed, self.step - step)
+    def await_step(self, passed: int) -> int:
+        """Like `reserve`, for a plain loop that has `passed` so many steps.
+
+        Returns:
+            The number of micro-batches that `take` will return, or 0 if no more steps come.
+        """
+        is_reserved = self._reserve_with_fresh_progress()
+        self.result.note_missed_steps(self.step - passed)
         if not is_reserved:
             return 0
         return self._source.count()
 
-    def _reserve_now(self) -> bool:
-        # The script's hooks or a stall may have taken long. Ranks must not decide by their own clocks.
-        if self._reserved and (rank_and_size()[1] > 1 or time.monotonic() - self._read_at > FRESH_S):
-            self._read_progress()
-        return self.reserve()
-
-    def has_company(self) -> bool:
-        """Whether the job has other workers."""
-        return self._on_link(lambda link: link.planner.has_company)
-
-    def suspect_shared_folder(self) -> None:
-        self._suspects.shares_folder |= self._link is not None and self._link.planner.has_company
-
-    def ignore_time(self) -> None:
-        """Keep the current step out of this worker's speed, because the script does more than train in it."""
-        self._timed = False
-
     def peek(self) -> list[Any]:
-        """Load the micro-batches that `take` will return, if any, before the script has caught up with the job."""
-        self._memory.stop_tracing()
-        if not self._loaded and self.reserve():
-            self._loaded = self._load()
-            self._timed = False
-        return self._loaded
+        """Return the micro-batches that the next `take` will return, without beginning their step.
+
+        A trainer that joins late calls this while it is still catching up. The list is empty if no more steps come.
+        """
+        self._memory_guard.stop_tracing()
+        if not self._peeked and self.reserve():
+            self._peeked = self._loader.load(self.step)
+            self.discard_step_time()
+        return self._peeked
+
+    def begin_epoch(self) -> None:
+        """Call this after the script's own code for the start of an epoch."""
+        self._loader.begin_epoch()
+
+    def skip(self, step: int, stop: int) -> None:
+        """Train no items of the steps from `step` to `stop`, because the script skips the rest of an epoch."""
+        self._source.skip(range(self._progress.first_item(step), self._progress.first_item(stop)))
+        if self._stage is _Stage.RESERVED and not self._peeked and self._source.is_empty():
+            self._drop_reserved_step()
+
+    def sample_batch(self) -> Any:
+        """Return a micro-batch that belongs to no step, such as for a rehearsal."""
+        return self._source.sample()
+
+    # --- within a step ------------------------------------------------------------------------------------
 
     def take(self, step: int = 0) -> list[Any]:
-        """Begin the reserved step, which follows `step`, and load its micro-batches. A repeat has one empty one."""
+        """Begin the reserved step, and return its micro-batches. The caller then makes one optimizer step on them.
+
+        Call it once after `reserve`, `has_turn` or `await_step` has announced a step.
+
+        Args:
+            step: The steps before this one. It matters only if several steps train on one generation. The later
+                ones need no new data, and get a single empty micro-batch.
+        """
         if self.repeats:
             self.repeats -= 1
             return [[]]
-        self._memory.end_step()
-        self.repeats = min(self._reuse, self.total_steps - step) - 1
-        self._reserved = False
+        self._memory_guard.end_step()
+        self.repeats = min(self._admission.steps_per_generation, self.total_steps - step) - 1
+        if self._stage is _Stage.RESERVED:
+            self._stage = _Stage.UNRESERVED
         self.has_trained = True
-        rate = self._session.warmup_factor * self._boost
-        self.optimizer_step.begin(BatchPart(self._size, self._recipe.batch, rate, self._factors))
-        batches = self._loaded
-        self._loaded = []
-        batches = batches or self._load()
-        self._memory.begin_step(batches)
+        turn = self._turn
+        rate = self._session.warmup_factor * turn.boost
+        self.optimizer_step.begin(BatchPart(turn.size, self._admission.recipe.batch, rate, turn.factors))
+        batches = self._peeked or self._loader.load(self.step)
+        self._peeked = []
+        self._memory_guard.begin_step(batches)
         return batches
-
-    def _load(self) -> list[Any]:
-        source = self._source
-        batches = source.load()
-        if not isinstance(source, DatasetSource):
-            self._note_shape(source.micro)
-            return batches
-        if batches and source.shape < source.micro and (reason := self._reason_to_keep_whole(source, batches[0])):
-            show(f"from step {self.step:,} on, this worker no longer divides its micro-batches, because {reason}")
-            return self._keep_whole(source)
-        self._note_shape(source.shape)
-        return batches
-
-    def _reason_to_keep_whole(self, source: DatasetSource, batch: Any) -> str:
-        """Check the loss again if that is due. Several ranks ask the run only then, since that takes a collective."""
-        checks = self._admission.loss_checks
-        if checks is None:
-            return ""
-        ranks = rank_and_size()[1]
-        size = source.shape // ranks
-        is_due = checks.is_due(self.step, size, batch if ranks == 1 else None)
-        if (is_due or ranks == 1) and self.known(WHOLE_BATCHES):
-            return "another worker has found that the loss is not a mean over independent examples"
-        if not is_due:
-            return ""
-        self._timed = False
-        refusal = checks.check(source.loaded_items, size)
-        if refusal.is_proven:
-            self.propose(WHOLE_BATCHES, True)
-        return refusal.reason
-
-    def _keep_whole(self, source: DatasetSource) -> list[Any]:
-        """Divide no further micro-batch, and load the current step again."""
-        if self._link is not None:
-            self._link.planner.sizes.keep_whole()
-        self._note_shape(source.micro)
-        return source.load_whole()
-
-    def _note_shape(self, shape: int) -> None:
-        is_new = shape < self._source.micro and shape not in self._shapes
-        self._shapes.add(shape)
-        self._suspects.new_shape = is_new * shape // rank_and_size()[1]
-        if self._placement is not None:
-            self._placement.batch_share = max(self._shapes) / self._source.micro
-            self._suspects.holds_memory = self._placement.is_resident
-
-    def recover(self, error: Exception, batches: list[Any]) -> list[Any]:
-        """Remove what may have made the step with these batches fail, and return those with which to repeat it.
-
-        Returns none if the job cannot be the cause, or if other ranks may be within the step.
-        """
-        if self._link is None or rank_and_size()[1] > 1 or isinstance(error, AnabranchError):
-            return []
-        self._timed = False
-        if is_out_of_memory(error):
-            self._suspects.holds_memory = False
-            if self._placement is not None and self._placement.give_way():
-                return batches
-            return []
-        if not self._suspects.new_shape or not isinstance(self._source, DatasetSource):
-            return []
-        show(
-            f"the script failed on a micro-batch of {self._suspects.new_shape} examples ({error!r:.120}), so this "
-            f'worker keeps {self._source.micro}, as with job.micro_batch = "keep"'
-        )
-        return self._keep_whole(self._source)
 
     @property
-    def items(self) -> int:
+    def step_items(self) -> int:
         """The current step's examples on all ranks, or its micro-batches if the job counts those."""
-        return self._size
+        return self._turn.size
 
     @property
     def rank_items(self) -> int:
-        return max(1, self._size // rank_and_size()[1])
+        """The current step's items on this rank."""
+        return max(1, self._turn.size // rank_and_size()[1])
 
     @property
-    def part(self) -> float:
-        """The share of one of the script's steps that the current step's items are."""
-        return self._size * self._turns / (self._recipe.steps * self._recipe.batch)
+    def batch_share(self) -> float:
+        """The current step's items, as a share of the script's batch."""
+        return self._progress.share_of_step(self._turn.size)
+
+    def discard_step_time(self) -> None:
+        """Keep the current step out of this worker's speed, because the script does more than train in it."""
+        self._measures_step = False
+
+    def recover(self, error: Exception, batches: list[Any]) -> list[Any]:
+        """Return the micro-batches with which to repeat a step that has raised `error`, or none if that is futile."""
+        return self._loader.recover(error, batches)
+
+    def suspect_shared_folder(self) -> None:
+        """The script may save now. If that fails, another worker that writes to the same folder may be the cause."""
+        client = self._rank_zero.client
+        if client is not None and client.planner.has_other_workers:
+            self._loader.suspects.shares_folder = True
+
+    # --- after a step -------------------------------------------------------------------------------------
 
     def compare_rates(self, step: int) -> None:
-        """Call this after training the step that follows `step`."""
+        """Compare the learning rates with the other workers'. Call this after training the step after `step`."""
         if self._admission.rates is not None:
             self._admission.rates.sample(step, self.optimizer_step.used_rates())
 
     def extra_steps(self, step: int) -> Iterator[list[Any]]:
-        """Yield micro-batches to train until the job has done `step` steps. At its end, load the final model."""
+        """Yield steps to train until the job has done `step` steps. At the job's end, load the final model."""
         if self.repeats and step < self.total_steps:  # The script's next steps make them.
             return
-        while self.repeats or (
-            (self.step < step or self._session.stopped is not None) and self.reserve() and self.step < step
-        ):
+        while self.repeats or self._has_extra_step(step):
             yield self.take()
         if self.complete and step >= self.step:
             self.finish()
 
-    def skip(self, step: int, stop: int) -> None:
-        """Train nothing from the positions of these steps, because the script skips the rest of an epoch."""
-        self._source.skip(range(*(self.point(end) // self._reuse * self._recipe.batch for end in (step, stop))))
-        if self._reserved and not self._loaded and self._source.is_empty():
-            self._drop()
-
-    def begin_epoch(self) -> None:
-        self._source.begin_epoch()
-        if self._admission.loss_checks is not None:
-            self._admission.loss_checks.begin_epoch()
-
-    def sample(self) -> Any:
-        return self._source.sample()
-
-    # --- decisions of the whole job -----------------------------------------------------------------------
-
-    def known(self, key: str) -> Any:
-        """Return the job's value of a fact (`facts.py`), or None."""
-        return self._lead(lambda _: self.facts.known(key))
-
-    def agree(self, key: str, value: Any, *, comparable_only: bool = False) -> Any:
-        """Return the first value that any worker has given for this key."""
-        return self._lead(lambda _: self.facts.agree(key, value, comparable_only=comparable_only))
-
-    def propose(self, key: str, value: Any) -> None:
-        if is_rank_0():
-            self.facts.propose(key, value)
-
-    def note_checkpoint(self, step: int) -> None:
-        self.propose(f"checkpoint at {self.point(step)}", True)
+    def _has_extra_step(self, step: int) -> bool:
+        if self.step >= step and self._session.stopped is None:
+            return False
+        # The reservation brings news of the job's progress.
+        return self.reserve() and self.step < step
 
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Keep an evaluation or a save out of this worker's speed."""
-        self._memory.stop_tracing()
-        link = None if self._over else self._link
-        if link is not None:
-            link.pause(True)
+        self._memory_guard.stop_tracing()
+        client = self._rank_zero.client
+        if client is None or not self.has_steps_left:
+            yield
+            return
+        client.set_paused(True)
         try:
             yield
         finally:
-            if link is not None:
-                link.pause(False)
+            client.set_paused(False)
 
-    def begin_evaluation(self, step: int, *, ranked: bool = True, waits: bool = True) -> None:
-        """Wait briefly until the local model is the global one, of which the run writes a checkpoint to rank."""
-        if waits and not self._over:
-            self._on_link(JobLink.await_merges)
-        if self._link is not None and ranked:
-            self._link.report("evaluating", step=self.point(step))
+    # --- what all ranks and workers agree on (`rank_zero.py`) ---------------------------------------------
 
-    def prepare_evaluation(self, key: str, step: int, *, ranked: bool) -> None:
-        """Like `begin_evaluation`, for a front end that can use the `division`. The `key` is that of its result."""
-        is_merged = not self._over and self._on_link(JobLink.await_merges)
-        self._with_division(lambda division: division.prepare(key, is_merged=is_merged, is_final=self.finished))
-        self._with_division(lambda _: self.facts.forget_evaluations(self.point(step)))
-        self.begin_evaluation(step, ranked=ranked, waits=False)
+    @property
+    def facts(self) -> JobFacts:
+        """The job's facts, which exist only on rank 0."""
+        return self._rank_zero.facts
 
-    @contextmanager
-    def evaluating(self) -> Iterator[None]:
-        with self.paused(), nullcontext() if self.division is None else self.division.evaluating():
-            yield
+    def on_rank_0(self, function: Callable[[], T]) -> T:
+        """Let rank 0 decide for all ranks."""
+        return self._rank_zero.run(function)
 
-    def delegate(self, key: str) -> int | None:
-        """Return the other worker that makes this evaluation, while this one trains on."""
-        if self._over:
-            return None
-        return self._with_division(lambda division: division.delegate(key))
+    def known(self, key: str) -> Any:
+        """Return the job's value of a fact, or None if it has none yet."""
+        return self._rank_zero.known(key)
 
-    def may_deliver(self, evaluator: int, *, waits: bool) -> bool:
-        return bool(self._with_division(lambda division: division.may_deliver(evaluator, waits=waits)))
+    def agree(self, key: str, value: Any, *, comparable_only: bool = False) -> Any:
+        """Return the first value that any worker has given for this fact."""
+        return self._rank_zero.agree(key, value, comparable_only=comparable_only)
 
-    def _with_division(self, work: Callable[[Division], T]) -> T | None:
-        return self.on_rank_0(lambda: None if self.division is None else work(self.division))
+    def propose(self, key: str, value: Any) -> None:
+        """Offer a value for this fact, without waiting."""
+        self._rank_zero.propose(key, value)
 
-    def report(self, step: int, loss: float | None, score: float | None = None) -> None:
-        """Rank the run's checkpoint of this step by the `score`, or else by the loss. Lower is better."""
-        loss, score = (None if value is None else finite(float(value)) for value in (loss, score))
-        if self._link is not None and (loss is not None or score is not None):
-            self._link.report("evaluated", step=self.point(step), loss=loss, score=score)
+    def note_checkpoint(self, step: int) -> None:
+        """Record that a checkpoint of this step belongs to the job, so that a script may resume from it."""
+        self.propose(f"checkpoint at {self.to_job_step(step)}", True)
 
     # --- the end ------------------------------------------------------------------------------------------
+
+    def _end_steps(self) -> None:
+        self._stage = _Stage.NO_MORE_STEPS
+        self.repeats = 0
+        self.optimizer_step.set_part(WHOLE)
+        self._loader.close()
+        self._progress.is_complete = self._rank_zero.with_client(lambda client: client.is_complete)
+        self._progress.refresh()
+        if self.complete:
+            last_step = self.known("last step")  # It is set if a script has stopped the job early.
+            if last_step is not None:
+                self._progress.step = self._progress.to_script_step(last_step)
 
     @property
     def must_leave(self) -> bool:
         """Whether this worker ends without the final model. With several ranks, only steps bring them a signal."""
-        return (self._over and not self.complete) or (
-            self._session.notice.reason is not None and rank_and_size()[1] == 1
-        )
+        if not self.has_steps_left and not self.complete:
+            return True
+        return self._session.notice.reason is not None and rank_and_size()[1] == 1
 
     @property
     def is_signalled(self) -> bool:
         """Whether a signal came. A script that stops afterwards is leaving, and has no verdict on the job."""
-        return self._lead(lambda _: self._session.notice.received is not None)
+        return self.on_rank_0(lambda: self._session.notice.received is not None)
 
     @property
     def handles_a_signal(self) -> bool:
@@ -514,43 +404,32 @@ class JobWorker:
 
     def stop(self, step: int, reason: str) -> None:
         """End the job for all workers at this step, and load the final model."""
-        last = self._own_step(self.agree("last step", self.point(step)))
-        if not self._over:
-            self._on_link(lambda link: link.stop(reason))
-            self._end()
+        last_step = self.agree("last step", self.to_job_step(step))
+        if self.has_steps_left:
+            self._rank_zero.with_client(lambda client: client.stop(reason))
+            self._end_steps()
         if self.complete:
-            self.step = last
+            self._progress.step = self._progress.to_script_step(last_step)
             self.finish()
 
     def finish(self) -> None:
-        """Load the final model of a `complete` job."""
+        """Load the final model of a `complete` job. Further calls leave the weights as they are."""
         if not self.finished:
-            self.reload_final()
-        self.finished = True
+            self.result.load_final()
         note_finish()
 
     def announce_end(self, step: int) -> None:
-        finished = (
-            f"the job is finished at step {step:,} of {self.total_steps:,}, and the model has its final weights"
-        )
-        show(finished if self.has_trained else f"{finished}. This script trained nothing: the job was already done")
+        """Tell the user that the job is finished."""
+        message = f"the job is finished at step {step:,} of {self.total_steps:,}, and the model has its final weights"
+        if not self.has_trained:
+            message += ". This script trained nothing: the job was already done"
+        show(message)
 
-    def load_best(self) -> str:
-        """Load the run's best checkpoint. Returns "", or why that is not possible."""
-        if not self.finished:
-            return "the job is not finished"
-        return self.on_rank_0(lambda: self._result.load_best())
 
-    def load_published(self, reference: Any) -> None:
-        self._on_link(lambda link: link.load(reference))
-
-    def reload_final(self) -> None:
-        self.on_rank_0(lambda: self._result.load_final())
-
-    def share_average(self, *, is_last_chance: bool = False) -> None:
-        """Call this after hooks that may have replaced the final weights by their average."""
-        missed = self._most_missed / self.total_steps
-        self.on_rank_0(lambda: self._result.share_average(missed, is_last_chance=is_last_chance))
+def _tensor_names(controls: Controls) -> list[str]:
+    if controls.layout is None:
+        return []
+    return [tensor.name for tensor in controls.layout.tensors]
 
 
 def _load_from_a_stopped_run(controls: Controls) -> bool:
@@ -559,5 +438,5 @@ def _load_from_a_stopped_run(controls: Controls) -> bool:
     if client.job is None or client.job.stage != "trained" or controls.stopped() != client.stopped:
         return False
     if client.current is not None:  # Otherwise the session has loaded it instead of joining.
-        controls.load_final(RESULT_S, None)
+        controls.load_final(RESULT_TIMEOUT_S, None)
     return True

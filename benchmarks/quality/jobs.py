@@ -21,7 +21,7 @@ from anabranch.job.optimizer.fixed_scaling import can_boost
 from anabranch.job.optimizer.response import response_of
 from anabranch.job.optimizer.scaling import Scaling, noise_of
 from anabranch.job.optimizer.step import BatchPart, OptimizerStep
-from anabranch.job.splitting import choose
+from anabranch.job.splitting import choose_splitting
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.model import merger_for
 from anabranch.queue.protocol.messages import JobRecipe
@@ -125,7 +125,7 @@ def _share(scripts: list[Script], trial: Trial) -> Trained:
     def join(index: int, speed: float, leaves: float) -> None:
         script, batch = scripts[index], recipe.batch
         script.cold = world.state.tokens > 0
-        sizes = choose(script.source, batch, model, spec.job.micro_batch, True, whole_steps=False).sizes()
+        sizes = choose_splitting(script.source, batch, model, spec.job.micro_batch, True, whole_steps=False).sizes()
         worker = world.join(f"w{index}", script, script.recipe, sizes, lambda items: STEP_S * items / batch / speed)
         worker.up_s = worker.down_s = worker.learner.upload_s = transfer_s
         if leaves < math.inf:

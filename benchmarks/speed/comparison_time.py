@@ -18,7 +18,7 @@ import transformers
 from anabranch.frontends.huggingface.script import script_of
 from anabranch.identity.comparison import differences
 from anabranch.identity.outline import outline_of
-from anabranch.job.selection import Choice, _first_batches
+from anabranch.job.selection import JobChoice, _first_batches
 
 MODEL, TOKENS, BATCH = "HuggingFaceTB/SmolLM2-135M-Instruct", 64, 8
 
@@ -43,7 +43,7 @@ class Timing(transformers.TrainerCallback):
     def on_train_begin(self, *_: Any, **__: Any) -> None:
         began, trainer = time.perf_counter(), self._trainer
         script = script_of(trainer, own_data=False)
-        outline = outline_of(script, trainer.model, [trainer.optimizer], _first_batches(script, Choice(False)))
+        outline = outline_of(script, trainer.model, [trainer.optimizer], _first_batches(script, JobChoice(False)))
         differences(outline, outline, "the job")
         self.seconds, self.outline = time.perf_counter() - began, outline
 

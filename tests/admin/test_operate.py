@@ -18,7 +18,7 @@ from anabranch.errors import CheckpointError, MemberRefused, ServerUnreachable, 
 from anabranch.orchestrator.core.status import findings as troubles
 from anabranch.orchestrator.reporting.history import RUN, RunHistory
 from anabranch.orchestrator.storage import restore as restoring
-from anabranch.orchestrator.storage.checkpoint_schedule import NO_PLACE
+from anabranch.orchestrator.storage.checkpoint_schedule import NO_LOCATION
 from anabranch.orchestrator.storage.restore import restore
 from anabranch.queue.client.runs import STEP
 from anabranch.queue.client.scripts import FencedWriter
@@ -248,10 +248,10 @@ async def test_without_a_place_for_checkpoints_that_is_the_answer(run_url: str, 
     async with bench(run_url, make_spec(run_name)) as run:
         run.add("w", QUICK)
         await run.reach(1)
-        with pytest.raises(CheckpointError, match=NO_PLACE):
+        with pytest.raises(CheckpointError, match=NO_LOCATION):
             await obeyed(RunUrl.parse(run_url), "checkpoint", said.append)
         await obeyed(RunUrl.parse(run_url), "stop", said.append)
-    assert said[-1] == f"no checkpoint was written: {NO_PLACE}"
+    assert said[-1] == f"no checkpoint was written: {NO_LOCATION}"
 
 
 async def test_who_waits_for_a_synchronizer_is_told_so(

@@ -22,7 +22,7 @@ def ask(_, outline):
 if __name__ == "__main__":
     attach(transformers.trainer)
     attach(pytorch_lightning.trainer.trainer)
-    selection._Asking.ask = ask
+    selection._HostInquiry.ask = ask
     sys.argv.pop(0)
     FilesSeen().watch()
     sys.path.insert(0, os.getcwd())

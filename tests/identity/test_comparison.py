@@ -20,7 +20,7 @@ from tests.identity.outlines import ROWS, changed, fine_tuned, kinds, network, o
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch):
-    monkeypatch.setattr(dataset, "READ_S", 600)
+    monkeypatch.setattr(dataset, "READ_BUDGET_S", 600)
 
 
 def test_another_split_is_another_dataset():
@@ -221,7 +221,7 @@ def test_a_tables_layout_and_folder_are_no_difference():
 
 def test_a_machine_that_reads_only_a_sample_in_time_is_compared_on_that(monkeypatch):
     first = outline()
-    monkeypatch.setattr(dataset, "READ_S", 0)
+    monkeypatch.setattr(dataset, "READ_BUDGET_S", 0)
     assert (kinds(outline(), first), kinds(outline(rows=ROWS[::-1]), first)[0]) == (["unchecked"], "experiment")
 
 

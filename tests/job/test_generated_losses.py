@@ -141,7 +141,7 @@ class Job(pl.Callback):
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("seed", range(3 * len(LOSSES)))
 def test_a_loss_stays_whole_or_gives_the_undivided_gradient(seed, monkeypatch):
-    monkeypatch.setattr("anabranch.job.loss_checks.SHARE", 1e6)  # No clock decides which checks are made.
+    monkeypatch.setattr("anabranch.job.loss_checks.TIME_BUDGET", 1e6)  # No clock decides which checks are made.
     torch.manual_seed(seed)
     case = generate(seed)
     job = Job(case, dataset(case))

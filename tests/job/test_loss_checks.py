@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from anabranch.identity.trials.independence import Trial
+from anabranch.identity.trials.independence import LossTrial
 from anabranch.job import loss_checks
 from tests.support.training.loss_checks import checks_of
 
@@ -25,7 +25,7 @@ def run(monkeypatch, steps, forward_s, epoch_steps=10**9):
         return model(batch).square().mean()
 
     loader = DataLoader(torch.randn(64, 4), 8)
-    checks = checks_of(Trial(model, loader, loss, {}, lambda _: 1, is_float32=True), steps)
+    checks = checks_of(LossTrial(model, loader, loss, {}, lambda _: 1, is_float32=True), steps)
     assert not checks.first_checks(1).reason
     checked = []
     for step in range(steps):

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 
 from anabranch.errors import UsageError
 from anabranch.identity.script import Script
-from anabranch.identity.trials.independence import Trial
+from anabranch.identity.trials.independence import LossTrial
 from anabranch.job import memory_guard
 from anabranch.job.memory_guard import FACT, MemoryGuard
 from tests.support.training.loss_checks import first_refusal
@@ -253,7 +253,7 @@ def test_a_batch_stays_whole_although_its_memory_begins_with_any_size(body, stay
     if body is not lstm_state:  # The trial of a model with an RNN is undone in another way.
         del model.rnn
     loader = DataLoader(torch.randn(16, SIZE), SIZE)
-    reason = first_refusal(Trial(model, loader, model, {}, lambda _: 1, is_float32=True, may_leave_traces=True))
+    reason = first_refusal(LossTrial(model, loader, model, {}, lambda _: 1, is_float32=True, may_leave_traces=True))
     assert reason == ("it carries a recurrent state in `hidden` to the next batch" if stays_whole else "")
     assert model.hidden is None
 

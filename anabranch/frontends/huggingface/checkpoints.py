@@ -42,7 +42,7 @@ def _locked(folder: Path, *, waits: bool = True) -> Iterator[bool]:
     lock = _lock_of(folder) if is_rank_0() else FileLock(folder / LOCK)
     try:
         if is_rank_0():
-            lock.acquire(WAIT_S * waits)
+            lock.acquire(WAIT_S if waits else 0)
     except Timeout:
         if waits:
             log.warning("another worker has been writing to %s for %.0f s: continuing without it", folder, WAIT_S)
@@ -82,14 +82,15 @@ def _save_model(save: partial[None], trainer: Any) -> None:
 def resuming(train: partial[Any], trainer: Any, stack: ExitStack) -> partial[Any]:
     """Keep other workers from writing or deleting the checkpoint that `train` resumes from, until `stack` closes."""
     folder = Path(trainer.args.output_dir)
-    checkpoint = train.keywords.get("resume_from_checkpoint", train.args[1:2] and train.args[1])
+    positional = train.args[1] if len(train.args) > 1 else None
+    checkpoint = train.keywords.get("resume_from_checkpoint", positional)
     if not checkpoint:
         return train
     if (folder / LOCK).exists():
         stack.enter_context(_locked(folder))
     trainer.accelerator.wait_for_everyone()
     is_ours = not isinstance(checkpoint, bool) and Path(checkpoint).resolve().parent == folder.resolve()
-    if is_ours and (folder / LOCK).exists() and _complete(folder) and not Path(checkpoint).exists():
+    if is_ours and (folder / LOCK).exists() and _complete_checkpoints(folder) and not Path(checkpoint).exists():
         show(f"another worker has replaced {checkpoint}, so this script resumes from the newest checkpoint")
         if "resume_from_checkpoint" in train.keywords:
             return partial(train, resume_from_checkpoint=True)
@@ -97,7 +98,7 @@ def resuming(train: partial[Any], trainer: Any, stack: ExitStack) -> partial[Any
     return train
 
 
-def _complete(folder: Path) -> dict[int, int]:
+def _complete_checkpoints(folder: Path) -> dict[int, int]:
     """Return the time at which each complete checkpoint was written, by step."""
     found = {}
     for file in folder.glob(f"checkpoint-*/{_COMPLETE}"):
@@ -111,26 +112,33 @@ def _complete(folder: Path) -> dict[int, int]:
 
 
 class TrainerCheckpoints:
+    """Takes over the Trainer's `_save_checkpoint` until `stack` closes.
+
+    `SharedLoop` calls `hide_best` when the training is about to stop, and `settle_best` once the job is finished.
+    """
+
     def __init__(self, trainer: Any, worker: JobWorker, step: Callable[[], int], stack: ExitStack) -> None:
         self._trainer = trainer
         self._worker = worker
         self._step = step
         self._folder = Path(trainer.args.output_dir)
-        self._before = _complete(self._folder)  # Earlier runs' checkpoints are overwritten, as they are alone.
+        self._before = _complete_checkpoints(
+            self._folder
+        )  # Earlier runs' checkpoints are overwritten, as they are alone.
         self.has_trained = False  # since the last checkpoint
         self.has_saved = False  # the last checkpoint
         state = trainer.state
         best = re.search(r"checkpoint-(\d+)$", state.best_model_checkpoint or "")
         # The step of the best checkpoint, whoever has saved it. The Trainer forgets a folder that this machine lacks.
-        self._best: int | None = int(best[1]) if best else state.best_global_step
-        self._resumed = {self._best: state.best_model_checkpoint} if best else {}
+        self._best_step: int | None = int(best[1]) if best else state.best_global_step
+        self._resumed = {self._best_step: state.best_model_checkpoint} if best else {}
         wrap(stack, trainer, "_save_checkpoint", self._save)
 
     def _save(self, original: Callable[..., None], *args: Any, **named: Any) -> None:
         state = self._trainer.state
         worker = self._worker
         if state.best_global_step == state.global_step:
-            self._best = state.global_step
+            self._best_step = state.global_step
         self.has_saved = False
         is_due = self.has_trained or worker.finished
         self.has_trained = False
@@ -145,15 +153,13 @@ class TrainerCheckpoints:
                 original(*args, **named)
 
     def _was_saved_by_another(self, step: int) -> bool:
-        written = _complete(self._folder).items()
+        written = _complete_checkpoints(self._folder).items()
         return any(saved_step >= step and self._before.get(saved_step) != at for saved_step, at in written)
 
     def _best_folder(self) -> str | None:
-        if self._best is None:
-            own = None
-        else:
-            own = str(self._folder / f"checkpoint-{self._best}")
-        return self._resumed.get(self._best) or own
+        if self._best_step is None:
+            return None
+        return self._resumed.get(self._best_step) or str(self._folder / f"checkpoint-{self._best_step}")
 
     def hide_best(self) -> None:
         """Keep the Trainer from loading the best checkpoint and deleting the others, which `settle_best` does."""
@@ -163,25 +169,27 @@ class TrainerCheckpoints:
         """Write the run's best weights into the best checkpoint, and keep them with `load_best_model_at_end`."""
         trainer = self._trainer
         worker = self._worker
-        keeps = self._trainer.args.load_best_model_at_end
-        if self._best is None and not (keeps and has_missed_some):
+        loads_best = self._trainer.args.load_best_model_at_end
+        if self._best_step is None and not (loads_best and has_missed_some):
             return
         folder = self._best_folder()
         trainer.state.best_model_checkpoint = folder
-        is_last = self._best == trainer.state.global_step == worker.total_steps
-        if self._best is not None and self._best <= min(worker.first_step, worker.script.start):
+        is_last = self._best_step == trainer.state.global_step == worker.total_steps
+        if self._best_step is not None and self._best_step <= min(worker.first_step, worker.script.start):
             missing = "it was saved before the job began"
+        elif is_last:
+            missing = ""
         else:
-            missing = "" if is_last else worker.load_best()
+            missing = worker.result.load_best()
         if folder is not None:
             with _locked(self._folder):
                 self._settle_files(folder, missing)
-        if missing and keeps and folder is None:
+        if missing and loads_best and folder is None:
             raise CheckpointError(f"load_best_model_at_end: the best checkpoint cannot be loaded ({missing})")
-        if not missing and keeps:
+        if not missing and loads_best:
             show("the model has the weights of the run's best checkpoint")
         elif not missing and not is_last:
-            worker.reload_final()
+            worker.result.load_final()
 
     def _settle_files(self, folder: str, missing: str) -> None:
         trainer = self._trainer
@@ -201,5 +209,5 @@ class TrainerCheckpoints:
                 f"the best checkpoint is neither in {folder} nor available from the run ({missing})"
             )
         if args.should_save and args.save_total_limit == 1:
-            for step in _complete(self._folder).keys() - {self._best}:
+            for step in _complete_checkpoints(self._folder).keys() - {self._best_step}:
                 shutil.rmtree(self._folder / f"checkpoint-{step}", ignore_errors=True)

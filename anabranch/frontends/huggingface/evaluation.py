@@ -3,7 +3,7 @@
 The events of an evaluation are held back until the run has chosen a result, and are then given to the callbacks with
 that result. A worker that comes after the choice does not evaluate at all.
 
-The workers divide an evaluation (`huggingface_predictions.py`). If they cannot, and nothing depends on its result,
+The workers divide an evaluation (`predictions.py`). If they cannot, and nothing depends on its result,
 one of them makes it while the others train on. Those log the result when it arrives.
 """
 
@@ -25,6 +25,8 @@ from anabranch.workers.common.patching import replace, wrap
 
 log = logging.getLogger("anabranch.worker")
 
+Events = list[tuple[str, dict[str, Any]]]  # the events of one evaluation with their values, and last its result
+
 _ARGUMENT = {"on_log": "logs", "on_evaluate": "metrics"}  # of the events that carry results
 POLL_S = 0.05
 #: The `Trainer`'s methods that only compute or load something. Any other may read the latest evaluation.
@@ -39,6 +41,15 @@ class _Delegated(NamedTuple):
 
 
 class Evaluations:
+    """Takes over the Trainer's `evaluate` until `stack` closes.
+
+    `SharedLoop` passes every event to `defers`, and calls `announce_delegated` before each step and at the end.
+
+    Attributes:
+        has_trained: Whether this worker has trained since the last evaluation.
+        has_missed_some: Whether the job has had evaluations that this script never sees.
+    """
+
     def __init__(
         self,
         trainer: Any,
@@ -51,18 +62,20 @@ class Evaluations:
         self._worker = worker
         self._step = step
         self._stop_if_asked = stop_if_asked
-        self.has_trained = False  # since the last evaluation
+        self.has_trained = False
         self.has_missed_some = worker.first_step > worker.script.start
-        self._events: list[tuple[str, dict[str, Any]]] | None = None  # while they are held back
-        self._own: list[tuple[str, dict[str, Any]]] | None = None  # of this worker's last evaluation
+        self._events: Events | None = None  # while they are held back
+        self._own: Events | None = None  # of this worker's last evaluation
         self._is_evaluating = False
         name = trainer.args.metric_for_best_model
-        self._metric = name and (name if name.startswith("eval_") else f"eval_{name}")
+        if name and not name.startswith("eval_"):
+            name = f"eval_{name}"
+        self._metric = name
         self._delegated: list[_Delegated] = []
         self._has_plain_methods = _has_plain_methods(trainer)
         wrap(stack, trainer, "evaluate", self._evaluate)
-        if worker.division is not None:
-            divide_predictions(trainer, worker.division, stack)
+        if worker.evaluation.divider is not None:
+            divide_predictions(trainer, worker.evaluation.divider, stack)
 
     def defers(self, event: str, named: Mapping[str, Any]) -> bool:
         if self._events is None or event not in _ARGUMENT:
@@ -89,32 +102,25 @@ class Evaluations:
         worker = self._worker
         step = self._step()
         control = self._trainer.control
-        key = f"evaluation at {worker.point(step)}"
+        key = f"evaluation at {worker.to_job_step(step)}"
         own_data = worker.script.own_data
         # The Trainer ranks neither `eval_on_start`, nor a model that it does not save.
         is_ranked = control.should_evaluate and (control.should_save or self._saves_after_every_evaluation())
         results = worker.known(key)
-        own = None
-        if results is None and self._only_logs() and (evaluator := worker.delegate(key)) is not None:
-            state = self._trainer.state
-            control.should_evaluate = False
-            self._delegated.append(_Delegated(key, evaluator, state.global_step, state.epoch))
+        if results is None and self._delegate(key):
             return {}
         self.announce_delegated(waits=worker.finished)
         is_needed = results is None or (own_data and (self.has_trained or self._own is None))
         if is_needed:
-            worker.prepare_evaluation(key, step, ranked=is_ranked)
-            is_needed = own_data or (results := worker.known(key)) is None
+            worker.evaluation.prepare(key, step, ranked=is_ranked)
+            if not own_data:  # Another worker may have finished meanwhile.
+                results = worker.known(key)
+                is_needed = results is None
+        own = None
         if is_needed:
-            stack.enter_context(worker.evaluating())
+            stack.enter_context(worker.evaluation.running())
             own = self._measure(evaluate)
-            self._own = [(event, dict(values)) for event, values in own]
-            ours = [(event, shareable(self._needed(values), self._metric, len(own))) for event, values in own]
-            if own_data and not self._metric:  # Nothing depends on the result, so each site keeps its own.
-                results = ours
-                worker.propose(key, results)
-            else:
-                results = worker.agree(key, ours, comparable_only=True)
+            results = self._agree_on_results(key, own)
         elif own_data and self._own is not None:  # The job's result lacks most metrics, which callbacks may read.
             own = [(event, mine | its) for (event, mine), (_, its) in zip(self._own, results, strict=False)]
         self.has_trained = False
@@ -124,6 +130,27 @@ class Evaluations:
         if is_ranked:
             self._rank(step, metrics)
         return metrics
+
+    def _delegate(self, key: str) -> bool:
+        """Leave the evaluation to another worker, if nothing depends on its result. Returns whether one has it."""
+        if not self._only_logs():
+            return False
+        evaluator = self._worker.evaluation.delegate(key)
+        if evaluator is None:
+            return False
+        state = self._trainer.state
+        self._trainer.control.should_evaluate = False
+        self._delegated.append(_Delegated(key, evaluator, state.global_step, state.epoch))
+        return True
+
+    def _agree_on_results(self, key: str, own: Events) -> Any:
+        """Offer this worker's results to the run, and return those that count for the job."""
+        self._own = [(event, dict(values)) for event, values in own]
+        offered = [(event, shareable(self._needed(values), self._metric, len(own))) for event, values in own]
+        if self._worker.script.own_data and not self._metric:  # Nothing depends on them, so each site keeps its own.
+            self._worker.propose(key, offered)
+            return offered
+        return self._worker.agree(key, offered, comparable_only=True)
 
     def _only_logs(self) -> bool:
         """Whether no decision and no code of the script can read an evaluation's result before the training ends."""
@@ -137,7 +164,7 @@ class Evaluations:
         """Give the callbacks the results that other workers have computed meanwhile, under their own steps."""
         while self._delegated:
             key, evaluator, step, epoch = self._delegated[0]
-            may_come = self._worker.may_deliver(evaluator, waits=waits)
+            may_come = self._worker.evaluation.may_deliver(evaluator, waits=waits)
             results = self._worker.known(key)
             if results is not None:
                 with ExitStack() as stack:
@@ -167,11 +194,11 @@ class Evaluations:
             not args.load_best_model_at_end or args.save_strategy != "steps" or state.save_steps == state.eval_steps
         )
 
-    def _measure(self, evaluate: Callable[[], Any]) -> list[tuple[str, dict[str, Any]]]:
+    def _measure(self, evaluate: Callable[[], Any]) -> Events:
         """Return the events that the callbacks have yet to get, and then the result."""
         history = self._trainer.state.log_history
         length = len(history)
-        events = list[tuple[str, dict[str, Any]]]()
+        events = Events()
         self._events = events
         try:
             result = evaluate()
@@ -180,26 +207,33 @@ class Evaluations:
         del history[length:]
         return [*events, ("result", result or {})]
 
-    def _announce(self, results: list[Any], own: list[tuple[str, dict[str, Any]]] | None) -> dict[str, Any]:
+    def _announce(self, results: list[Any], own: Events | None) -> dict[str, Any]:
         trainer = self._trainer
         handler = self._trainer.callback_handler
         state = self._trainer.state
         events = [(event, dict(values)) for event, values in results]
         if own is not None and [event for event, _ in own] == [event for event, _ in events]:
-            # Values that could not be shared stay, and so do the logs of a site's own held-out data.
-            keeps = {"on_log"} if self._worker.script.own_data else set()
-            events = [
-                (e, mine if e in keeps else mine | its) for (e, mine), (_, its) in zip(own, events, strict=True)
-            ]
+            events = self._with_own_values(events, own)
         metrics: dict[str, Any] = events.pop()[1]
         for event, values in events:
-            values.update({"epoch": state.epoch} if "epoch" in values else {})
+            if "epoch" in values:
+                values["epoch"] = state.epoch
             if event == "on_log":
                 state.log_history.append({**values, "step": state.global_step})
             before = dict(values)
             trainer.control = getattr(handler, event)(trainer.args, state, trainer.control, values)
             metrics |= {name: value for name, value in values.items() if before.get(name) is not value}
         return metrics
+
+    def _with_own_values(self, events: Events, own: Events) -> Events:
+        """Values that could not be shared stay, and so do the logs of a site's own held-out data."""
+        combined = []
+        for (event, own_values), (_, shared_values) in zip(own, events, strict=True):
+            if event == "on_log" and self._worker.script.own_data:
+                combined.append((event, own_values))
+            else:
+                combined.append((event, own_values | shared_values))
+        return combined
 
     def _rank(self, step: int, metrics: Mapping[str, Any]) -> None:
         sign = -1 if self._trainer.args.greater_is_better else 1
@@ -212,7 +246,7 @@ class Evaluations:
             losses = (
                 metrics[name] for name in ("eval_loss", self._metric) if name in metrics and name.endswith("loss")
             )
-            self._worker.report(step, next(losses, None), score)
+            self._worker.evaluation.report(step, next(losses, None), score)
 
 
 def _is_of_library(value: object) -> bool:

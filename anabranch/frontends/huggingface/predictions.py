@@ -13,28 +13,29 @@ from weakref import WeakKeyDictionary
 
 import torch
 
-from anabranch.job.evaluation.division import Division, Unevaluated
+from anabranch.job.evaluation.dataset import Unevaluated
+from anabranch.job.evaluation.division import EvaluationDivider
 from anabranch.workers.common.library_types import is_a
 from anabranch.workers.common.patching import replace, wrap_class
 
 _LOGS = ("_metrics", "_stored_metrics")  # in which TRL's trainers list a value of each batch, by mode and name
 
-_divisions: WeakKeyDictionary[Any, Division] = WeakKeyDictionary()
+_dividers: WeakKeyDictionary[Any, EvaluationDivider] = WeakKeyDictionary()
 
 
-def divide_predictions(trainer: Any, division: Division, stack: ExitStack) -> None:
-    """Until `stack` closes, the evaluations for which the `division` is prepared use it."""
+def divide_predictions(trainer: Any, divider: EvaluationDivider, stack: ExitStack) -> None:
+    """Until `stack` closes, the evaluations for which the `divider` is prepared use it."""
     from transformers.trainer import Trainer
 
     wrap_class(Trainer, "evaluation_loop", _evaluation_loop)  # A subclass's own loop is divided if it calls this one.
-    _divisions[trainer] = division
-    stack.callback(_divisions.pop, trainer)
+    _dividers[trainer] = divider
+    stack.callback(_dividers.pop, trainer)
 
 
 def _evaluation_loop(loop: partial[Any], trainer: Any) -> Any:
     args = trainer.args
-    division = _divisions.get(trainer)
-    if division is None or "inputs" in args.include_for_metrics:
+    divider = _dividers.get(trainer)
+    if divider is None or "inputs" in args.include_for_metrics:
         return loop()
     call = signature(loop.func).bind(*loop.args, **loop.keywords)
     loader = call.arguments["dataloader"]
@@ -44,7 +45,7 @@ def _evaluation_loop(loop: partial[Any], trainer: Any) -> Any:
     if not is_a(loader, "accelerate.data_loader.DataLoaderShard"):
         return loop()
     step = _Step(trainer, loader, call.arguments.get("ignore_keys"), loss_only=loss_only)
-    found = division.results(loader.base_dataloader, step)
+    found = divider.results(loader.base_dataloader, step)
     if found is None:
         return loop()
     call.arguments["dataloader"] = _Results(trainer, loader, step, *found)

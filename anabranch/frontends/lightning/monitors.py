@@ -38,11 +38,16 @@ def _step_on_plateau(step: partial[None], scheduler: Any) -> None:
     agree = _plateaus.get(scheduler)
     if agree is None:
         step()
-    elif (value := agree(step.keywords.get("metrics", step.args[1:2] and step.args[1]))) is not None:
+        return
+    positional = step.args[1] if len(step.args) > 1 else None
+    value = agree(step.keywords.get("metrics", positional))
+    if value is not None:
         step.func(scheduler, value)
 
 
 class Monitors:
+    """Takes over Lightning's validations and saves until `stack` closes. Call `settle_checkpoints` at the end."""
+
     def __init__(self, trainer: Any, worker: JobWorker, step: Callable[[], int], stack: ExitStack) -> None:
         self._trainer = trainer
         self._worker = worker
@@ -87,31 +92,31 @@ class Monitors:
         worker = self._worker
         loop = self._loop
         step = self._step()
-        if step > self.index:
-            within = 0
-        else:
-            within = loop.batch_progress.current.ready % worker.script.accumulation
-        self._key = f"evaluation at {worker.point(step)}" + f" + {within} batches" * bool(within)
+        self._key = f"evaluation at {worker.to_job_step(step)}"
+        batches_into_step = loop.batch_progress.current.ready % worker.script.accumulation
+        if step <= self.index and batches_into_step:
+            self._key += f" + {batches_into_step} batches"
         is_known = self.is_for_job and worker.known(self._key) is not None
         is_needed = not self._is_before_the_job and (not is_known or (worker.script.own_data and self.has_trained))
         if is_needed and self.is_for_job:
-            worker.prepare_evaluation(self._key, step, ranked=self._is_ranked())
+            worker.evaluation.prepare(self._key, step, ranked=self._is_ranked())
             is_needed = worker.script.own_data or worker.known(self._key) is None
         with ExitStack() as stack:
-            stack.enter_context(worker.evaluating() if is_needed and self.is_for_job else worker.paused())
+            stack.enter_context(worker.evaluation.running() if is_needed and self.is_for_job else worker.paused())
             if not is_needed:
                 loop.val_loop.setup_data()
                 replace(
                     stack, loop.val_loop, "_max_batches", [min(n, FEW_BATCHES) for n in loop.val_loop._max_batches]
                 )
-            elif worker.division is not None and worker.division.is_prepared:
-                divide_validation(self._trainer, worker.division, stack)
+            elif worker.evaluation.divider is not None and worker.evaluation.divider.is_prepared:
+                divide_validation(self._trainer, worker.evaluation.divider, stack)
             return original()
 
     def _is_ranked(self) -> bool:
         """Whether the checkpoint callback considers this validation, if it monitors one at all."""
-        if not self._savers or not (saver := self._savers[0]).monitor:
+        if not self._savers or not self._savers[0].monitor:
             return True
+        saver = self._savers[0]
         steps = saver._every_n_train_steps
         if steps:
             return bool(self._trainer.global_step % steps == 0)
@@ -139,9 +144,9 @@ class Monitors:
             score = metrics.get(monitor) if monitor in validated else None
             self._ranks_saver |= score is not None
             losses = (metrics.get(name) for name in validated if name.startswith("val") and name.endswith("loss"))
-            worker.report(
-                self._step(), next(losses, None), -score if score and saver and saver.mode == "max" else score
-            )
+            if score and saver and saver.mode == "max":  # For the run, lower is better.
+                score = -score
+            worker.evaluation.report(self._step(), next(losses, None), score)
 
     def _monitored_metrics(self) -> dict[str, Any]:
         return {name: value for name, value in self._trainer.callback_metrics.items() if name in self._monitored}
@@ -177,17 +182,19 @@ class Monitors:
             return None
         if not self.is_for_job:
             return float(value)
-        return float(
-            self._worker.agree(self._plateau_key(number), [self._worker.point(self._step()), float(value)])[1]
-        )
+        call = [self._worker.to_job_step(self._step()), float(value)]
+        _, agreed_value = self._worker.agree(self._plateau_key(number), call)
+        return float(agreed_value)
 
     def catch_up_plateaus(self) -> None:
         """Lightning saves a checkpoint before it steps the plateau schedulers for the same epoch."""
+        job_step = self._worker.to_job_step(self._step())
         for number, scheduler in enumerate(self._schedulers):
-            while (call := self._worker.known(self._plateau_key(number))) and call[0] <= self._worker.point(
-                self._step()
-            ):
-                scheduler.step(call[1])
+            while call := self._worker.known(self._plateau_key(number)):
+                called_at, value = call
+                if called_at > job_step:
+                    break
+                scheduler.step(value)
 
     # --- checkpoints --------------------------------------------------------------------------------------
 
@@ -200,7 +207,10 @@ class Monitors:
             self.has_trained = False
         folders = tuple(str(saver.dirpath) for saver in self._savers)
         self._saved[str(path)] = step
-        (self._provisional.discard if worker.finished else self._provisional.add)(str(path))
+        if worker.finished:
+            self._provisional.discard(str(path))
+        else:
+            self._provisional.add(str(path))
         is_due = step == self._saved_at or not str(path).startswith(folders) or worker.must_leave
         is_best_of = [saver for saver in self._savers if saver.monitor and saver.best_model_path == str(path)]
         # The best checkpoint gets the run's weights at the end, when this step's optimizer state is gone.
@@ -242,11 +252,11 @@ class Monitors:
         if self._saved.get(path) == worker.total_steps:
             if not saver.file_exists(path, self._trainer):
                 self._write_weights(saver, path)
-        elif missing := worker.load_best():
+        elif missing := worker.result.load_best():
             log.warning("the run has no best checkpoint to give (%s), so this worker keeps its own", missing)
         else:
             self._write_weights(saver, path)
-            worker.reload_final()
+            worker.result.load_final()
 
     def _write_weights(self, saver: Any, path: str) -> None:
         """Save the current weights, with the counters and the optimizer state of the checkpoint's own step."""

@@ -17,7 +17,6 @@ import copy
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import is_dataclass
 from importlib import import_module
 from typing import Any
 
@@ -25,16 +24,16 @@ import torch
 
 from anabranch.errors import UsageError
 from anabranch.frontends.lightning.checks import callbacks_of_kind
+from anabranch.frontends.lightning.counters import Counters, SavedCounters
 from anabranch.frontends.lightning.monitors import Monitors
 from anabranch.frontends.lightning.script import optimizer_steps, steps_done
 from anabranch.identity.script import Script
-from anabranch.job.worker import EpochPosition, JobWorker
+from anabranch.job.progress import EpochPosition
+from anabranch.job.worker import JobWorker
 from anabranch.workers.common.patching import replace, wrap
 from anabranch.workers.session.generators import training_draws
 
 LATE_STEPS = 2  # by which the job may be further when a worker still trains an epoch's last step
-
-_SCHEDULED = {"lr", "momentum", "betas"}
 
 
 class _Fetcher:
@@ -49,56 +48,45 @@ class _Fetcher:
 
 
 class SharedLoop:
-    """Takes over the epoch loop until `stack` closes."""
+    """Takes over the epoch loop until `stack` closes. The callback creates it after it has joined the run.
+
+    Lightning calls `_run_epoch` for each epoch, which calls `_pass_step` for each of its steps, and `_end` after the
+    last epoch. Within an own batch, the callback calls `scale_gradients` before the optimizer's step.
+
+    Attributes:
+        is_training: Whether Lightning's current batch is work for the job, and no rehearsal.
+    """
 
     def __init__(self, trainer: Any, callback: Any, script: Script, stack: ExitStack) -> None:
         self._trainer = trainer
         self._callback = callback
         self._loop = trainer.fit_loop.epoch_loop
         self._module = trainer.lightning_module
-        session = callback.session
         self._is_manual = not self._module.automatic_optimization
-        self._per_step, self._trackers = optimizer_steps(trainer), self._progress()
+        self._optimizer_steps_per_batch = optimizer_steps(trainer)
+        self._counters = Counters(trainer)
         self._step = steps_done(trainer)  # the job's steps that Lightning has passed
-        self.is_training = False  # whether Lightning's current batch is work for the job
+        self.is_training = False
         self._gradient_factor = 1.0
-        self._has_batch = False
+        self._epoch_has_outputs = False
         self._compares_rates = True  # Leaving an epoch at another step than the job shifts this worker's schedule.
         self._scheduler_steps: set[tuple[int, ...]] = set()  # how a manual module has stepped each one in a batch
+
+        session = callback.session
         stack.enter_context(session.notice.watching(leave_on=[signal.SIGTERM]))
         stack.enter_context(training_draws(session.data_seed, reseed=callback.reseed, own_data=script.own_data))
-        worker = JobWorker(session, script, stack)
-        self.worker = worker
-        self._monitors = Monitors(trainer, worker, lambda: self._step, stack)
+        self.worker = JobWorker(session, script, stack)
+        self._monitors = Monitors(trainer, self.worker, lambda: self._step, stack)
         self._leave_if_necessary()
         if self._step:
-            self._resume()
-        wrap(stack, self._loop, "run", self._run)
+            self._counters.resume(self._step, self.worker.epoch_position(self._step), script.accumulation)
+            self._monitors.catch_up_plateaus()
+        wrap(stack, self._loop, "run", self._run_epoch)
         wrap(stack, trainer.fit_loop, "on_run_end", self._end)
-
-    def _resume(self) -> None:
-        """Continue with the step after the checkpoint's, in whichever hook that was saved."""
-        fit_loop = self._trainer.fit_loop
-        place = self.worker.place(self._step)
-        if not (place.index and fit_loop.restarted_mid_epoch):
-            for tracker in (fit_loop.epoch_progress.current, fit_loop.epoch_progress.total):
-                tracker.ready = tracker.started = tracker.processed = tracker.completed = place.epoch
-            fit_loop.on_iteration_done()
-        for loop in (self._loop, self._loop.val_loop):
-            loop.on_iteration_done()
-        total = self._loop.batch_progress.total
-        accumulated = self._loop.batch_progress.current.ready
-        if place.index:
-            unfinished = accumulated % self.worker.script.accumulation
-        else:
-            unfinished = 0
-        total.ready = total.started = total.processed = total.completed = total.ready - unfinished
-        self._loop._batches_that_stepped = self._step
-        self._monitors.catch_up_plateaus()
 
     # --- an epoch -----------------------------------------------------------------------------------------
 
-    def _run(self, original: Callable[[Any], None], fetcher: Any) -> None:
+    def _run_epoch(self, original: Callable[[Any], None], fetcher: Any) -> None:
         trainer = self._trainer
         loop = self._loop
         worker = self.worker
@@ -112,42 +100,37 @@ class SharedLoop:
             )
         loop.reset()
         worker.begin_epoch()
-        self._has_batch, place = False, worker.place(self._step)
-        self._set_batch(place.index * worker.script.accumulation)
+        self._epoch_has_outputs = False
+        position = worker.epoch_position(self._step)
+        self._counters.set_batch(position.index * worker.script.accumulation)
         try:
-            while not self._stops():
-                place = worker.place(self._step)
-                self._pass_step(place, fetcher)
-                if place.is_last:
+            while not self._should_stop():
+                position = worker.epoch_position(self._step)
+                self._pass_step(position, fetcher)
+                if position.is_last:
                     break
         except StopIteration:  # `on_train_batch_start` has returned -1.
-            self._skip_rest_of_epoch(place)
+            self._skip_rest_of_epoch(position)
         return None
 
-    def _set_batch(self, index: int) -> None:
-        tracker = self._loop.batch_progress.current
-        tracker.ready = index
-        tracker.started = index
-        tracker.processed = index
-        tracker.completed = index
-
-    def _skip_rest_of_epoch(self, place: EpochPosition) -> None:
+    def _skip_rest_of_epoch(self, position: EpochPosition) -> None:
         worker = self.worker
         if self._trainer.max_steps > 0:
             raise UsageError(
                 "on_train_batch_start returned -1, which a job can follow only if its length is in epochs: set "
                 "max_epochs instead of max_steps"
             )
-        if worker.agree(f"end of epoch {place.epoch}", worker.point(self._step)) != worker.point(self._step):
+        job_step = worker.to_job_step(self._step)
+        if worker.agree(f"end of epoch {position.epoch}", job_step) != job_step:
             self._compares_rates = False
         cut = self._step
-        self._step = (place.epoch + 1) * worker.epoch_steps
+        self._step = (position.epoch + 1) * worker.epoch_steps
         worker.skip(cut, self._step)
         for batches in worker.extra_steps(self._step):
             self._train_extra(batches, None)
         self._leave_if_necessary()
 
-    def _stops(self) -> bool:
+    def _should_stop(self) -> bool:
         """End the job if the script asks for that, and the script if the job has ended."""
         trainer = self._trainer
         worker = self.worker
@@ -170,24 +153,24 @@ class SharedLoop:
 
     # --- a step -------------------------------------------------------------------------------------------
 
-    def _pass_step(self, place: EpochPosition, fetcher: Any) -> None:
+    def _pass_step(self, position: EpochPosition, fetcher: Any) -> None:
         trainer = self._trainer
         loop = self._loop
         worker = self.worker
-        batches, is_rehearsal = self._batches_of(place)
-        others = place.size - len(batches)
-        before = self._counters()
+        batches, is_rehearsal = self._batches_of(position)
+        others = position.micro_batches - len(batches)
+        before = self._counters.save()
         optimized = trainer.global_step
         self._monitors.index = self._step
         if batches and others and not self._is_manual:  # Lightning clears the gradients at a step's first batch.
             self._module.optimizer_zero_grad(trainer.current_epoch, loop.batch_idx + 1, trainer.optimizers[0])
-        for number in range(place.size):
-            ends_step = number == place.size - 1
+        for number in range(position.micro_batches):
+            ends_step = number == position.micro_batches - 1
             if number < others:
-                self._count_batch(ends_step=ends_step, is_last=ends_step and place.is_last)
+                self._count_batch(ends_step=ends_step, is_last=ends_step and position.is_last)
             else:
-                with self._rehearsal() if is_rehearsal else self._own_work(place.size / len(batches)):
-                    self._train(batches[number - others], is_last=ends_step and place.is_last)
+                with self._rehearsal() if is_rehearsal else self._own_work(position.micro_batches / len(batches)):
+                    self._train(batches[number - others], is_last=ends_step and position.is_last)
             if ends_step:
                 self._end_step(before, trainer.global_step - optimized, is_own=bool(batches) and not is_rehearsal)
             for saver in trainer.checkpoint_callbacks:
@@ -196,39 +179,41 @@ class SharedLoop:
             self._monitors.is_for_job = worker.finished or not stops
             loop.on_advance_end(fetcher)
 
-    def _batches_of(self, place: EpochPosition) -> tuple[list[Any], bool]:
+    def _batches_of(self, position: EpochPosition) -> tuple[list[Any], bool]:
         """Return this worker's batches of the step, and whether they are a rehearsal."""
         worker = self.worker
-        cut = worker.known(f"end of epoch {place.epoch}")
-        if cut is not None and worker.point(self._step) >= cut:  # Another worker's hook has returned -1 here.
+        cut = worker.known(f"end of epoch {position.epoch}")
+        if cut is not None and worker.to_job_step(self._step) >= cut:  # Another worker's hook has returned -1 here.
             self._loop.batch_progress.is_last_batch = True
             self._loop.update_lr_schedulers("step", update_plateau_schedulers=False)
             self._loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
             raise StopIteration
-        if worker.has_turn(self._step, place.size, late=LATE_STEPS * place.is_last):
+        late = LATE_STEPS if position.is_last else 0
+        if worker.has_turn(self._step, position.micro_batches, late=late):
             return worker.take(), False
         self._leave_if_necessary()
-        ends = place.is_last or cut is not None or (worker.complete and self._step + 1 >= worker.step)
+        ends = position.is_last or cut is not None or (worker.complete and self._step + 1 >= worker.step)
         steps_schedulers = self._is_manual and self._trainer.lr_scheduler_configs
-        is_irregular = steps_schedulers and (place.is_last or len(self._scheduler_steps) != 1)
-        if (ends and not self._has_batch) or is_irregular:
-            return [worker.sample()], True
+        is_irregular = steps_schedulers and (position.is_last or len(self._scheduler_steps) != 1)
+        if (ends and not self._epoch_has_outputs) or is_irregular:
+            return [worker.sample_batch()], True
         return [], False
 
-    def _end_step(self, before: Any, optimized: int, *, is_own: bool) -> None:
+    def _end_step(self, before: SavedCounters, optimized: int, *, is_own: bool) -> None:
         worker = self.worker
-        if optimized != self._per_step and self._trainer.max_steps > 0:
+        if optimized != self._optimizer_steps_per_batch and self._trainer.max_steps > 0:
             raise UsageError(
-                f"max_steps counts optimizer steps, and a batch made {optimized} instead of {self._per_step}, "
-                "so the job's length is unknown: set max_epochs and limit_train_batches instead"
+                f"max_steps counts optimizer steps, and a batch made {optimized} instead of "
+                f"{self._optimizer_steps_per_batch}, so the job's length is unknown: set max_epochs and "
+                "limit_train_batches instead"
             )
-        self._per_step = optimized or self._per_step
+        self._optimizer_steps_per_batch = optimized or self._optimizer_steps_per_batch
         if is_own and self._compares_rates:
             worker.compare_rates(self._step)
         self._step += 1
         for batches in worker.extra_steps(self._step):
             self._train_extra(batches, before)
-        self._stops()
+        self._should_stop()
 
     def _train(self, batch: Any, *, is_last: bool) -> None:
         """Let Lightning run a batch. The checkpoint callbacks get it later, after any extra steps."""
@@ -241,10 +226,10 @@ class SharedLoop:
                 replace(stack, saver, "on_train_batch_end", lambda *_: None)
             self._callback.begin_batch(batch)
             self._loop.advance(_Fetcher(batch, is_last=is_last))
-        self._has_batch = True
+        self._epoch_has_outputs = True
         if self._is_manual and not is_last:
             after = [getattr(scheduler, "last_epoch", 0) for scheduler in schedulers]
-            self._scheduler_steps.add(tuple(b - a for a, b in zip(before, after, strict=True)))
+            self._scheduler_steps.add(tuple(now - then for then, now in zip(before, after, strict=True)))
 
     @contextmanager
     def _own_work(self, gradient_factor: float) -> Iterator[None]:
@@ -284,7 +269,7 @@ class SharedLoop:
             return
         with self.worker.optimizer_step.held(self._trainer.optimizers):
             if self._is_manual:
-                loop.manual_optimization.optim_step_progress.increment_by(self._per_step)
+                loop.manual_optimization.optim_step_progress.increment_by(self._optimizer_steps_per_batch)
                 counts = next(iter(self._scheduler_steps), ())
                 for config, count in zip(trainer.lr_scheduler_configs, counts, strict=False):
                     for _ in range(count):
@@ -298,49 +283,21 @@ class SharedLoop:
         if is_last:
             loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
 
-    def _progress(self) -> list[Any]:
-        """List the objects that hold counters. Their `state_dict` is too slow for every step."""
-        loop = self._loop
-        found = [
-            loop.batch_progress,
-            loop.automatic_optimization.optim_progress,
-            loop.manual_optimization.optim_step_progress,
-        ]
-        for progress in found:
-            found += filter(is_dataclass, vars(progress).values())
-        return found
-
-    def _counters(self) -> list[Any]:
-        """Return the counters, and then the scheduled values of each parameter group."""
-        scheduled = [{key: copy.copy(group[key]) for key in group.keys() & _SCHEDULED} for group in self._groups()]
-        return [*(vars(progress).copy() for progress in self._trackers), scheduled]
-
-    def _groups(self) -> list[dict[str, Any]]:
-        return [group for optimizer in self._trainer.optimizers for group in optimizer.param_groups]
-
-    def _load_counters(self, counters: list[Any]) -> None:
-        for progress, state in zip(self._trackers, counters[:-1], strict=True):
-            vars(progress).update(state)
-        for group, scheduled in zip(self._groups(), counters[-1], strict=False):
-            group.update(scheduled)
-
-    def _train_extra(self, batches: list[Any], counters: list[Any] | None) -> None:
+    def _train_extra(self, batches: list[Any], counters: SavedCounters | None) -> None:
         """Train a step under the `counters` and rates of the one that has just been passed."""
         trainer = self._trainer
         loop = self._loop
         with ExitStack() as stack:
-            stack.callback(self._load_counters, self._counters())
+            stack.callback(self._counters.load, self._counters.save())
             if self._is_manual:
                 for config in trainer.lr_scheduler_configs:
                     stack.callback(config.scheduler.load_state_dict, copy.deepcopy(config.scheduler.state_dict()))
+            index = 0
             if counters is not None:
-                self._load_counters(counters)
-            # Lightning clears the gradients where the batch index is a multiple of the accumulation.
-            if counters is not None:
+                self._counters.load(counters)
                 index = loop.batch_progress.current.ready
-            else:
-                index = 0
-            self._set_batch(index - index % len(batches))
+            # Lightning clears the gradients where the batch index is a multiple of the accumulation.
+            self._counters.set_batch(index - index % len(batches))
             replace(stack, trainer, "accumulate_grad_batches", len(batches))
             replace(stack, loop, "update_lr_schedulers", lambda *_, **__: None)
             replace(stack, loop, "_num_ready_batches_reached", lambda: False)
@@ -370,7 +327,7 @@ class SharedLoop:
             worker.stop(self._step, "the script's last epoch has ended")
         self._leave_if_necessary()
         worker.announce_end(self._step)
-        worker.share_average()
+        worker.result.share_average()
         self._monitors.settle_checkpoints()
         with self._callback.ending(worker):
             original()

@@ -18,7 +18,9 @@ from torch.utils._pytree import tree_map_only
 
 from anabranch.identity.disclosure.predictions import on_device, tensor_bytes
 from anabranch.identity.trials.reachable import IfNamed
-from anabranch.job.evaluation.division import MOST_BYTES, CannotDivide, Division, Unevaluated
+from anabranch.job.evaluation.costs import MAX_RESULT_BYTES
+from anabranch.job.evaluation.dataset import CannotDivide, Unevaluated
+from anabranch.job.evaluation.division import EvaluationDivider
 from anabranch.workers.common.library_types import is_a
 from anabranch.workers.common.patching import replace, wrap
 
@@ -28,8 +30,8 @@ _METRIC = "torchmetrics.metric.Metric"
 _COLLECTION = "torchmetrics.collections.MetricCollection"
 
 
-def divide_validation(trainer: Any, division: Division, stack: ExitStack) -> None:
-    """Apply the `division` to the validation that runs before `stack` closes."""
+def divide_validation(trainer: Any, divider: EvaluationDivider, stack: ExitStack) -> None:
+    """Apply the `divider` to the validation that runs before `stack` closes."""
     loop = trainer.fit_loop.epoch_loop.val_loop
     package = type(trainer.fit_loop).__module__.partition(".loops")[0]
     hooks = (
@@ -45,7 +47,7 @@ def divide_validation(trainer: Any, division: Division, stack: ExitStack) -> Non
     loaders = list(loop._combined_loader.flattened)
     for index, limit in enumerate(loop.max_batches):
         step = _Step(trainer, index, package, loaders)
-        found = division.results(loaders[index], step, None if limit == float("inf") else int(limit))
+        found = divider.results(loaders[index], step, None if limit == float("inf") else int(limit))
         if found is not None:
             loaders[index] = _Placeholder(step, *found)
     wrap(stack, loop, "reset", partial(_reset, loop, type(loop._combined_loader)(loaders, "sequential")))
@@ -169,7 +171,7 @@ class _Step:
 
 def _copied(arguments: Any) -> Any:
     """The step may overwrite a tensor after the call. Tensors that are too large to send are not worth a copy."""
-    if tensor_bytes(arguments) > MOST_BYTES:
+    if tensor_bytes(arguments) > MAX_RESULT_BYTES:
         return arguments
     return tree_map_only(torch.Tensor, lambda tensor: on_device(tensor, tensor.device), arguments)
 

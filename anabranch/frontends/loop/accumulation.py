@@ -12,7 +12,7 @@ import torch
 from anabranch.errors import UsageError
 from anabranch.workers.model.tensors import local
 
-WATCHED = 16  # parameters whose gradients show that a backward pass has run
+WATCHED_PARAMETERS = 16  # parameters whose gradients show that a backward pass has run
 
 
 def _gradient_state(optimizers: Sequence[Any]) -> Any:
@@ -50,11 +50,13 @@ class AccelerateLoader:
             stack.callback(state._remove_dataloader, self)
 
 
-class Gradients:
+class GradientWatch:
     """Tells a loop that is still accumulating from one that has passed over a batch."""
 
     def __init__(self, parameters: Iterable[torch.Tensor]) -> None:
-        self._parameters = list(islice((parameter for parameter in parameters if parameter.requires_grad), WATCHED))
+        self._parameters = list(
+            islice((parameter for parameter in parameters if parameter.requires_grad), WATCHED_PARAMETERS)
+        )
         self._before = self._versions()
 
     def _versions(self) -> list[tuple[int, int] | None]:

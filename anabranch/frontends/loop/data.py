@@ -21,7 +21,7 @@ from anabranch.workers.sampling.generators import seeded
 from anabranch.workers.sampling.order import is_stream, plain_loader
 
 DRAWN_STEPS = 256  # in one nominal epoch of random batches
-PROBES = 4  # seeds, not all of which may give the same batch
+PROBED_SEEDS = 4  # seeds, not all of which may give the same batch
 
 
 class LoopData:
@@ -102,7 +102,7 @@ def _check_draws(function: Callable[[], Any]) -> None:
             ]
 
     first = repr(draw(0))
-    if repr(draw(0)) != first or all(repr(draw(seed)) == first for seed in range(1, PROBES)):
+    if repr(draw(0)) != first or all(repr(draw(seed)) == first for seed in range(1, PROBED_SEEDS)):
         raise UsageError(
             "the batches of the data function do not follow the global random generators, so all workers might train "
             "on the same ones: draw with torch.randint, numpy.random or random, or pass a DataLoader"

@@ -10,6 +10,8 @@ from anabranch.job.worker import JobWorker
 
 
 class SharedDecisions:
+    """The loop calls `move_to` at each of its points. The n-th call of `agree` there is the same on all workers."""
+
     def __init__(self, worker: JobWorker) -> None:
         self._worker = worker
         self._point = "the start"
@@ -27,4 +29,6 @@ class SharedDecisions:
     def is_writer(self, name: str) -> bool:
         """A script that gets a finished job may be the only one that runs."""
         worker = self._worker
-        return (worker.complete and not worker.has_trained) or worker.agree(f"writer at {self._point}", name) == name
+        if worker.complete and not worker.has_trained:
+            return True
+        return bool(worker.agree(f"writer at {self._point}", name) == name)

@@ -26,7 +26,9 @@ class ForStatement:
     def __init__(self, generator: FrameType | None) -> None:
         frame = consumer(generator)
         # Where the statement asks for its next item. The loop ends there if `zip` or `islice` cuts it short.
-        self._head = instruction(frame) == "FOR_ITER" and (frame.f_code, frame.f_lasti)
+        self._head = None
+        if instruction(frame) == "FOR_ITER":
+            self._head = (frame.f_code, frame.f_lasti)
 
     def was_left_on_purpose(self, generator: FrameType | None) -> bool:
         """Call this while the generator handles `GeneratorExit`."""
@@ -68,4 +70,7 @@ def fatal_errors() -> Iterator[None]:
         for stream in (sys.stdout, sys.stderr):
             with suppress(AttributeError, OSError, ValueError):
                 stream.flush()
-        os._exit(error.code if isinstance(error, SystemExit) and isinstance(error.code, int) else 1)
+        status = 1
+        if isinstance(error, SystemExit) and isinstance(error.code, int):
+            status = error.code
+        os._exit(status)

@@ -21,6 +21,8 @@ from anabranch.frontends.loop.exits import fatal_errors, instruction
 
 
 class HeldIterator:
+    """Call `watch` when the loop begins, and `pause` and `resume` around the batches of each step."""
+
     def __init__(self, left: Callable[[bool], None], stack: ExitStack) -> None:
         """`left` is told whether the script has left its loop on purpose, before the next line runs."""
         self._left = left
@@ -39,7 +41,8 @@ class HeldIterator:
         atexit.register(self._fail, f"{file}:{line}")
         self._stack.callback(self._close)
         if loop is not None and sys.gettrace() is None:
-            self._frame, self._lines = frame, range(loop.lineno, (loop.body[-1].end_lineno or 0) + 1)
+            self._frame = frame
+            self._lines = range(loop.lineno, (loop.body[-1].end_lineno or 0) + 1)
             frame.f_trace = self._trace
             self.resume()
 

@@ -15,8 +15,8 @@ from anabranch.frontends.loop.accumulation import accelerate_steps, check_accele
 from anabranch.frontends.loop.data import LoopData
 from anabranch.frontends.loop.decisions import SharedDecisions
 from anabranch.frontends.loop.exits import ForStatement, consumer, fatal_errors
-from anabranch.frontends.loop.guards.carried_state import CarriedState
-from anabranch.frontends.loop.guards.settings import Settings
+from anabranch.frontends.loop.guards.carried_state import CarriedStateGuard
+from anabranch.frontends.loop.guards.settings import SettingsGuard
 from anabranch.frontends.loop.guards.zipped import make_endless, partners
 from anabranch.frontends.loop.held_iterator import HeldIterator
 from anabranch.frontends.loop.interface import Loop
@@ -25,10 +25,10 @@ from anabranch.frontends.loop.samples import preserved
 from anabranch.frontends.loop.schedules import Schedules
 from anabranch.frontends.loop.script import script_of
 from anabranch.frontends.loop.state.averages import WeightAverages
-from anabranch.frontends.loop.state.files import Files
-from anabranch.frontends.loop.state.inventory import Inventory
+from anabranch.frontends.loop.state.files import SavedFiles
+from anabranch.frontends.loop.state.inventory import TensorInventory
 from anabranch.frontends.loop.state.records import StepRecords, plain_state
-from anabranch.frontends.loop.state.variables import Variables
+from anabranch.frontends.loop.state.variables import LoopVariables
 from anabranch.frontends.loop.step import LoopStep
 from anabranch.frontends.loop.step_monitor import StepMonitor
 from anabranch.frontends.loop.step_selector import StepSelector
@@ -38,52 +38,70 @@ from anabranch.identity.script import Script
 from anabranch.job.refusal import refuse
 from anabranch.job.selection import join_job
 from anabranch.job.worker import JobWorker
-from anabranch.launch.hook.options import LaunchOptions, connected, launched, writes_for_its_machine
+from anabranch.launch.hook.options import connected, launched, writes_for_its_machine
 from anabranch.workers.common.notes import show
 from anabranch.workers.session.generators import training_draws
 
 T = TypeVar("T")
 
-LOOK_EVERY = 256  # steps between two looks at the tensors beside the model, after more frequent ones at first
+INVENTORY_INTERVAL = 256  # steps between two looks at the tensors beside the model, after more frequent ones at first
 WAITING_SHARE = 0.1  # of its time that a worker may spend waiting for merges at the ends of epochs
 
-_in_notebook: set[LaunchedLoop] = set()  # the loops that are open
+_open_notebook_loops: set[LaunchedLoop] = set()  # the loops that are open
 
 
 def abandon_open_loops() -> None:
     """A script's exit ends its loop, but a cell's failure may not."""
-    for loop in list(_in_notebook):
+    for loop in list(_open_notebook_loops):
         loop._abandon(RuntimeError("the notebook has connected anew"))
 
 
 class LaunchedLoop(Loop):
+    """What `anabranch.share` returns in a run. The constructor joins the job.
+
+    The script's outer `for` statement drives `_own_epochs` or `_own_steps`, and its inner one `_epoch_batches` or
+    `_step_batches`. Every step then has these stages:
+
+    1. `_next_step` waits for work, and the `StepSelector` decides which of the job's steps the script passes.
+    2. `_begin_step` moves the schedulers and the script's variables to that step, and takes its micro-batches.
+    3. The script's own code runs, under the `StepMonitor`. Its `optimizer.step()` ends in `_after_optimizer_step`.
+    4. `_end_step` records what the script has changed, and reports the step to the run.
+
+    The loop ends in one of four ways: `_end` with the final model, `_stop` after a `break`, `_leave` after a signal
+    or when the run has stopped, and `_abandon` after an exception.
+    """
+
     def __init__(self, plan: LoopPlan, options: dict[str, Any], *, divisible: bool) -> None:
         super().__init__(plan)
         check_accelerate(plan.optimizers, plan.accumulation)
-        self._variables = Variables(plan, consumer(inspect.currentframe()))
-        self._data, self._inventory = LoopData(plan), Inventory(plan, self._variables)
-        plain_state(plan, self._inventory.holders())
+        self._variables = LoopVariables(plan, consumer(inspect.currentframe()))
+        self._data = LoopData(plan)
+        self._inventory = TensorInventory(plan, self._variables)
+        plain_state(plan, self._inventory.holders())  # A `state` that cannot be sent fails before the worker joins.
         self._stack = ExitStack()
         self._pause = ExitStack()
-        self._held = HeldIterator(self._left, self._stack)
-        self._epoch: range | None = None  # its steps
-        self._seen = plan.start  # the job's step at this worker's last turn
+        self._held_iterator = HeldIterator(self._on_loop_left, self._stack)
+        self._epoch: range | None = None  # the steps of the current epoch, in a loop by epochs
+        self._last_seen_step = plan.start  # the job's step at this worker's last turn
         self._may_zip = True  # until an epoch has shown that the script does not
         self._is_open = True
-        self._wait_at = 0.0
-        self._passes = 0
-        self._writes_last = False  # after the loop
+        self._next_wait_at = 0.0  # from which the end of an epoch may wait for merges again
+        self._passes = 0  # through the body of a step
+        self._is_final_writer = False  # the value of `is_writer` after the loop
         script = script_of(plan, self._data.loader, divisible=divisible)
         session = join_job(None, plan.model, plan.optimizers, script, step=plan.start, **options)
         self._session = session
         if connected:
-            _in_notebook.add(self)
+            _open_notebook_loops.add(self)
         try:
             self._enter(script)
         except BaseException as error:
             self._abandon(error)
             raise
-        show(f"not training: {session.stopped}" if session.stopped else f"joined the run as {session.name}")
+        if session.stopped:
+            show(f"not training: {session.stopped}")
+        else:
+            show(f"joined the run as {session.name}")
         if self._worker.must_leave:
             self._leave()
 
@@ -100,29 +118,31 @@ class LaunchedLoop(Loop):
         self._data.begin()
         inventory = self._inventory
         self._decisions = SharedDecisions(worker)
-        inventory.copies.synchronized = worker.synchronized()
+        inventory.copies.synchronized = worker.synchronized_names()
         inventory.joined()
-        settings = Settings(plan, worker)
+        settings = SettingsGuard(plan, worker)
         self._settings = settings
         schedules = Schedules(plan, worker, self._decisions, settings, stack)
         self._schedules = schedules
         variables = self._variables
         references = References(script_key(), lambda: variables.names.literals, variables.dictionary_keys)
-        files = Files(worker, references, lambda: self.step, self._is_in_skippable_step, stack)
+        files = SavedFiles(worker, references, lambda: self.step, self._is_in_skippable_step, stack)
         self._records = StepRecords(plan, worker, schedules, settings, variables, inventory, references, files)
-        self._carried = CarriedState(plan.model, worker, session.name, stack)
+        self._carried_state = CarriedStateGuard(plan.model, worker, session.name, stack)
         self._handover = self._records.handover
         self._averages = WeightAverages(worker, inventory, references, self._handover.gap)
         self._selector = StepSelector(plan, worker, schedules, settings, self._records)
-        self._monitor = StepMonitor(plan, session, worker, schedules, settings, inventory, self._stepped, stack)
+        self._monitor = StepMonitor(
+            plan, session, worker, schedules, settings, inventory, self._after_optimizer_step, stack
+        )
 
     def _report(self, loss: Any, score: Any) -> None:
         if not self._is_open:
             raise UsageError("the job's loop is over: call job.report inside it, such as at the end of each epoch")
         if not self._records.files.is_late:
             # A global update must not arrive now, since the script may have swapped its average in.
-            self._worker.begin_evaluation(self.step, waits=False)
-            self._worker.report(self.step, loss, score)
+            self._worker.evaluation.begin(self.step, waits=False)
+            self._worker.evaluation.report(self.step, loss, score)
 
     def agree(self, value: T) -> T:
         if self._is_open:
@@ -136,7 +156,7 @@ class LaunchedLoop(Loop):
             return writes_for_its_machine(launch)
         if self._is_open:
             return self._decisions.is_writer(self._session.name)
-        return self._writes_last
+        return self._is_final_writer
 
     # --- the outer loop -----------------------------------------------------------------------------------
 
@@ -157,8 +177,9 @@ class LaunchedLoop(Loop):
         return self._guarded(numbers, (creator.f_code.co_filename, creator.f_lineno))
 
     def _guarded(self, numbers: Iterator[int], created_at: tuple[str, int]) -> Iterator[int]:
+        """Yield the numbers of the outer loop, and end this worker's part as the script ends the loop."""
         self._variables.frame = consumer(inspect.currentframe())
-        self._held.watch(self._variables.frame, created_at)
+        self._held_iterator.watch(self._variables.frame, created_at)
         statement = ForStatement(inspect.currentframe())
         try:
             self._selector.passed = self._records.begin()
@@ -172,13 +193,13 @@ class LaunchedLoop(Loop):
                     raise UsageError("the script has left the job's loop, which cannot continue: use a single loop")
             self._end()
         except GeneratorExit:
-            self._left(self._is_open and statement.was_left_on_purpose(inspect.currentframe()))
+            self._on_loop_left(self._is_open and statement.was_left_on_purpose(inspect.currentframe()))
             raise
         except BaseException as error:
             self._abandon(error)
             raise
 
-    def _left(self, on_purpose: bool) -> None:
+    def _on_loop_left(self, on_purpose: bool) -> None:
         if on_purpose:
             with fatal_errors():
                 self._stop()
@@ -227,11 +248,12 @@ class LaunchedLoop(Loop):
                 self._end_step(step)
 
     def _move_to(self, point: str, step: int) -> None:
+        """Bring the counter, the schedulers and the received tensors to this point of the loop."""
         self.step = step
         self._decisions.move_to(point)
         if step < self.total_steps:
             self._schedules.catch_up(step)
-        self._records.settle()
+        self._records.before_script_continues()
 
     # --- the inner loop -----------------------------------------------------------------------------------
 
@@ -244,14 +266,16 @@ class LaunchedLoop(Loop):
             )
         if self._epoch is not None:
             return self._epoch_batches(self._epoch)
-        return ((index, plan.data() if plan.draws and draws else batch) for index, batch in self._step_batches())
+        if plan.draws and draws:
+            return ((index, plan.data()) for index, _ in self._step_batches())
+        return self._step_batches()
 
     def _step_batches(self) -> Iterator[tuple[int, Any]]:
-        self._held.pause()
+        self._held_iterator.pause()
         try:
             yield from self._monitor.batches()
         finally:
-            self._held.resume()
+            self._held_iterator.resume()
 
     def _epoch_batches(self, epoch: range) -> Iterator[tuple[int, Any]]:
         worker = self._worker
@@ -259,18 +283,21 @@ class LaunchedLoop(Loop):
         needed = True
         self._begin_epoch()
         while (chosen := self._next_step(epoch.stop, needed=needed)) is not None:
-            place = worker.place(chosen.number)
+            position = worker.epoch_position(chosen.number)
             needed = False
-            if chosen.micro_batches > place.size:  # They do not fit into the epoch's last step, which is short.
-                chosen.advances, place = False, worker.place(chosen.number - 1)
-            for step in self._with_probes(chosen, place.size):
-                self._begin_step(step, place.size, place.index * accumulation, ends_epoch=place.is_last)
+            if chosen.micro_batches > position.micro_batches:  # The epoch's last step is too short for them.
+                chosen.advances = False
+                position = worker.epoch_position(chosen.number - 1)
+            for step in self._with_probes(chosen, position.micro_batches):
+                self._begin_step(
+                    step, position.micro_batches, position.index * accumulation, ends_epoch=position.is_last
+                )
                 try:
                     yield from self._step_batches()
                 finally:  # After `break`, the script's end of the epoch follows at once.
                     self._monitor.close()
                 self._end_step(step)
-        self._records.end_steps(self.step)
+        self._records.note_changes_of_steps(self.step)
         self._move_to(f"the end of epoch {epoch.start // self._plan.epoch_steps}", self._selector.passed)
         self._schedules.end_epoch()
         self._await_merges()
@@ -291,7 +318,7 @@ class LaunchedLoop(Loop):
         self._check_between_epochs()
         frame = consumer(inspect.currentframe())
         found = self._variables.find(frame)
-        self._records.look(self.step, {path: value for path, value in found.items() if path[0] != "inner"})
+        self._records.note_changes(self.step, {path: value for path, value in found.items() if path[0] != "inner"})
         self._schedules.find(found, self._selector.passed)
         if self._may_zip and any("zip" in caller.f_code.co_names for caller in (frame, self._variables.frame)):
             others = partners(self._iterator())
@@ -304,9 +331,9 @@ class LaunchedLoop(Loop):
     def _await_merges(self) -> None:
         """Let the script evaluate and save the global model, unless its epochs are too short for that wait."""
         began = time.monotonic()
-        if self._worker.on_rank_0(lambda: began >= self._wait_at):
-            self._worker.begin_evaluation(self.step, ranked=False)
-            self._wait_at = began + (time.monotonic() - began) / WAITING_SHARE
+        if self._worker.on_rank_0(lambda: began >= self._next_wait_at):
+            self._worker.evaluation.begin(self.step, ranked=False)
+            self._next_wait_at = began + (time.monotonic() - began) / WAITING_SHARE
 
     # --- a step -------------------------------------------------------------------------------------------
 
@@ -317,21 +344,22 @@ class LaunchedLoop(Loop):
         if worker.must_leave:
             self._leave()
         if not worker.finished:
-            self._handover.skipped(self._seen, worker.step)
-            self._seen = max(worker.step, self._selector.passed)
+            self._handover.skipped(self._last_seen_step, worker.step)
+            self._last_seen_step = max(worker.step, self._selector.passed)
             if worker.complete:
                 worker.finish()
                 self._unify_averages()
-        self._handover.serve(self._seen)
+        self._handover.serve(self._last_seen_step)
         return count
 
     def _unify_averages(self) -> None:
-        self._records.end_steps(self.step)
-        self._handover.serve(self._seen)
+        self._records.note_changes_of_steps(self.step)
+        self._handover.serve(self._last_seen_step)
         self._handover.unify(moving=True)
         self._monitor.weights.note()
 
     def _with_probes(self, step: LoopStep, size: int) -> Iterator[LoopStep]:
+        """Yield the step, with the rehearsals before and after it that examine the script."""
         yield from self._monitor.probes(step, size)
         yield step
         if self._settings.wants_probe and step.number < self.total_steps - 1 and not self._worker.finished:
@@ -343,19 +371,21 @@ class LaunchedLoop(Loop):
         return self._selector.next_step(self._await_work(), stop, needed=needed)
 
     def _begin_step(self, step: LoopStep, size: int, index: int, *, ends_epoch: bool = False) -> None:
-        self._move_to(f"step {self._worker.point(step.number)}", step.number)
+        self._move_to(f"step {self._worker.to_job_step(step.number)}", step.number)
         self._passes += 1
         worker = self._worker
         self._records.begin_step(step)
-        if step.is_marked and (every := self._plan.every):
+        every = self._plan.every
+        if step.is_marked and every:
             # The run must know a checkpoint even if this worker dies right after saving it.
-            for saved in (step.number, step.number + 1, (step.number // every + 1) * every):
+            next_multiple = (step.number // every + 1) * every
+            for saved in (step.number, step.number + 1, next_multiple):
                 worker.note_checkpoint(saved)
             worker.suspect_shared_folder()
-        # A rehearsal needs a step's first index too, at which a script may set its rate.
-        count = step.micro_batches if step.is_probe else min(2, size)
-        if step.is_rehearsal:
-            batches = [worker.sample() for _ in range(count)]
+        if step.is_probe:
+            batches = [worker.sample_batch() for _ in range(step.micro_batches)]
+        elif step.is_rehearsal:  # It needs a step's first index too, at which a script may set its rate.
+            batches = [worker.sample_batch() for _ in range(min(2, size))]
         else:
             batches = worker.take()
         self._averages.begin(step)
@@ -365,7 +395,7 @@ class LaunchedLoop(Loop):
         step = self._schedules.step
         return step is not None and not step.is_marked and 0 < step.number < self.total_steps - 1
 
-    def _stepped(self, step: LoopStep) -> None:
+    def _after_optimizer_step(self, step: LoopStep) -> None:
         """Runs at the end of the script's `optimizer.step()`, after which its last step may save the model."""
         if step.number == self.total_steps - 1 and not step.is_rehearsal:
             self._monitor.count()
@@ -373,29 +403,30 @@ class LaunchedLoop(Loop):
                 step.advances = True
                 self._monitor.freeze()
             self._monitor.weights.note()
-        self._held.resume()
+        self._held_iterator.resume()
         self._selector.pass_step(step)
         self.step = self._selector.passed
 
     def _end_step(self, step: LoopStep) -> None:
         self._monitor.end()
         if not step.is_probe:
-            self._carried.end_step()
+            self._carried_state.end_step()
         self._averages.end(step)
         self._selector.pass_step(step)
         self.step = self._selector.passed
         self._selector.record_step(step)
-        if self._passes.bit_count() == 1 or self._passes % LOOK_EVERY == 0:
-            self._records.end_steps(self.step)
+        if self._passes.bit_count() == 1 or self._passes % INVENTORY_INTERVAL == 0:
+            self._records.note_changes_of_steps(self.step)
         self._monitor.count()
 
     # --- the end ------------------------------------------------------------------------------------------
 
     def _check_own_counter(self) -> None:
+        """Refuse a script that leaves its loop because it has counted its own steps up to the job's length."""
         total = self.total_steps
-        if total > self._selector.passed + 1 and (
-            self._plan.start + self._passes == total or self._records.has_counted_to(total)
-        ):
+        if total <= self._selector.passed + 1:
+            return
+        if self._plan.start + self._passes == total or self._records.has_counted_to(total):
             raise UsageError(
                 f"the script has left its loop after {self.total_steps:,} steps of its own, but the job is at step "
                 f"{self.step:,}: replace the script's step counter by job.step"
@@ -406,7 +437,7 @@ class LaunchedLoop(Loop):
         worker = self._worker
         self._pause.close()
         self._monitor.close()
-        self._records.look(self.step)
+        self._records.note_changes(self.step)
         if not worker.finished:
             if worker.is_signalled:
                 self._leave()
@@ -423,10 +454,9 @@ class LaunchedLoop(Loop):
         model = self._plan.model
         # Early stopping often loads the best weights before it breaks.
         has_loaded = worker.on_rank_0(self._monitor.weights.differ)
+        restore = None
         if has_loaded:
             restore = preserved([*model.parameters(), *model.buffers()])
-        else:
-            restore = None
         self._monitor.count()
         worker.stop(self.step, "the script has left its loop")
         if worker.finished:
@@ -443,16 +473,17 @@ class LaunchedLoop(Loop):
         self._records.agree_on_state()
         self._records.files.announce()
         self._decisions.move_to("the end")
-        if not (launched() or LaunchOptions("")).own_folder:
-            self._writes_last = self.is_writer
+        launch = launched()
+        if launch is None or not launch.own_folder:
+            self._is_final_writer = self.is_writer
         self.step = worker.step
         worker.announce_end(self.step)
         self._release()
         self._session.close(self._session.stopped or "done")
 
     def _leave(self) -> NoReturn:
-        self._records.end_steps(self.step)
-        self._handover.leave(self._seen)
+        self._records.note_changes_of_steps(self.step)
+        self._handover.leave(self._last_seen_step)
         self._release()
         self._worker.leave()
 
@@ -466,6 +497,6 @@ class LaunchedLoop(Loop):
     def _release(self) -> None:
         self._is_open = False
         self._has_batches = False
-        _in_notebook.discard(self)
+        _open_notebook_loops.discard(self)
         self._pause.close()
         self._stack.close()

@@ -11,7 +11,9 @@ import torch
 from anabranch.workers.common.patching import replace
 
 
-class Losses:
+class LossRecorder:
+    """Call `begin` before each step, and `total` after it."""
+
     def __init__(self, stack: ExitStack) -> None:
         self._losses: list[torch.Tensor] = []
         self._expected = 0
@@ -51,10 +53,8 @@ class Losses:
     def total(self) -> torch.Tensor | None:
         """Return the step's loss, without waiting for its device."""
         losses = self._losses
-        if len(losses) <= 1 and self._factor == 1:
-            if not losses:
-                return None
-            return losses[0]
         if not losses:
             return None
+        if len(losses) == 1 and self._factor == 1:
+            return losses[0]
         return torch.stack([loss.to(losses[0]).view(()) for loss in losses]).sum() * self._factor

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -23,22 +23,30 @@ from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notes import show
 
 FACT = "fewer micro-batches"
-PATIENCE = 20  # filled steps before the user is told
-TINY = 2.0**-18
-LARGER = 4  # the second rehearsal's factor over the first's. A gradient that ignores it proves nothing.
+FILLED_STEPS_BEFORE_NOTICE = 20  # filled steps before the user is told
+FIRST_FACTOR = 2.0**-18
+FACTOR_RATIO = 4  # the second rehearsal's factor over the first's. A gradient that ignores it proves nothing.
 # The ratio of the norms is 1 or 2. Dropout that differs between the two copies lowers it by up to √2.
-CONSTANT = (0.65, 1.2)
-DOUBLED = (1.3, 2.3)
+CONSTANT_RATIOS = (0.65, 1.2)
+DOUBLED_RATIOS = (1.3, 2.3)
 
 
-class Normalization:
+class _Measurement(NamedTuple):
+    norm: float
+    cleared_gradients: bool
+    set_rates: bool
+
+
+class NormalizationProbe:
+    """`StepMonitor` runs the rehearsals that `probes` yields, and calls `measure` in each of them."""
+
     def __init__(self, worker: JobWorker) -> None:
         self._worker = worker
         self._answer: str | None = None
-        self._seen: dict[int, tuple[float, bool, bool]] = {}  # the norm, a cleared gradient, a changed rate
+        self._measurements: dict[int, _Measurement] = {}  # by the number of micro-batches
         self._planted: tuple[torch.Tensor, torch.Tensor] | None = None  # a parameter, and the gradient that it got
         self._chances = 0
-        self._filled = 0
+        self._filled_steps = 0
 
     @property
     def treatment(self) -> str:
@@ -47,19 +55,22 @@ class Normalization:
     def probes(self, step: LoopStep, *, may_rehearse: bool) -> Iterator[LoopStep]:
         """Yield the rehearsals that should precede a step with fewer micro-batches."""
         self._answer = self._answer or self._worker.known(FACT)
-        self._chances += may_rehearse
+        if may_rehearse:
+            self._chances += 1
         # After an unclear result, as with a gradient scaler's overflow, the attempts come at growing intervals.
         if self._answer is None and may_rehearse and self._chances.bit_count() == 1:
-            self._seen.clear()
-            for count, factor in ((1, TINY), (2, TINY * LARGER)):
+            self._measurements.clear()
+            for count, factor in ((1, FIRST_FACTOR), (2, FIRST_FACTOR * FACTOR_RATIO)):
                 self._plant()
                 yield replace(step, advances=False, is_rehearsal=True, micro_batches=count, probe_factor=factor)
             self._clear()
             answer = self._worker.on_rank_0(self._conclude)
             if answer is not None:
                 self._answer = self._worker.agree(FACT, answer)
-        self._filled += self.treatment == "fill"
-        if self._filled == PATIENCE and self.treatment == "fill":
+        if self.treatment != "fill":
+            return
+        self._filled_steps += 1
+        if self._filled_steps == FILLED_STEPS_BEFORE_NOTICE:
             show(
                 "this worker repeats its micro-batches, which costs time, because the script seems to need all of a "
                 "step's. Set the rate and clear the gradients beside optimizer.step(), not at the step's first index"
@@ -90,19 +101,24 @@ class Normalization:
             torch.linalg.vector_norm(gradient.coalesce().values() if gradient.is_sparse else gradient)
             for gradient in gradients
         ]
-        is_cleared = self._planted[0].grad is not self._planted[1]
-        self._seen.setdefault(step.micro_batches, (sum(map(float, norms)), is_cleared, has_set_rates))
+        parameter, planted_gradient = self._planted
+        is_cleared = parameter.grad is not planted_gradient
+        self._measurements.setdefault(
+            step.micro_batches, _Measurement(sum(map(float, norms)), is_cleared, has_set_rates)
+        )
 
     def _conclude(self) -> str | None:
-        if len(self._seen) < 2:
+        if len(self._measurements) < 2:
             return None
-        single, was_cleared, _ = self._seen[1]
-        double, is_cleared, has_set_rates = self._seen[2]
-        if has_set_rates or is_cleared != was_cleared:
+        single = self._measurements[1]
+        double = self._measurements[2]
+        if double.set_rates or double.cleared_gradients != single.cleared_gradients:
             return "fill"
-        ratio = double / LARGER / (single or float("nan"))
-        if DOUBLED[0] < ratio < DOUBLED[1]:
+        if not single.norm:
+            return None
+        ratio = double.norm / FACTOR_RATIO / single.norm
+        if DOUBLED_RATIOS[0] < ratio < DOUBLED_RATIOS[1]:
             return "scale"
-        if CONSTANT[0] < ratio < CONSTANT[1]:
+        if CONSTANT_RATIOS[0] < ratio < CONSTANT_RATIOS[1]:
             return "keep"
         return None

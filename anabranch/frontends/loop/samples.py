@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import TypeVar
 
@@ -11,12 +12,13 @@ from anabranch.workers.model.tensors import is_sharded, local
 
 T = TypeVar("T")
 
-VALUES = 64  # of each tensor
+SAMPLED_VALUES = 64  # of each tensor
 
 
 def spread(items: Sequence[T], count: int) -> list[T]:
     """Choose at most `count` items, including the last."""
-    return list(items[:: -max(1, -(-len(items) // count))])
+    stride = max(1, math.ceil(len(items) / count))
+    return list(items[::-stride])
 
 
 def is_dense(tensor: torch.Tensor) -> bool:
@@ -38,7 +40,8 @@ def view(tensor: torch.Tensor) -> torch.Tensor:
         flat = values.view(-1)
     else:
         flat = values[(0,) * (values.ndim - 1)]
-    return flat[:: flat.numel() // VALUES | 1]
+    odd_stride = flat.numel() // SAMPLED_VALUES | 1
+    return flat[::odd_stride]
 
 
 def on_host(samples: Sequence[torch.Tensor]) -> torch.Tensor:

@@ -23,7 +23,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from anabranch.errors import UsageError
 from anabranch.frontends.loop.decisions import SharedDecisions
-from anabranch.frontends.loop.guards.settings import Settings
+from anabranch.frontends.loop.guards.settings import SettingsGuard
 from anabranch.frontends.loop.plan import LoopPlan
 from anabranch.frontends.loop.state.variables import Found
 from anabranch.frontends.loop.step import LoopStep
@@ -38,7 +38,7 @@ PER_STEP = "schedulers that count steps"
 @dataclass
 class _Scheduler:
     plain: Any
-    unit: int  # calls per step: Accelerate makes one for each rank
+    calls_per_step: int  # calls per step: Accelerate makes one for each rank
     is_prepared: bool
     start: int
     per_step: bool | None = None  # None until a step has shown it
@@ -52,7 +52,8 @@ class _Scheduler:
         if not hasattr(scheduler, "step_with_optimizer"):
             return cls(scheduler, 1, is_prepared=False, start=start)
         for_each_rank = scheduler.step_with_optimizer and not scheduler.split_batches
-        return cls(scheduler.scheduler, rank_and_size()[1] if for_each_rank else 1, is_prepared=True, start=start)
+        calls_per_step = rank_and_size()[1] if for_each_rank else 1
+        return cls(scheduler.scheduler, calls_per_step, is_prepared=True, start=start)
 
     @property
     def is_plateau(self) -> bool:
@@ -68,8 +69,13 @@ class _Scheduler:
 
 
 class Schedules:
+    """Intercepts the schedulers' `step` until `stack` closes.
+
+    The loop calls `catch_up` before the script passes a point, and `begin` and `check` around each step.
+    """
+
     def __init__(
-        self, plan: LoopPlan, worker: JobWorker, decisions: SharedDecisions, settings: Settings, stack: ExitStack
+        self, plan: LoopPlan, worker: JobWorker, decisions: SharedDecisions, settings: SettingsGuard, stack: ExitStack
     ) -> None:
         self._given = [_Scheduler.of(scheduler, plan.start) for scheduler in plan.schedulers]
         self._schedulers = list(self._given)  # followed by those that were found
@@ -129,7 +135,8 @@ class Schedules:
             if args or named:
                 return self._call(scheduler, args, named)
             scheduler.calls += 1
-            scheduler.made += step.advances
+            if step.advances:
+                scheduler.made += 1
             with self._settings.excused():
                 if not step.advances:
                     return None
@@ -144,7 +151,8 @@ class Schedules:
         if args or named:
             args, named = self._decisions.agree(f"scheduler {number}", [args, named])
         if number < len(self._given):
-            (self._in_epoch if step is None else self._in_step).append([number, args, named])
+            recorded = self._in_epoch if step is None else self._in_step
+            recorded.append([number, args, named])
         return self._call(scheduler, args, named)
 
     def _call(self, scheduler: _Scheduler, args: Sequence[Any], named: dict[str, Any]) -> Any:
@@ -161,8 +169,10 @@ class Schedules:
     @property
     def are_known(self) -> bool:
         """Whether some worker has seen a step, and so which schedulers count steps."""
-        if self._given and self._given[0].per_step is None and (known := self._worker.known(PER_STEP)) is not None:
-            self._learn(known)
+        if self._given and self._given[0].per_step is None:
+            per_step = self._worker.known(PER_STEP)
+            if per_step is not None:
+                self._learn(per_step)
         return all(scheduler.per_step is not None for scheduler in self._schedulers)
 
     def _learn(self, per_step: list[bool]) -> None:
@@ -188,7 +198,8 @@ class Schedules:
         for scheduler in self._schedulers:
             if scheduler.per_step is None:
                 scheduler.per_step = scheduler.calls > 0
-            if scheduler.calls != scheduler.unit * scheduler.per_step and not scheduler.is_exhausted:
+            expected_calls = scheduler.calls_per_step if scheduler.per_step else 0
+            if scheduler.calls != expected_calls and not scheduler.is_exhausted:
                 raise UsageError(
                     f"{type(scheduler.plain).__name__}.step() was called {scheduler.calls} times in step "
                     f"{step.number:,}, but a job can follow only one call in every optimizer step, or calls between "
@@ -200,7 +211,9 @@ class Schedules:
         counting = [scheduler for scheduler in self._schedulers if scheduler.per_step]
         # Schedulers of one optimizer build on each other's rates, so they take turns as they do in the script.
         while behind := [
-            scheduler for scheduler in counting if scheduler.made < (step - scheduler.start) * scheduler.unit
+            scheduler
+            for scheduler in counting
+            if scheduler.made < (step - scheduler.start) * scheduler.calls_per_step
         ]:
             for scheduler in behind:
                 scheduler.made += 1

@@ -17,13 +17,17 @@ T = TypeVar("T")
 
 
 class StandaloneLoop(Loop):
+    """What `anabranch.share` returns without a run."""
+
     def __init__(self, plan: LoopPlan) -> None:
         super().__init__(plan)
         self._optimizer_step = OptimizerStep(plan.optimizers)
         self._number = plan.start  # of the current step
         self._has_other_lengths = False
         self._endless: Iterator[Any] | None = None  # the batches of a loop by steps
-        self._resumed = plan.start % (plan.epoch_steps or plan.start or 1) * plan.accumulation  # batches to skip
+        self._batches_to_skip = 0  # in the first epoch, after a checkpoint from within it
+        if plan.epoch_steps:
+            self._batches_to_skip = plan.start % plan.epoch_steps * plan.accumulation
 
     def agree(self, value: T) -> T:
         return value
@@ -96,8 +100,8 @@ class StandaloneLoop(Loop):
         self._count()
 
     def _pass(self) -> Iterator[tuple[int, Any]]:
-        skipped = self._resumed
-        self._resumed = 0
+        skipped = self._batches_to_skip
+        self._batches_to_skip = 0
         index = -1
         for index, batch in enumerate(self._plan.data):
             if index >= skipped:
@@ -107,4 +111,8 @@ class StandaloneLoop(Loop):
 
     def _cycle(self) -> Iterator[Any]:
         while True:
-            yield from [self._plan.data()] if self._plan.draws else (batch for _, batch in self._pass())
+            if self._plan.draws:
+                yield self._plan.data()
+            else:
+                for _, batch in self._pass():
+                    yield batch

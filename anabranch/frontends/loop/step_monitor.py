@@ -8,23 +8,23 @@ from contextlib import ExitStack, nullcontext
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.frontends.loop.accumulation import AccelerateLoader, Gradients
+from anabranch.frontends.loop.accumulation import AccelerateLoader, GradientWatch
 from anabranch.frontends.loop.data import same_draws
-from anabranch.frontends.loop.guards.optimizers import Optimizers
-from anabranch.frontends.loop.guards.settings import Settings
-from anabranch.frontends.loop.guards.weights import Weights
-from anabranch.frontends.loop.losses import Losses
-from anabranch.frontends.loop.normalization import Normalization
+from anabranch.frontends.loop.guards.optimizers import OptimizerGuard
+from anabranch.frontends.loop.guards.settings import SettingsGuard
+from anabranch.frontends.loop.guards.weights import WeightsGuard
+from anabranch.frontends.loop.losses import LossRecorder
+from anabranch.frontends.loop.normalization import NormalizationProbe
 from anabranch.frontends.loop.plan import LoopPlan
 from anabranch.frontends.loop.samples import preserved
 from anabranch.frontends.loop.schedules import Schedules
-from anabranch.frontends.loop.state.inventory import Inventory
+from anabranch.frontends.loop.state.inventory import TensorInventory
 from anabranch.frontends.loop.step import LoopStep
 from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.session.participation import Participation
 
-IDLE_STEPS = 20  # in a row without an optimizer step, after which the loop does not seem to train
+MAX_IDLE_STEPS = 20  # in a row without an optimizer step, after which the loop does not seem to train
 _BY_THE_INDEX = (
     "pass the loop's number of micro-batches per step to share as accumulation=, take their indices from "
     "job.batches(numbered=True), and step when (index + 1) % accumulation == 0 or the epoch ends"
@@ -32,8 +32,18 @@ _BY_THE_INDEX = (
 
 
 class StepMonitor:
+    """`LaunchedLoop` calls `begin`, lets the script iterate over `batches`, and calls `end` and `count`.
+
+    In between, the script's `optimizer.step()` runs `_before_optimizer` and `_after_optimizer` for each optimizer,
+    and `_after_optimizers` once.
+
+    Attributes:
+        weights: Notices weights that the script replaces.
+        optimizers: Notices optimizers and parameters that the run does not know.
+    """
+
     _step: LoopStep
-    _gradients: Gradients
+    _gradients: GradientWatch
     _accelerate: AccelerateLoader
 
     def __init__(
@@ -42,8 +52,8 @@ class StepMonitor:
         session: Participation,
         worker: JobWorker,
         schedules: Schedules,
-        settings: Settings,
-        inventory: Inventory,
+        settings: SettingsGuard,
+        inventory: TensorInventory,
         stepped: Callable[[LoopStep], None],
         stack: ExitStack,
     ) -> None:
@@ -55,13 +65,13 @@ class StepMonitor:
         self._settings = settings
         self._inventory = inventory
         self._stepped = stepped
-        self._watch = worker.optimizer_step
-        self._watch.watch(stack, self._after_optimizers, self._before_optimizer, self._after_optimizer)
-        self.weights = Weights(self._watch, stack)
-        self._losses = Losses(stack)
-        self.optimizers = Optimizers(plan.model, worker, lambda: schedules.step, stack)
-        self._normalization = Normalization(worker)
-        self._during = stack.enter_context(ExitStack())
+        self._optimizer_step = worker.optimizer_step
+        self._optimizer_step.watch(stack, self._after_optimizers, self._before_optimizer, self._after_optimizer)
+        self.weights = WeightsGuard(self._optimizer_step, stack)
+        self._losses = LossRecorder(stack)
+        self.optimizers = OptimizerGuard(plan.model, worker, lambda: schedules.step, stack)
+        self._normalization = NormalizationProbe(worker)
+        self._step_hooks = stack.enter_context(ExitStack())
         self._batches: list[tuple[int, Any]] = []  # that the script has yet to take
         self._is_running = False
         self._is_uncounted = False
@@ -76,41 +86,44 @@ class StepMonitor:
             # A rehearsal would repeat an evaluation, or drop the gradients that the last step has carried over.
             may_rehearse = is_ordinary and self._has_shown_averages and not self._idle_steps
             yield from self._normalization.probes(step, may_rehearse=may_rehearse)
-        self._has_shown_averages |= is_ordinary
+        if is_ordinary:
+            self._has_shown_averages = True
 
     def begin(self, step: LoopStep, batches: list[Any], indices: range, *, ends_epoch: bool) -> None:
         """Give these batches some of the `indices` that the step has alone: the last, and if possible the first."""
-        watch = self._watch
-        stack = self._during
+        optimizer_step = self._optimizer_step
+        stack = self._step_hooks
         treatment = self._normalization.treatment
         if treatment == "fill" and not step.is_rehearsal:
-            batches = batches + [copy.deepcopy(batches[n % len(batches)]) for n in range(len(indices) - len(batches))]
+            missing = len(indices) - len(batches)
+            batches = batches + [copy.deepcopy(batches[number % len(batches)]) for number in range(missing)]
         numbers = list(indices[-len(batches) :])
         if len(batches) > 1:
             numbers[0] = indices[0]
-        self._step, self._batches = step, list(zip(numbers, batches, strict=True))
+        self._step = step
+        self._batches = list(zip(numbers, batches, strict=True))
         self._is_short = len(indices) < self._plan.accumulation
         self._ends_loader = ends_epoch or len(batches) < self._plan.accumulation
         self._is_running = True
         self._is_uncounted = not step.is_rehearsal
         self.weights.note(thoroughly=step.is_marked)
         self._settings.begin(step)
-        self._rates = watch.rates()
+        self._rates_at_start = optimizer_step.rates()
         self._has_set_rates = False
-        self._gradients = Gradients(watch.parameters())
+        self._gradients = GradientWatch(optimizer_step.parameters())
         self._accelerate = AccelerateLoader(self._plan.optimizers, stack)
         self._schedules.begin(step, stack)
         if step.is_rehearsal:
-            watch.begin()
+            optimizer_step.begin()
             self.freeze()
         if treatment == "scale" and not step.is_rehearsal:
             factor = len(indices) / len(batches)
         else:
             factor = 1.0
-        watch.scale_backward(step.probe_factor or factor)
+        optimizer_step.scale_backward(step.probe_factor or factor)
         self._losses.begin(len(batches), factor)
         if step.is_marked or step.is_rehearsal:
-            self._worker.ignore_time()
+            self._worker.discard_step_time()
 
     def batches(self) -> Iterator[tuple[int, Any]]:
         while self._batches:
@@ -120,10 +133,10 @@ class StepMonitor:
 
     def freeze(self) -> None:
         """Keep the model and its averages as they are now, whatever the rest of this step does."""
-        self._watch.void()
+        self._optimizer_step.void()
         self._restore_buffers = preserved(self._plan.model.buffers())
-        self._during.callback(self._restore_buffers)
-        self._during.callback(self._inventory.preserved())
+        self._step_hooks.callback(self._restore_buffers)
+        self._step_hooks.callback(self._inventory.preserved())
 
     def _before_optimizer(self, optimizer: Any) -> None:
         if not self._is_running:
@@ -135,7 +148,7 @@ class StepMonitor:
         if self._batches and not draws_itself:
             raise UsageError(f"the optimizer steps before the step's last micro-batch: {_BY_THE_INDEX}")
         self._settings.collect()
-        if not self._watch.made and not self._worker.finished:
+        if not self._optimizer_step.made and not self._worker.finished:
             self.weights.check_in_step(self._step.number)
         if self._step.probe_factor:
             self._normalization.measure(self._step, optimizer, has_set_rates=self._settings.has_set_anew)
@@ -146,28 +159,32 @@ class StepMonitor:
 
     def _after_optimizers(self) -> None:
         if self._is_running:
-            self._has_set_rates = any(a is not b for a, b in zip(self._watch.rates(), self._rates, strict=False))
-            if self._watch.is_void:
+            rates = zip(self._optimizer_step.rates(), self._rates_at_start, strict=False)
+            self._has_set_rates = any(now is not before for now, before in rates)
+            if self._optimizer_step.is_void:
                 self._restore_buffers()
             self._stepped(self._step)
 
     def close(self) -> None:
         """Remove what this step has installed. It involves no other rank."""
         self._is_running = False
-        self._watch.end()
-        self._during.close()
+        self._optimizer_step.end()
+        self._step_hooks.close()
 
     def end(self) -> None:
         self.close()
-        watch = self._watch
+        optimizer_step = self._optimizer_step
         step = self._step
-        self._idle_steps = 0 if watch.tried else self._idle_steps + 1
-        if not watch.tried:
+        if optimizer_step.tried:
+            self._idle_steps = 0
+            if optimizer_step.made == optimizer_step.tried and step.number < self._plan.steps - 1:
+                self._schedules.check(step)
+            has_changed_parameters = self._settings.end(step)
+            if has_changed_parameters:
+                self.optimizers.check_parameters()
+        else:
+            self._idle_steps += 1
             self._check_idle_step()
-        elif watch.made == watch.tried and step.number < self._plan.steps - 1:
-            self._schedules.check(step)
-        if watch.tried and self._settings.end(step):
-            self.optimizers.check_parameters()
         if not self._worker.finished:
             self.weights.end_step(step.number, is_marked=step.is_marked)
 
@@ -176,7 +193,7 @@ class StepMonitor:
         carries_over = self._is_short and not self._schedules.count_steps
         if self._gradients.have_grown() and not carries_over:
             raise UsageError(f"step {self._step.number:,} has ended without an optimizer step: {_BY_THE_INDEX}")
-        if self._idle_steps >= min(IDLE_STEPS, self._plan.steps):
+        if self._idle_steps >= min(MAX_IDLE_STEPS, self._plan.steps):
             raise UsageError(
                 f"the optimizer has made none of the last {self._idle_steps} steps. Pass share the optimizer that "
                 "the loop steps, without a wrapper such as Lookahead. To resume, pass start= and skip no batches"
@@ -188,10 +205,10 @@ class StepMonitor:
             return
         self._is_uncounted = False
         step = self._step
-        if not self._watch.made:
+        if not self._optimizer_step.made:
             self._session.skip()
             return
         # A script that sets its rate for the next step has an old one after this worker has skipped some.
         if step.advances and (step.follows or self._has_set_rates):
             self._worker.compare_rates(step.number)
-        self._session.step(max(1, self._worker.items // rank_and_size()[1]), self._losses.total())
+        self._session.step(max(1, self._worker.step_items // rank_and_size()[1]), self._losses.total())

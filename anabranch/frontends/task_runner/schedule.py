@@ -46,7 +46,8 @@ class Schedule:
     def rate(self, spec: RunSpec, tokens: int) -> float:
         """Return the learning rate after `tokens` merged tokens, under the settings `spec`."""
         if (spec.task, spec.data) != (self._spec.task, self._spec.data):
-            self._spec, self._rate = spec, self._build(spec)
+            self._rate = self._build(spec)
+            self._spec = spec
             log.info("the run's settings have changed: the learning rate is now %.3g", self._rate(tokens))
         return self._rate(tokens)
 

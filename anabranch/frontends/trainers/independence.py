@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from anabranch.frontends.trainers.token_count import predictions
-from anabranch.identity.trials.independence import Trial
+from anabranch.identity.trials.independence import LossTrial
 from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.common.patching import replace
 
@@ -26,7 +26,7 @@ _PLAIN_HEADS = re.compile(
 )
 
 
-def trainer_independence(trainer: Any, loader: Any, loss: Callable[[Any], Any]) -> bool | Trial:
+def trainer_independence(trainer: Any, loader: Any, loss: Callable[[Any], Any]) -> bool | LossTrial:
     """Return True for a standard model with the `Trainer`'s own loss. Any other loss must be tried."""
     obstacle = ""
     if not _module_of(type(trainer).training_step).startswith(("transformers.", "trl.")):
@@ -35,7 +35,7 @@ def trainer_independence(trainer: Any, loader: Any, loss: Callable[[Any], Any]) 
         obstacle = "KTO estimates its baseline from the whole batch"
     elif _has_plain_loss(trainer):
         return True
-    return Trial(
+    return LossTrial(
         trainer.model,
         getattr(loader, "base_dataloader", loader),
         partial(_without_metrics, trainer, loss),
@@ -48,7 +48,7 @@ def trainer_independence(trainer: Any, loader: Any, loss: Callable[[Any], Any]) 
     )
 
 
-def lightning_independence(trainer: Any, loader: Any, loss: Callable[[Any], Any]) -> Trial:
+def lightning_independence(trainer: Any, loader: Any, loss: Callable[[Any], Any]) -> LossTrial:
     module = trainer.lightning_module
     obstacle = ""
     if not module.automatic_optimization:
@@ -57,7 +57,7 @@ def lightning_independence(trainer: Any, loader: Any, loss: Callable[[Any], Any]
         obstacle = "Lightning's loss cannot be tried on several ranks"
     holds = {"the data module": trainer.datamodule, "a callback": trainer.callbacks}
     is_float32 = str(trainer.precision).startswith(("32", "64"))
-    return Trial(module, loader, loss, holds, _tokens(module), is_float32, obstacle)
+    return LossTrial(module, loader, loss, holds, _tokens(module), is_float32, obstacle)
 
 
 def _has_plain_loss(trainer: Any) -> bool:

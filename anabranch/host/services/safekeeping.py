@@ -14,11 +14,11 @@ from anabranch.checkpoints.location import open_place
 from anabranch.errors import AnabranchError, CheckpointError, UsageError
 from anabranch.host.run_setup.remembered import Remembered
 from anabranch.host.up import Up
-from anabranch.orchestrator.storage.checkpoint_schedule import NO_MODEL
 from anabranch.orchestrator.synchronizer import Synchronizer
 from anabranch.queue.client.durability import confirm_appended
 from anabranch.queue.client.retries import REPLY_S
 from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol.refusals import NO_MODEL
 
 log = logging.getLogger("anabranch.run")
 

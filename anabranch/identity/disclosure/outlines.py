@@ -137,12 +137,15 @@ class Sealer:
             else:
                 kind = "an entry of a settings file"
         alias = self._alias(kind, name, plain_name(given.name), "" if is_omitted(given.name) else given.shown, key)
+        sets = list(given.sets)
+        if is_local(given.name):
+            sets.append("local")
         return alias, Input(
             name=alias,
             digest=self._digest(given),
-            shown="#" * bool(given.shown),
+            shown="#" if given.shown else "",
             role=given.role,
-            sets=given.sets + ["local"] * is_local(given.name),
+            sets=sets,
             file=given.file and key.digest(given.file, 8),
             content=given.content and (self._machine if self._plain.own_data else key).digest(given.content),
         )

@@ -35,14 +35,8 @@ def report(outline: Outline, sealer: Sealer, description: Mapping[str, Any], *, 
     sections = {
         "As text or numbers": [
             _listed(f"{name} = {value}" for name, value in (names | sizes | known).items() if value is not None),
-            "the names and shapes of the model's tensors"
-            + ", its configuration with its label names" * ("architecture" in description)
-            + ", and its tokenizer and settings files" * ("files" in description),
-            "losses, learning rates, timings and "
-            + ("the metrics that select the best model" if sent.own_data else "the numbers of each evaluation"),
-            *["what the loop passes to state=, job.agree, job.report and its schedulers"] * is_loop,
-            *["the names of the loop's variables that change, with their numbers and flags"]
-            * (is_loop and not sent.own_data),
+            _of_the_model(description),
+            *_of_the_training(own_data=sent.own_data, is_loop=is_loop),
         ],
         "As tensors": ["the trained weights and their updates, and samples of the frozen weights"],
         "As keyed digests, without their names": [_listed([*hidden, "the code", data, *counts])],
@@ -55,6 +49,25 @@ def report(outline: Outline, sealer: Sealer, description: Mapping[str, Any], *, 
             *(textwrap.fill(item, WIDTH, initial_indent="  - ", subsequent_indent="    ") for item in items),
         ]
     return "\n".join([*lines, "", _about_the_key(outline, has_users_key=sent.has_users_key)])
+
+
+def _of_the_model(description: Mapping[str, Any]) -> str:
+    text = "the names and shapes of the model's tensors"
+    if "architecture" in description:
+        text += ", its configuration with its label names"
+    if "files" in description:
+        text += ", and its tokenizer and settings files"
+    return text
+
+
+def _of_the_training(*, own_data: bool, is_loop: bool) -> list[str]:
+    metrics = "the metrics that select the best model" if own_data else "the numbers of each evaluation"
+    items = [f"losses, learning rates, timings and {metrics}"]
+    if is_loop:
+        items.append("what the loop passes to state=, job.agree, job.report and its schedulers")
+    if is_loop and not own_data:
+        items.append("the names of the loop's variables that change, with their numbers and flags")
+    return items
 
 
 def _listed(items: Iterable[str]) -> str:

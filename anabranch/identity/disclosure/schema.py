@@ -101,8 +101,11 @@ def texts_in(value: Any) -> Iterator[str | bytes]:
     """Yield the texts among the values, but not the keys of dictionaries."""
     if isinstance(value, str | bytes):
         yield value
-    elif isinstance(value, Mapping | list | tuple):
-        for part in value.values() if isinstance(value, Mapping) else value:
+    elif isinstance(value, Mapping):
+        for part in value.values():
+            yield from texts_in(part)
+    elif isinstance(value, list | tuple):
+        for part in value:
             yield from texts_in(part)
 
 

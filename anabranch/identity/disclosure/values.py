@@ -35,11 +35,14 @@ def encoded(value: Any, depth: int = 3) -> Any:
         return ["tensor", value.item(), value.dtype == torch.float64, _DTYPES.index(value.dtype), value.is_cpu]
     if kind in (list, tuple, dict) and depth and len(value) <= MOST_ITEMS:
         items = [kind.__name__]
-        for key, one in value.items() if kind is dict else enumerate(value):
-            item = encoded(one, depth - 1)
+        entries = value.items() if kind is dict else enumerate(value)
+        for key, part in entries:
+            item = encoded(part, depth - 1)
             if item is UNSENT or (type(key) is not str and encoded(key) is not key):
                 return UNSENT
-            items += [key, item] if kind is dict else [item]
+            if kind is dict:
+                items.append(key)
+            items.append(item)
         return items
     return UNSENT
 

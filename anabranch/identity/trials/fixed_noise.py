@@ -49,10 +49,10 @@ class FixedNoise(TorchDispatchMode):
         return result.copy_(_draw(name, given, self._quantiles(result)))
 
     def _quantiles(self, like: torch.Tensor) -> torch.Tensor:
-        places = torch.zeros((), device=like.device)
+        columns = torch.zeros((), device=like.device)
         if like.ndim > 1:
-            places = torch.arange(like.shape[-1], device=like.device)
-        quantiles = ((self._quantile + _GOLDEN * places) % 1).clamp(0.001, 0.999)
+            columns = torch.arange(like.shape[-1], device=like.device)
+        quantiles = ((self._quantile + _GOLDEN * columns) % 1).clamp(0.001, 0.999)
         return quantiles + _JITTER * torch.rand(like.shape, device=like.device)
 
 

@@ -29,8 +29,8 @@ from anabranch.identity.trials.snapshot import StateSnapshot
 from anabranch.identity.trials.state_restore import has_other_threads
 from anabranch.workers.sampling.generators import seeded
 
-TOLERANCE = 1e-4
-ROUGH_TOLERANCE = 1e-2  # relative: for float32 on a CPU, and for 16 bits or a GPU's TF32
+TOLERANCE = 1e-4  # relative, for float32 on a CPU
+ROUGH_TOLERANCE = 1e-2  # relative, for 16 bits or a GPU's TF32
 ROUNDING = 0.1  # the share of that tolerance which rounding alone may take
 SPREAD_TOLERANCE = 0.1  # as a share of the difference between the parts' losses
 LEAST_SPREAD = 1e-4  # relative; any way of combining equal losses looks like their mean
@@ -40,7 +40,7 @@ QUANTILES = (0.7, 0.01, 0.1, 0.2, 0.3, 0.4, 0.55, 0.6, 0.8, 0.9, 0.95, 0.99)
 
 
 @dataclass(frozen=True)
-class Trial:
+class LossTrial:
     """How a front end's loss can be tried.
 
     Attributes:
@@ -91,15 +91,15 @@ class LossComparison:
         last_batch: The latest whole batch, as the loader would have yielded it.
     """
 
-    def __init__(self, trial: Trial, confirmed_loss: float = 0.0, *, has_noise: bool = False) -> None:
+    def __init__(self, trial: LossTrial, confirmed_loss: float = 0.0, *, has_noise: bool = False) -> None:
         if trial.obstacle:
             raise MustStayWhole(trial.obstacle)
         self._trial = trial
         self.confirmed_loss = confirmed_loss
         self._seeks_memory = not confirmed_loss  # Only the first loss of a job is tried for that.
         roots = {"the model": trial.model, "the loader": trial.loader, **trial.holds}
-        self._held = CapturedValues(roots, [trial.loader.dataset, *trial.model.parameters()])
-        self._is_undone = can_probe(trial.model, self._held)
+        self._captured = CapturedValues(roots, [trial.loader.dataset, *trial.model.parameters()])
+        self._is_undone = can_probe(trial.model, self._captured)
         if not self._is_undone and not trial.may_leave_traces:
             raise MustStayWhole("trying its loss could change the model or the script's state")
         self._own_state = None if self._is_undone else _own_state(trial.model)
@@ -163,18 +163,17 @@ class LossComparison:
             with (
                 torch.compiler.set_stance("force_eager"),  # Each shape would compile.
                 training_without_dropout(trial.model),
-                without_trace(self._held, seed, undoes=self._is_undone),
+                without_trace(self._captured, seed, undoes=self._is_undone),
                 FixedNoise(QUANTILES[seed]) if self.has_noise else nullcontext(),
                 weights,
             ):
-                draws = _draws(self._held)
+                draws = _draws(self._captured)
                 collated = batch.collate(part)
                 self.last_batch = copy.copy(collated)  # The loss may remove its labels.
                 tokens = trial.tokens(collated)
+                memory = None
                 if self._seeks_memory:
                     memory = MemoryTrial(trial.model, trial.holds.get("the trainer"))
-                else:
-                    memory = None
                 loss = trial.loss(collated)
                 if memory is not None:
                     memories = memory.memories(trial.loss, self.last_batch)
@@ -184,7 +183,7 @@ class LossComparison:
                 else:
                     resolution = 0.0
                 measured = _Measured(count, tokens, float(loss), resolution)
-                self.has_noise |= _draws(self._held) != draws
+                self.has_noise |= _draws(self._captured) != draws
         except HasOutput:
             raise MustStayWhole("trying its loss would write to a file or a tracker") from None
         except Exception as error:  # A loss that fails on a part cannot be divided.
@@ -244,11 +243,11 @@ def _own_state(model: torch.nn.Module) -> StateSnapshot | None:
     return StateSnapshot({"the model": own}, others)
 
 
-def _draws(held: CapturedValues) -> list[Any]:
+def _draws(captured: CapturedValues) -> list[Any]:
     """Describe the states of the global generators and of the script's own."""
     devices = [torch.default_generator, *torch.cuda.default_generators, *torch.xpu.default_generators]
     states: list[Any] = [random.getstate(), pickle.dumps(np.random.get_state())]
-    for value in (*devices, *held.mutable):
+    for value in (*devices, *captured.mutable):
         if isinstance(value, torch.Generator):
             states.append(value.get_state().numpy().tobytes())
         elif isinstance(value, GENERATORS) and not isinstance(value, random.SystemRandom):

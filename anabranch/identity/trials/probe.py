@@ -48,7 +48,7 @@ def _stop_before_output(frame: FrameType, event: str, function: Any) -> None:
             raise HasOutput
 
 
-def can_probe(model: torch.nn.Module, held: CapturedValues) -> bool:
+def can_probe(model: torch.nn.Module, captured: CapturedValues) -> bool:
     """Whether `without_trace` can undo what a forward pass does."""
     is_plain = not any(
         torch.nn.parameter.is_lazy(parameter) or is_sharded(parameter) or parameter.is_meta
@@ -58,17 +58,17 @@ def can_probe(model: torch.nn.Module, held: CapturedValues) -> bool:
     has_own_layout = any(type(parameter) is not torch.nn.Parameter for parameter in model.parameters()) or any(
         isinstance(module, torch.nn.RNNBase) for module in model.modules()
     )
-    return is_plain and not has_own_layout and can_be_undone(held) and sys.getprofile() is None
+    return is_plain and not has_own_layout and can_be_undone(captured) and sys.getprofile() is None
 
 
 @contextmanager
-def without_trace(held: CapturedValues, seed: int = 0, *, undoes: bool = True) -> Iterator[None]:
+def without_trace(captured: CapturedValues, seed: int = 0, *, undoes: bool = True) -> Iterator[None]:
     """Run the script's code with seeded generators, and restore its state afterwards. Raises `HasOutput`."""
     with ExitStack() as stack:
         if undoes:
-            for context in (undone(held), writes_undone()):
+            for context in (undone(captured), writes_undone()):
                 stack.enter_context(context)
-        with same_draws(held, seed), torch.no_grad(), redirect_stdout(io.StringIO()):
+        with same_draws(captured, seed), torch.no_grad(), redirect_stdout(io.StringIO()):
             if sys.getprofile() is None:
                 sys.setprofile(_stop_before_output)
             try:
@@ -79,17 +79,18 @@ def without_trace(held: CapturedValues, seed: int = 0, *, undoes: bool = True) -
 
 
 def probed_loss(
-    model: torch.nn.Module, loss: Callable[[Any], Any], batch: Callable[[], Any], held: CapturedValues
+    model: torch.nn.Module, loss: Callable[[Any], Any], batch: Callable[[], Any], captured: CapturedValues
 ) -> float | None:
     """Return None if the loss cannot be reproduced, or not without a trace in the script's state."""
-    if not can_probe(model, held):
+    if not can_probe(model, captured):
         return None
 
     def measure() -> float:
-        with without_trace(held):
+        with without_trace(captured):
             model.train()
             for module in model.modules():  # Each kind of device draws other masks.
-                module.training &= not isinstance(module, torch.nn.modules.dropout._DropoutNd)
+                if isinstance(module, torch.nn.modules.dropout._DropoutNd):
+                    module.training = False
             return float(loss(batch()))
 
     try:

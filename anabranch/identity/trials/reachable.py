@@ -46,12 +46,14 @@ class IfNamed:
 
 
 @dataclass(frozen=True)
-class Found:
-    """Attributes:
-    name: How a message names the object.
-    is_internal: It lies deep within a library, whose state may extend to files or threads.
-    has_attributes: It is the dictionary of an object's attributes, or of a module's variables.
-    cache_prefix: Its entries with this prefix are only caches.
+class MutableObject:
+    """A container, tensor, array or file that the script can change.
+
+    Attributes:
+        name: How a message names the object.
+        is_internal: It lies deep within a library, whose state may extend to files or threads.
+        has_attributes: It is the dictionary of an object's attributes, or of a module's variables.
+        cache_prefix: Its entries with this prefix are only caches.
     """
 
     name: str
@@ -72,53 +74,55 @@ class Reachable(CapturedValues):
     """Datasets, loaders, optimizers, tokenizers and trackers are not entered."""
 
     def __init__(self, roots: Mapping[str, Any], without: Iterable[object] = ()) -> None:
-        self.found: list[Found] = []
+        self.found: list[MutableObject] = []
         self._unentered = (Dataset, DataLoader, torch.optim.Optimizer, *library_types(_TOKENIZER))
         self._shared_with_scripts = library_types(*_SHARED_WITH_SCRIPTS)
         super().__init__(roots, without)
         for value in {id(value): value for value in self.mutable}.values():
             if isinstance(value, CellType):
-                self.found.append(Found("a variable of an enclosing function", value))
+                self.found.append(MutableObject("a variable of an enclosing function", value))
             elif isinstance(value, type):
-                self.found.append(Found(value.__name__, value, has_attributes=True, cache_prefix="__"))
+                self.found.append(MutableObject(value.__name__, value, has_attributes=True, cache_prefix="__"))
             elif isinstance(value, dict):
-                self.found.append(Found(str(value.get("__name__")), value, has_attributes=True, cache_prefix="__"))
+                self.found.append(
+                    MutableObject(str(value.get("__name__")), value, has_attributes=True, cache_prefix="__")
+                )
 
-    def _visit(self, place: ValueLocation, value: Any) -> None:
+    def _visit(self, location: ValueLocation, value: Any) -> None:
         kind = type(value)
         if issubclass(kind, SCALARS) or id(value) in self._seen or id(value) in self._without:
             return
         self._seen[id(value)] = value
         if issubclass(kind, io.IOBase) and value not in (sys.stdout, sys.stderr):
-            self.found.append(Found(place.key, value))
+            self.found.append(MutableObject(location.key, value))
         elif issubclass(kind, self._skipped):
             return
         elif kind is IfNamed:
             self._unnamed.append((ValueLocation(value.name, value.name), value.value))
         elif issubclass(kind, (torch.Tensor, np.ndarray, bytearray, array)):
-            self.found.append(Found(place.key, value, is_internal=place.depth > 1))
+            self.found.append(MutableObject(location.key, value, is_internal=location.depth > 1))
         elif not issubclass(kind, self._unentered + self._tables):
-            self._visit_compound(place, value, kind)
+            self._visit_compound(location, value, kind)
 
-    def _visit_container(self, place: ValueLocation, value: Any) -> None:
+    def _visit_container(self, location: ValueLocation, value: Any) -> None:
         if not isinstance(value, tuple | frozenset):
-            self.found.append(Found(place.key, value, is_internal=place.depth > 1))
-        self._visit_parts(place, value)
+            self.found.append(MutableObject(location.key, value, is_internal=location.depth > 1))
+        self._visit_parts(location, value)
         if attributes(value):  # Some subclasses have attributes beside their items.
-            self._visit_object(place, value, type(value))
+            self._visit_object(location, value, type(value))
 
-    def _visit_parts(self, place: ValueLocation, container: Any) -> None:
+    def _visit_parts(self, location: ValueLocation, container: Any) -> None:
         for part in list(dict.values(container) if isinstance(container, dict) else container):
             if not issubclass(type(part), SCALARS):
-                self._waiting.append((place, part))
+                self._waiting.append((location, part))
 
-    def _visit_object(self, place: ValueLocation, value: Any, kind: type) -> None:
+    def _visit_object(self, location: ValueLocation, value: Any, kind: type) -> None:
         module = str(kind.__module__)
         if module.startswith(RECORDERS):
             return
         is_module = issubclass(kind, torch.nn.Module)
         has_caches = module.startswith(_CACHING_LIBRARIES)
-        depth = max(0, place.depth) + 1
+        depth = max(0, location.depth) + 1
         if is_own_class(kind) or is_module or has_caches:
             depth = 0
         cache_prefix = None
@@ -126,20 +130,22 @@ class Reachable(CapturedValues):
             cache_prefix = "_" if issubclass(kind, self._shared_with_scripts) else ""
         table = attributes(value)
         self._seen[id(table)] = table
-        self.found.append(Found(kind.__name__, table, depth > 1, has_attributes=True, cache_prefix=cache_prefix))
+        self.found.append(
+            MutableObject(kind.__name__, table, depth > 1, has_attributes=True, cache_prefix=cache_prefix)
+        )
         parts = dict(table)
         if is_module and (buffers := parts.pop("_buffers", None)) is not None:
-            self.found.append(Found(kind.__name__, buffers, has_attributes=True, cache_prefix=cache_prefix))
+            self.found.append(MutableObject(kind.__name__, buffers, has_attributes=True, cache_prefix=cache_prefix))
             parts.update(buffers)
         slotted = dict(slots(value, kind))
         if slotted:
-            self.found.append(Found(kind.__name__, Slots(value), depth > 1))
-        self._waiting.append((place, kind))
+            self.found.append(MutableObject(kind.__name__, Slots(value), depth > 1))
+        self._waiting.append((location, kind))
         for name, part in (parts | slotted).items():
             if issubclass(type(part), SCALARS):
                 continue
-            own_place = ValueLocation(f"{kind.__name__}.{name}", depth=depth)
+            own_location = ValueLocation(f"{kind.__name__}.{name}", depth=depth)
             if has_caches and name.startswith("_") and isinstance(part, dict | list | set):
-                self._visit_parts(own_place, part)  # They include the script's hooks.
+                self._visit_parts(own_location, part)  # They include the script's hooks.
             else:
-                self._waiting.append((own_place, part))
+                self._waiting.append((own_location, part))

@@ -20,7 +20,7 @@ import numpy as np
 import torch
 
 from anabranch.identity.captured_values import SCALARS, slots
-from anabranch.identity.trials.reachable import Found, Reachable, Slots
+from anabranch.identity.trials.reachable import MutableObject, Reachable, Slots
 from anabranch.identity.trials.state_restore import restore_class, restore_items, restore_table
 
 COPIED_BYTES = 2**26  # of the tensors that have a version counter, from the smallest
@@ -31,7 +31,7 @@ _FLAGS = frozenset({"_state_is_copy"})  # Reading a member of a `MetricCollectio
 
 
 class _Record(Protocol):
-    found: Found
+    found: MutableObject
 
     def change(self) -> str:
         """Name what has changed, or return ""."""
@@ -41,8 +41,10 @@ class _Record(Protocol):
 
 
 class StateSnapshot:
-    """Attributes:
-    obstacle: Why changes cannot be found, or "".
+    """Create it before the script's code runs. Afterwards `change` names a difference, and `restore` undoes them all.
+
+    Attributes:
+        obstacle: Why changes cannot be found, or "".
     """
 
     def __init__(self, roots: Mapping[str, Any], without: Iterable[object] = ()) -> None:
@@ -58,7 +60,7 @@ class StateSnapshot:
         else:
             self._record(reachable.found)
 
-    def _record(self, everything: list[Found]) -> None:
+    def _record(self, everything: list[MutableObject]) -> None:
         tensors = []
         for found in everything:
             value = found.value
@@ -114,7 +116,7 @@ def _read_clocks() -> tuple[float, float, float]:
 class _Table:
     """A dictionary, or the attributes of a class, a cell or an object with slots."""
 
-    def __init__(self, found: Found, is_same: Callable[[Any, Any], bool]) -> None:
+    def __init__(self, found: MutableObject, is_same: Callable[[Any, Any], bool]) -> None:
         self.found = found
         self._is_same = is_same
         self._before = self._entries()
@@ -165,7 +167,7 @@ class _Table:
 
 
 class _Items:
-    def __init__(self, found: Found, is_same: Callable[[Any, Any], bool]) -> None:
+    def __init__(self, found: MutableObject, is_same: Callable[[Any, Any], bool]) -> None:
         self.found = found
         self._is_same = is_same
         self._before = list(found.value)
@@ -190,7 +192,7 @@ class _Items:
 
 
 class _Array:
-    def __init__(self, found: Found) -> None:
+    def __init__(self, found: MutableObject) -> None:
         self.found = found
         self._before = np.array(found.value, copy=True)
 
@@ -209,7 +211,7 @@ class _Array:
 class _File:
     """An open file, to which a script may write its predictions."""
 
-    def __init__(self, found: Found) -> None:
+    def __init__(self, found: MutableObject) -> None:
         self.found = found
         self._before = self._position()
 
@@ -232,7 +234,7 @@ class _File:
 
 
 class _Tensor:
-    def __init__(self, found: Found, *, is_copied: bool) -> None:
+    def __init__(self, found: MutableObject, *, is_copied: bool) -> None:
         self.found = found
         self._version = _version(found.value)
         if is_copied:

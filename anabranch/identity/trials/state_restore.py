@@ -24,8 +24,8 @@ from anabranch.workers.sampling.generators import seeded
 COPIED_BYTES = 1 << 20  # of a numpy array, whose writes cannot be watched
 
 
-def can_be_undone(held: CapturedValues) -> bool:
-    return held.is_complete and not held.has_iterator and not has_other_threads()
+def can_be_undone(captured: CapturedValues) -> bool:
+    return captured.is_complete and not captured.has_iterator and not has_other_threads()
 
 
 def has_other_threads() -> bool:
@@ -35,9 +35,10 @@ def has_other_threads() -> bool:
 
 
 @contextmanager
-def undone(held: CapturedValues) -> Iterator[None]:
+def undone(captured: CapturedValues) -> Iterator[None]:
     """Restore the script's variables, attributes and containers after the block."""
-    restorers = [_restorer(value) for value in {id(one): one for one in held.mutable}.values()]
+    distinct = {id(value): value for value in captured.mutable}
+    restorers = [_restorer(value) for value in distinct.values()]
     try:
         yield
     finally:
@@ -77,7 +78,10 @@ def restore_table(table: dict[Any, Any], before: dict[Any, Any]) -> None:
 def restore_items(items: Any, before: list[Any]) -> None:
     if len(items) != len(before) or not all(map(operator.is_, items, before)):
         items.clear()
-        (items.update if isinstance(items, set) else items.extend)(before)
+        if isinstance(items, set):
+            items.update(before)
+        else:
+            items.extend(before)
 
 
 def restore_class(kind: type, before: dict[str, Any]) -> None:
@@ -96,11 +100,11 @@ def _restore_tensor(tensor: torch.Tensor, data: torch.Tensor, requires_grad: boo
 
 
 @contextmanager
-def same_draws(held: CapturedValues, seed: int = 0) -> Iterator[None]:
+def same_draws(captured: CapturedValues, seed: int = 0) -> Iterator[None]:
     """Seed the global generators and the script's own during the block, and restore them afterwards."""
     own = [
         value
-        for value in held.mutable
+        for value in captured.mutable
         if isinstance(value, GENERATORS) and not isinstance(value, random.SystemRandom)
     ]
     with seeded(seed), ExitStack() as stack:
@@ -112,10 +116,12 @@ def same_draws(held: CapturedValues, seed: int = 0) -> Iterator[None]:
             elif isinstance(generator, random.Random):
                 stack.callback(generator.setstate, generator.getstate())
                 generator.seed(seed)
+            elif isinstance(generator, torch.Generator):
+                stack.callback(generator.set_state, generator.get_state())
+                generator.manual_seed(seed)
             else:
-                either: Any = generator
-                stack.callback(either.set_state, either.get_state())
-                (either.manual_seed if isinstance(generator, torch.Generator) else either.seed)(seed)
+                stack.callback(generator.set_state, generator.get_state())
+                generator.seed(seed)
         yield
 
 
@@ -131,17 +137,20 @@ class _Writes(TorchDispatchMode):
         parameters = func._schema.arguments
         given = dict(zip((parameter.name for parameter in parameters), args, strict=False)) | (kwargs or {})
         for parameter in parameters:
+            is_written = parameter.alias_info is not None and parameter.alias_info.is_write
             # BatchNorm's schema does not declare that it writes its statistics.
-            if (parameter.alias_info is not None and parameter.alias_info.is_write) or parameter.name.startswith(
-                "running_"
-            ):
+            if is_written or parameter.name.startswith("running_"):
                 for tensor in _tensors(given.get(parameter.name)):
-                    view = _storage(tensor), tensor.storage_offset(), tensor.shape, tensor.stride()
-                    if view[0] not in self._fresh and view not in self.saved:
-                        self.saved[view] = tensor.data, tensor.detach().to("cpu", copy=True)
+                    self._save(tensor)
         result = func(*args, **(kwargs or {}))
         self._fresh |= set(map(_storage, _tensors(result))) - set(map(_storage, _tensors(given)))
         return result
+
+    def _save(self, tensor: torch.Tensor) -> None:
+        storage = _storage(tensor)
+        view = (storage, tensor.storage_offset(), tensor.shape, tensor.stride())
+        if storage not in self._fresh and view not in self.saved:
+            self.saved[view] = (tensor.data, tensor.detach().to("cpu", copy=True))
 
 
 def _tensors(value: Any) -> list[torch.Tensor]:

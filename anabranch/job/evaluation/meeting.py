@@ -18,13 +18,14 @@ DOWNLOAD_S = 10.0  # for the versions that the start names
 
 
 def versions(controls: Controls) -> list[int]:
+    """Return the version that this worker holds of each fragment."""
     incarnation = controls.client.current
     if incarnation is None:
         return []
     return list(incarnation.ledger.report()["adopted"])
 
 
-def training(controls: Controls) -> list[int]:
+def training_workers(controls: Controls) -> list[int]:
     """List the job's workers, without the spares."""
     job = controls.client.job
     if job is None:
@@ -33,6 +34,7 @@ def training(controls: Controls) -> list[int]:
 
 
 def arrive(controls: Controls, facts: JobFacts, key: str) -> None:
+    """Announce that this worker has reached the evaluation."""
     facts.propose(f"{key}, arrival {controls.client.incarnation}", versions(controls), transient=True)
 
 
@@ -40,12 +42,19 @@ def meet(controls: Controls, facts: JobFacts, key: str, patience_s: float) -> bo
     """Wait for the others after `arrive`. Returns whether this worker holds the versions of the start."""
 
     def arrivals() -> list[list[int] | None]:
-        return [facts.known(f"{key}, arrival {worker}") for worker in training(controls)]
+        return [facts.known(f"{key}, arrival {worker}") for worker in training_workers(controls)]
 
-    _adopt_until(controls, lambda: facts.known(f"{key}, start") is not None or all(arrivals()), patience_s)
-    newest = [max(column) for column in zip(versions(controls), *filter(None, arrivals()), strict=False)]
+    def can_start() -> bool:
+        return facts.known(f"{key}, start") is not None or all(arrivals())
+
+    def has_versions_of_start() -> bool:
+        return all(own >= wanted for own, wanted in zip(versions(controls), start, strict=False))
+
+    _adopt_until(controls, can_start, patience_s)
+    announced = [versions(controls), *filter(None, arrivals())]
+    newest = [max(of_fragment) for of_fragment in zip(*announced, strict=False)]
     start = facts.agree(f"{key}, start", newest, transient=True)
-    _adopt_until(controls, lambda: all(map(int.__ge__, versions(controls), start)), DOWNLOAD_S)
+    _adopt_until(controls, has_versions_of_start, DOWNLOAD_S)
     return bool(start) and versions(controls) == start
 
 

@@ -23,17 +23,19 @@ log = logging.getLogger("anabranch.worker")
 
 POLL_S = 0.005
 PATIENCE = 1.5  # in the times of this worker's longest part
-TRANSFERS = 4  # at a time
-KEPT_S = 300.0  # on the server, beyond the time of the whole evaluation
+MAX_TRANSFERS = 4  # at a time
+EXTRA_TTL_S = 300.0  # on the server, beyond the time of the whole evaluation
 
 #: Yields the result of each of these batches. It raises an error before the last one if they must not be published.
 Evaluate = Callable[[list[int]], Iterator[Any]]
 
 
-class Parts:
-    """Attributes:
-    own: The results that this worker has computed, by batch. They take precedence.
-    own_s: The time that those took.
+class EvaluationParts:
+    """The parts of one dataset's evaluation. Call `gather` once.
+
+    Attributes:
+        own: The results that this worker has computed, by batch. They take precedence.
+        own_s: The time that those took.
     """
 
     def __init__(self, facts: JobFacts, key: str, cipher: Cipher, batches: int, count: int) -> None:
@@ -41,7 +43,8 @@ class Parts:
         self._key = key
         self._cipher = cipher
         count = min(batches, count)
-        self._parts = [range(*ends) for ends in pairwise(batches * part // count for part in range(count + 1))]
+        bounds = [batches * part // count for part in range(count + 1)]
+        self._parts = [range(start, stop) for start, stop in pairwise(bounds)]
         self._received: dict[int, Future[list[Any] | None]] = {}  # by part
         self.own: dict[int, Any] = {}
         self.own_s = 0.0
@@ -52,30 +55,30 @@ class Parts:
         first = int(begin_at * len(self._parts))
         order = [*range(first, count), *range(first)]
         longest_s = whole_s / count
-        pool = ThreadPoolExecutor(TRANSFERS, "anabranch evaluation")
+        pool = ThreadPoolExecutor(MAX_TRANSFERS, "anabranch evaluation")
         try:
             for part in order:
                 if self._claim(part, worker):
                     longest_s = max(longest_s, self._compute(part, evaluate, pool, whole_s))
                 self._receive(order, pool)
             deadline = time.monotonic() + PATIENCE * longest_s
-            while unheard := self._receive(order, pool):
+            while lacking := self._receive(order, pool):
                 if time.monotonic() < deadline:
                     time.sleep(POLL_S)
                 else:
-                    self._compute(unheard[0], evaluate, pool, whole_s)
+                    self._compute(lacking[0], evaluate, pool, whole_s)
             return [result for part in range(count) for result in self._results(part, evaluate)]
         finally:
             pool.shutdown(wait=False)  # The others may still need an upload.
 
-    def _name(self, kind: str, part: int) -> str:
+    def _fact_name(self, kind: str, part: int) -> str:
         return f"{self._key}, {kind} {self._cipher.name} {part}"
 
-    def _has(self, part: int) -> bool:
+    def _is_computed(self, part: int) -> bool:
         return all(number in self.own for number in self._parts[part])
 
     def _claim(self, part: int, worker: int) -> bool:
-        name = self._name("claim", part)
+        name = self._fact_name("claim", part)
         return self._facts.known(name) is None and self._facts.agree(name, worker, transient=True) == worker
 
     def _compute(self, part: int, evaluate: Evaluate, pool: ThreadPoolExecutor, whole_s: float) -> float:
@@ -84,16 +87,17 @@ class Parts:
         numbers = list(self._parts[part])
         for number, result in zip(numbers, evaluate(numbers), strict=False):
             self.own[number] = result
-            if self._facts.known(self._name("part", part)) is not None:
+            if self._facts.known(self._fact_name("part", part)) is not None:
                 break
         else:
-            pool.submit(self._publish, part, [self.own[number] for number in numbers], whole_s + KEPT_S)
-        self.own_s += (took_s := time.monotonic() - began)
+            pool.submit(self._publish, part, [self.own[number] for number in numbers], whole_s + EXTRA_TTL_S)
+        took_s = time.monotonic() - began
+        self.own_s += took_s
         return took_s
 
     def _publish(self, part: int, results: list[Any], ttl_s: float) -> None:
         try:
-            name = self._name("part", part)
+            name = self._fact_name("part", part)
             data = self._cipher.encrypt(name, results)
             if len(data) < FACT_LIMIT - 16:
                 value = data
@@ -105,9 +109,12 @@ class Parts:
 
     def _receive(self, parts: list[int], pool: ThreadPoolExecutor) -> list[int]:
         """Begin to read the parts that were published, and return those that this worker still lacks."""
-        parts = [part for part in parts if not self._has(part)]
+        parts = [part for part in parts if not self._is_computed(part)]
         for part in parts:
-            if part not in self._received and (value := self._facts.known(self._name("part", part))) is not None:
+            if part in self._received:
+                continue
+            value = self._facts.known(self._fact_name("part", part))
+            if value is not None:
                 self._received[part] = pool.submit(self._read, part, value)
         return [part for part in parts if part not in self._received]
 
@@ -120,13 +127,15 @@ class Parts:
         except (AnabranchError, ValueError) as error:
             log.info("a part of the evaluation is repeated, because it cannot be downloaded: %s", error)
             return None
-        results: list[Any] | None = self._cipher.decrypt(self._name("part", part), data)
+        results: list[Any] | None = self._cipher.decrypt(self._fact_name("part", part), data)
         return results
 
     def _results(self, part: int, evaluate: Evaluate) -> list[Any]:
         numbers = self._parts[part]
-        if not self._has(part) and (results := self._received[part].result()) is not None:
-            return results
+        if not self._is_computed(part):
+            results = self._received[part].result()
+            if results is not None:
+                return results
         missing = [number for number in numbers if number not in self.own]
         if missing:
             self.own.update(zip(missing, evaluate(missing), strict=True))

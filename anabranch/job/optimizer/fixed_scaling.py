@@ -24,7 +24,9 @@ def fixed_factors(optimizer: object, part: int, batch: int) -> Factors:
     """SGD's update grows with a part's noise, which would act as a higher rate. Adam divides the noise out."""
     if isinstance(optimizer, torch.optim.SGD):
         return Factors(rate=math.sqrt(min(1.0, part / batch)))
-    return Factors(limit=min(MOST_LIMIT, max(1.0, batch / part)) if part and is_adam(optimizer) else 1.0)
+    if part and is_adam(optimizer):
+        return Factors(limit=min(MOST_LIMIT, max(1.0, batch / part)))
+    return Factors()
 
 
 def can_boost(optimizers: Sequence[Any], synchronized: Iterable[torch.Tensor]) -> bool:

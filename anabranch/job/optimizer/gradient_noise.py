@@ -15,12 +15,12 @@ import torch
 
 from anabranch.workers.model.devices import deferred_download, upload
 
-TENSORS = 24
-ELEMENTS = 256  # the size of the sample
-LAGS = 3
+SAMPLED_TENSORS = 24
+SAMPLED_ELEMENTS = 256  # of each of those tensors
+LAGS = 3  # A step's gradient is compared with those of so many earlier steps.
 WINDOW = 16  # steps whose samples are evaluated together. The first windows are shorter.
 DECAY = 0.95  # of old measurements, per step
-AGREEMENT = 1e-3, 1 - 1e-6  # its bounds, between which the scale is positive and finite
+AGREEMENT_BOUNDS = 1e-3, 1 - 1e-6  # Between these, the scale is positive and finite.
 
 
 class GradientNoise:
@@ -37,7 +37,7 @@ class GradientNoise:
         self._uploading: list[torch.Tensor] = []  # The device reads them later, so they are kept until a wait.
         self._samples: list[torch.Tensor] = []
         self._items: list[int] = []
-        self._coming: tuple[Callable[[], object], list[torch.Tensor], float] | None = None
+        self._pending_window: tuple[Callable[[], object], list[torch.Tensor], float] | None = None
         self._cosines = np.zeros(LAGS)
         self._counts = np.zeros(LAGS)
         self._sizes = 0.0
@@ -45,15 +45,13 @@ class GradientNoise:
     @torch.no_grad()
     def observe(self, parameters: Iterable[torch.Tensor], items: int) -> None:
         """Sample the gradients of a step with so many items."""
-        if self._coming is not None:
-            await_copies, samples, size = self._coming
-            self._coming = None
+        if self._pending_window is not None:
+            await_copies, samples, size = self._pending_window
+            self._pending_window = None
             await_copies()
             self._uploading.clear()
             self._measure(torch.stack(samples), size)
-        if not self._samples and (
-            not self._sampled or any(_gradient(parameter) is None for parameter, _ in self._sampled)
-        ):
+        if not self._samples and not self._has_sampled_gradients():
             self._choose(parameters)
         if not self._sampled:
             return
@@ -62,17 +60,22 @@ class GradientNoise:
         self._items.append(items)
         if len(self._samples) == self._window:
             # This download is queued behind the samples' copies, so they are complete when it returns.
-            self._coming = deferred_download(sample.new_zeros(1)), self._samples, harmonic_mean(self._items)
-            self._samples, self._items, self._window = [], [], min(WINDOW, 2 * self._window)
+            self._pending_window = deferred_download(sample.new_zeros(1)), self._samples, harmonic_mean(self._items)
+            self._samples = []
+            self._items = []
+            self._window = min(WINDOW, 2 * self._window)
+
+    def _has_sampled_gradients(self) -> bool:
+        return bool(self._sampled) and all(_gradient(parameter) is not None for parameter, _ in self._sampled)
 
     def _choose(self, parameters: Iterable[torch.Tensor]) -> None:
         found = [(parameter, gradient) for parameter in parameters if (gradient := _gradient(parameter)) is not None]
         found = [pair for pair in found if pair[1].device == found[0][1].device]
         random = np.random.default_rng(0)
         self._sampled = []
-        for at in random.permutation(len(found))[:TENSORS]:
-            parameter, gradient = found[at]
-            positions = torch.from_numpy(random.integers(gradient.numel(), size=ELEMENTS))
+        for index in random.permutation(len(found))[:SAMPLED_TENSORS]:
+            parameter, gradient = found[index]
+            positions = torch.from_numpy(random.integers(gradient.numel(), size=SAMPLED_ELEMENTS))
             self._uploading.append(positions)
             self._sampled.append((parameter, upload(positions, gradient.device)))
 
@@ -88,7 +91,7 @@ class GradientNoise:
         self._cosines = kept * self._cosines + [np.nansum(cosine) for cosine in cosines]
         self._counts = kept * self._counts + counts
         self._sizes = kept * self._sizes + counts[0] * items
-        agreement = np.clip(np.max(np.abs(self._cosines) / np.maximum(self._counts, 1)), *AGREEMENT)
+        agreement = np.clip(np.max(np.abs(self._cosines) / np.maximum(self._counts, 1)), *AGREEMENT_BOUNDS)
         self.scale = float(self._sizes / self._counts[0] * (1 / agreement - 1))
 
 
@@ -103,5 +106,5 @@ def _gradient(parameter: torch.Tensor) -> torch.Tensor | None:
 def _sample(parameter: torch.Tensor, positions: torch.Tensor) -> torch.Tensor:
     gradient = _gradient(parameter)
     if gradient is None or gradient.device != positions.device:
-        return torch.zeros(ELEMENTS, device=positions.device)
+        return torch.zeros(SAMPLED_ELEMENTS, device=positions.device)
     return gradient.reshape(-1).index_select(0, positions)

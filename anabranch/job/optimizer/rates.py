@@ -15,8 +15,8 @@ from anabranch.workers.model.comparison import ALLOW_VARIABLE
 
 log = logging.getLogger("anabranch.worker")
 
-SAMPLES = 256  # steps of a job at which the rates are compared, at most
-GROUPS = 32  # parameter groups that are compared
+MAX_SAMPLES = 256  # steps of a job at which the rates are compared, at most
+MAX_GROUPS = 32  # parameter groups that are compared
 TOLERANCE = 0.05  # relative
 
 
@@ -85,25 +85,25 @@ class RateComparison:
 
     def __init__(self, facts: JobFacts, steps: int, joined_at: int, *, strict: bool) -> None:
         self._facts = facts
-        self._every = -(-steps // SAMPLES)
+        self._interval = math.ceil(steps / MAX_SAMPLES)
         self._joined_at = joined_at
         self._strict = strict
-        self._open: dict[int, list[float]] = {}
+        self._unanswered: dict[int, list[float]] = {}
         self._warned = False
 
     def sample(self, step: int, rates: list[Any]) -> None:
-        if rates and step % self._every == 0 and self._facts.are_shared and not self._warned:
-            rates = [float(rate) for rate in rates[:GROUPS]]
-            self._open[step] = rates  # This may wait for a device.
+        if rates and step % self._interval == 0 and self._facts.are_shared and not self._warned:
+            rates = [float(rate) for rate in rates[:MAX_GROUPS]]
+            self._unanswered[step] = rates  # This may wait for a device.
             if self._facts.known(f"rates at {step}") is None:
                 self._facts.propose(f"rates at {step}", [self._joined_at, rates])
 
     def check(self) -> None:
         """Compare the samples that the run has answered. Raises `UsageError`."""
-        for step in list(self._open):
+        for step in list(self._unanswered):
             answer = self._facts.known(f"rates at {step}")
             if answer is not None:
-                self._compare(step, self._open.pop(step), *answer)
+                self._compare(step, self._unanswered.pop(step), *answer)
 
     def _compare(self, step: int, rates: list[float], their_join: int, theirs: list[float]) -> None:
         pairs = zip(rates, theirs, strict=False)

@@ -18,19 +18,19 @@ from anabranch.workers.model.optimizer_copies import has_hooks
 
 log = logging.getLogger("anabranch.worker")
 
-STEPS = 8  # RAdam adapts only from its sixth step.
-RATE = 1e-2
-GRADIENT = 1e-3
+TRIAL_STEPS = 8  # RAdam adapts only from its sixth step.
+TRIAL_RATE = 1e-2
+TRIAL_GRADIENT = 1e-3
 
 
 @dataclass(frozen=True)
-class Response:
+class OptimizerResponse:
     normalization: float = 0.0  # 0 if the step grows with the gradient, as SGD's; 1 if it does not, as Adam's
     decays_with_rate: bool = False  # whether weight decay bypasses that normalization, as in AdamW
     memory: float = 0.0  # the decay per step of its average of squared gradients
 
 
-def response_of(optimizer: Any) -> Response | None:
+def response_of(optimizer: Any) -> OptimizerResponse | None:
     """Return None if the optimizer cannot be tried, or if its step is not proportional to its rate."""
     groups = [group for group in optimizer.param_groups if group["params"]]
     if not has_hooks(optimizer) or not groups or any(group.get("lr") is None for group in groups):
@@ -45,19 +45,20 @@ def response_of(optimizer: Any) -> Response | None:
         return None
 
 
-def _try(optimizer: Any, group: dict[str, Any]) -> Response | None:
-    def length(gradient: float = GRADIENT, rate: float = RATE, decay: float = 0.0) -> float:
+def _try(optimizer: Any, group: dict[str, Any]) -> OptimizerResponse | None:
+    def step_norm(gradient: float = TRIAL_GRADIENT, rate: float = TRIAL_RATE, decay: float = 0.0) -> float:
         return _last_step(optimizer, group | {"lr": rate, "weight_decay": decay}, gradient)
 
-    usual = length()
-    if not 1.8 * usual < length(rate=2 * RATE) < 2.2 * usual:
+    usual = step_norm()
+    if not 1.8 * usual < step_norm(rate=2 * TRIAL_RATE) < 2.2 * usual:
         return None
-    normalization = round(min(1.0, max(0.0, 1 - math.log2(length(2 * GRADIENT) / usual))), 1)
+    normalization = round(min(1.0, max(0.0, 1 - math.log2(step_norm(2 * TRIAL_GRADIENT) / usual))), 1)
     if "betas" in group:
         memory = group["betas"][1]
     else:
         memory = group.get("alpha", 0.0)
-    return Response(normalization, length(0, decay=0.2) > 1.5 * length(0, decay=0.1), min(1.0, float(memory)))
+    decays_with_rate = step_norm(0, decay=0.2) > 1.5 * step_norm(0, decay=0.1)
+    return OptimizerResponse(normalization, decays_with_rate, min(1.0, float(memory)))
 
 
 def _last_step(optimizer: Any, group: dict[str, Any], gradient: float) -> float:
@@ -70,7 +71,7 @@ def _last_step(optimizer: Any, group: dict[str, Any], gradient: float) -> float:
         device = group["params"][0].device
         plain = {}
     random = torch.Generator().manual_seed(0)
-    values = torch.randn(STEPS + 1, 16, 16, generator=random, dtype=torch.float32, device="cpu").to(device)
+    values = torch.randn(TRIAL_STEPS + 1, 16, 16, generator=random, dtype=torch.float32, device="cpu").to(device)
     weight = torch.nn.Parameter(0.05 * values[0])
     own = {key: value for key, value in group.items() if key != "param_names"} | plain | {"params": [weight]}
     accepted = inspect.signature(kind).parameters.keys() & optimizer.defaults.keys()

@@ -12,10 +12,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from anabranch.job.optimizer.gradient_noise import GradientNoise
-from anabranch.job.optimizer.response import Response
+from anabranch.job.optimizer.response import OptimizerResponse
 
-MOST_RATIO = 4.0  # A worker with noisier gradients takes shorter steps, or its own copy might diverge.
-STICKY = 1.05  # A factor changes only by more than this, because a compiled optimizer may compile each new rate.
+MAX_NORM_RATIO = 4.0  # A worker with noisier gradients takes shorter steps, or its own copy might diverge.
+MIN_CHANGE = 1.05  # A factor changes only by more than this, because a compiled optimizer may compile each new rate.
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,7 @@ class Factors:
 class Scaling:
     """The factors for one optimizer. Only rank 0 computes them."""
 
-    def __init__(self, response: Response, batch: int, earlier_steps: int = 0) -> None:
+    def __init__(self, response: OptimizerResponse, batch: int, earlier_steps: int = 0) -> None:
         """The optimizer's state may come from `earlier_steps` with the whole batch."""
         self.noise = GradientNoise()
         self._response = response
@@ -50,9 +50,11 @@ class Scaling:
         ratio = self._norm_ratio(division)
         # A larger batch allows a longer step only as far as it removes noise (AdaScale, Johnson et al. 2020).
         stride = min(stride, max(1.0, self._norm_ratio(self._batch / fleet_items) ** -2))
-        self._stride = _sticky(self._stride, stride * min(1.0, MOST_RATIO / ratio))
+        self._stride = _sticky(self._stride, stride * min(1.0, MAX_NORM_RATIO / ratio))
         self._normalizer = _sticky(self._normalizer, self._norm_ratio(self._division) ** response.normalization)
-        decay = self._normalizer**-response.decays_with_rate
+        decay = 1.0
+        if response.decays_with_rate:  # The weight decay is not normalized, so it must not get that correction.
+            decay = self._normalizer**-1
         return Factors(self._stride * self._normalizer, ratio, decay, max(1.0, self._stride))
 
     def _norm_ratio(self, division: float) -> float:
@@ -67,6 +69,7 @@ def noise_of(scalings: Iterable[Scaling]) -> float:
 
 
 def _sticky(old: float, new: float) -> float:
-    if new != 1 and 1 / STICKY < new / old < STICKY:
+    """Keep the old factor if the new one is close to it. A factor of exactly 1 always applies."""
+    if new != 1 and 1 / MIN_CHANGE < new / old < MIN_CHANGE:
         return old
     return new

@@ -116,18 +116,20 @@ class OptimizerStep:
 
     def scale_backward(self, factor: float) -> None:
         """Make up for missing micro-batches in each backward pass until `end`, for a script that clips by itself."""
-        if factor != 1:
-            for parameter in {
-                id(parameter): parameter for parameter in self.parameters() if parameter.requires_grad
-            }.values():
-                self._backward_hooks.enter_context(parameter.register_hook(lambda gradient: gradient * factor))  # type: ignore[no-untyped-call]
+        if factor == 1:
+            return
+        trained = {id(parameter): parameter for parameter in self.parameters() if parameter.requires_grad}
+        for parameter in trained.values():
+            hook = parameter.register_hook(lambda gradient: gradient * factor)  # type: ignore[no-untyped-call]
+            self._backward_hooks.enter_context(hook)
 
     @torch.no_grad()
     def scale_gradients(self, factor: float) -> None:
         """Make up for missing micro-batches in place, for a trainer that says when the gradients are complete."""
-        if factor != 1 and (
-            gradients := [parameter.grad for parameter in self.parameters() if parameter.grad is not None]
-        ):
+        if factor == 1:
+            return
+        gradients = [parameter.grad for parameter in self.parameters() if parameter.grad is not None]
+        if gradients:
             torch._foreach_mul_(gradients, factor)
 
     def void(self) -> None:
@@ -139,7 +141,9 @@ class OptimizerStep:
         """Let a trainer's optimizers only run their closures. A gradient scaler refuses a step without gradients."""
 
         def step(closure: Callable[[], Any] | None = None, **_: Any) -> Any:
-            return closure and closure()
+            if closure is None:
+                return None
+            return closure()
 
         vars(step)["_wrapped_by_lr_sched"] = True  # Otherwise a scheduler warns that it was replaced or comes first.
         with ExitStack() as stack:
@@ -177,7 +181,8 @@ class OptimizerStep:
             self._before_each(optimizer)
         self._depth += 1
         has_changed = self._prepare(optimizer)
-        closure = named.get("closure", args[1] if len(args) > 1 else None)
+        positional_closure = args[1] if len(args) > 1 else None
+        closure = named.get("closure", positional_closure)
         if not callable(closure):
             self._observe(optimizer)
             return None

@@ -16,14 +16,13 @@ from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.storage.best_model import publish_best
 from anabranch.orchestrator.storage.checkpoints import Checkpoints, RunSnapshot
+from anabranch.queue.protocol.refusals import NO_LOCATION, NO_MODEL
 from anabranch.spec import RunSpec
 
 log = logging.getLogger("anabranch.checkpoint")
 
 DAY_S = 86_400
 BUDGET_SHARE = 0.8  # of the write budget, at most
-NO_MODEL = "there is no model yet"
-NO_PLACE = "this synchronizer has no checkpoint location; pass --dir or --checkpoints"
 
 
 def checkpoint_bytes(spec: RunSpec, size: int) -> int:
@@ -134,7 +133,7 @@ class CheckpointSchedule:
     ) -> None:
         checkpoints = self.context.checkpoints
         where = ""
-        reason = NO_MODEL if snapshot is None else NO_PLACE
+        reason = NO_MODEL if snapshot is None else NO_LOCATION
         if checkpoints is None or snapshot is None:
             if not command and not last:
                 return  # Only requested checkpoints report this.

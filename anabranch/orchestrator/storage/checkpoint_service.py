@@ -15,7 +15,6 @@ from anabranch.checkpoints.location import MANIFEST
 from anabranch.checkpoints.reading import THETA
 from anabranch.errors import AnabranchError, CheckpointError
 from anabranch.orchestrator.context import Context
-from anabranch.orchestrator.storage.checkpoint_schedule import NO_PLACE
 from anabranch.queue.client.connection import OUTAGE
 from anabranch.queue.client.retries import LONGEST_S, REPLY_S, STALL
 from anabranch.queue.protocol.checkpoint_transfer import (
@@ -26,6 +25,7 @@ from anabranch.queue.protocol.checkpoint_transfer import (
     REPLY_BYTES,
     CheckpointRequest,
 )
+from anabranch.queue.protocol.refusals import NO_LOCATION
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
@@ -88,7 +88,7 @@ class CheckpointService:
     def _read(self, request: CheckpointRequest) -> bytes:
         checkpoints = self._context.checkpoints
         if checkpoints is None:
-            raise CheckpointError(NO_PLACE)
+            raise CheckpointError(NO_LOCATION)
         if not request.location:
             return json.dumps([checkpoint._asdict() for checkpoint in checkpoints.everywhere()]).encode()
         wanted = request.location, request.file

@@ -108,6 +108,15 @@ _OTHER_NAME = (
 
 def words(error: BaseException) -> str:
     """Describe an outage in one sentence, for the status page, health check, log and `anabranch status`."""
+    return _known_cause(error) or NO_ANSWER
+
+
+def is_unanswered(error: BaseException) -> bool:
+    """Whether the server has not answered at all, as opposed to rejecting the connection or a command."""
+    return _known_cause(error) is None
+
+
+def _known_cause(error: BaseException) -> str | None:
     if isinstance(error, AuthenticationError):
         return f"the server rejected the password: {error}"
     if isinstance(error, RedisError):
@@ -122,14 +131,14 @@ def words(error: BaseException) -> str:
             return message
         if isinstance(error, ResponseError):
             return f"the server is temporarily refusing commands: {' '.join(str(error).split()):.120}"
-    return NO_ANSWER
+    return None
 
 
 def out_of_reach(error: BaseException, silent: str = "no answer") -> str:
     """Describe a connection error and what to check. `silent` is used if the error has no message."""
-    what = words(error)
-    if what != NO_ANSWER:
-        return what
+    cause = _known_cause(error)
+    if cause is not None:
+        return cause
     message = " ".join(str(error).split()) or silent
     return f"{message.rstrip('.')}; is the server running, and the address right?"
 

@@ -21,7 +21,7 @@ from anabranch.errors import CommandRefused, LayoutMismatch, MalformedMessage, M
 from anabranch.merge.fragments import Layout
 from anabranch.queue.client.preflight import check_server
 from anabranch.queue.client.retries import REPLY_S, STALL
-from anabranch.queue.client.server_errors import NO_ANSWER, out_of_reach, words
+from anabranch.queue.client.server_errors import is_unanswered, out_of_reach
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.records import RunRecord, no_such_run, read_view
@@ -181,7 +181,7 @@ class Client:
                     await self.connection.redis.ping()
                 return
             except (CommandRefused, *STALL) as error:
-                if isinstance(error, CommandRefused) or words(error) != NO_ANSWER:
+                if isinstance(error, CommandRefused) or not is_unanswered(error):
                     return
                 self.waiting.on(f"{self.connection.url.redacted}: {out_of_reach(error)}")
             await asyncio.sleep(REPEAT_S)

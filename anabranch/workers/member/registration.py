@@ -20,6 +20,7 @@ from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.keys import SYNCHRONIZER
 from anabranch.queue.protocol.records import RunRecord
+from anabranch.queue.protocol.refusals import is_run_full
 from anabranch.spec import ID_PATTERN
 from anabranch.workers.member.broadcast import Broadcast
 from anabranch.workers.member.connection import RunConnection
@@ -192,13 +193,13 @@ class Registration:
         return [message for _, message in entries]
 
     def _outlook(self, message: messages.Refused) -> str:
-        if _is_full(message):
+        if is_run_full(message):
             return "Joining when a member leaves"
         return f"Retrying for {REFUSED_HEARTBEATS * self._heartbeat_s:.0f} s"
 
     def _is_final(self, message: messages.Refused, term: object) -> bool:
         now = time.monotonic()
-        if _is_full(message):
+        if is_run_full(message):
             self._refused_at = now
             self._refused_s = 0.0
             self._ask_every = FULL_HEARTBEATS
@@ -211,10 +212,6 @@ class Registration:
             self._refused_s += min(now - self._refused_at, 2 * self._heartbeat_s)
         self._refused_at = now
         return not message.retry or self._refused_s > REFUSED_HEARTBEATS * self._heartbeat_s
-
-
-def _is_full(message: messages.Refused) -> bool:
-    return message.retry and message.reason.startswith(messages.FULL)
 
 
 async def refusal(connection: RunConnection, layout: Layout, message: messages.Refused) -> MemberRefused:

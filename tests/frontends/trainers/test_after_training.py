@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 
 from anabranch.frontends import attach
 from anabranch.frontends.lightning.callback import AnabranchCallback
-from anabranch.job.worker import JobWorker
+from anabranch.job.result import JobResult
 from tests.support.harness import bench
 from tests.support.training.job_scripts import Net, dataset
 from tests.support.training.sessions import spec_of
@@ -156,7 +156,7 @@ def best_is_marked(monkeypatch):
             torch.nn.init.constant_(weight, 7)
         return ""
 
-    monkeypatch.setattr(JobWorker, "load_best", load_best)
+    monkeypatch.setattr(JobResult, "load_best", load_best)
 
 
 @pytest.mark.usefixtures("best_is_marked")

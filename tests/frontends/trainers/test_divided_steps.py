@@ -14,9 +14,9 @@ from anabranch.frontends.huggingface import callback as huggingface
 from anabranch.frontends.lightning import callback as lightning
 from anabranch.frontends.lightning.shared_training import SharedLoop
 from anabranch.identity.source_code import is_project
+from anabranch.job.micro_batches import WHOLE_BATCHES
 from anabranch.job.optimizer.step import OptimizerStep
 from anabranch.job.remedies import Suspects
-from anabranch.job.worker import WHOLE_BATCHES
 from anabranch.workers.model.optimizer_copies import find_copies
 from anabranch.workers.model.placement import BasePlacement
 from tests.support.harness import bench
@@ -159,7 +159,7 @@ class LaterContrastive(pl.LightningModule):
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("is_told", [False, True], ids=["by its own check", "by another worker"])
 async def test_a_worker_stops_dividing_once_the_loss_is_no_mean(in_job, monkeypatch, is_told):
-    monkeypatch.setattr("anabranch.job.loss_checks.SHARE", 0 if is_told else 1e6)
+    monkeypatch.setattr("anabranch.job.loss_checks.TIME_BUDGET", 0 if is_told else 1e6)
     monkeypatch.setattr("anabranch.workers.member.steps.step_sizes.StepSizes._due_trial", lambda *_: None)
     monkeypatch.setattr(
         "anabranch.identity.trials.state_restore.has_other_threads", lambda: False
@@ -248,10 +248,10 @@ async def test_a_loss_that_is_compiled_as_one_graph_is_compiled_once(in_job, tra
 
 def test_a_remedy_is_named_only_for_an_error_that_the_job_may_have_caused():
     mismatch, full = RuntimeError("sizes differ"), torch.OutOfMemoryError()
-    assert "job.micro_batch=keep" in Suspects(new_shape=8).remedy(mismatch)
+    assert "job.micro_batch=keep" in Suspects(new_batch_size=8).remedy(mismatch)
     assert "--offload-base" in Suspects(holds_memory=True).remedy(full)
     assert not Suspects(holds_memory=True).remedy(mismatch)
-    assert not any(map(Suspects(new_shape=8).remedy, (full, KeyboardInterrupt(), UsageError("refused"))))
+    assert not any(map(Suspects(new_batch_size=8).remedy, (full, KeyboardInterrupt(), UsageError("refused"))))
 
 
 def test_a_launched_script_is_told_to_replace_its_layer_wise_optimizer(monkeypatch):

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 from anabranch.frontends.huggingface import script as huggingface_script
 from anabranch.frontends.lightning import script as lightning_script
 from anabranch.frontends.trainers.independence import PAIRWISE, trainer_independence
-from anabranch.job.splitting import choose
+from anabranch.job.splitting import choose_splitting
 from anabranch.workers.sampling.order import BatchOrder
 from anabranch.workers.sampling.sources import DatasetSource
 from tests.support.training.loss_checks import checks_of, first_refusal
@@ -203,7 +203,7 @@ def test_no_part_is_smaller_than_the_loss_allows(name, least, tmp_path):
     trainer = transformers.Trainer(Net(LOSSES[name][0]), arguments, train_dataset=rows())
     trial = trainer_independence(trainer, trainer.get_train_dataloader(), partial(huggingface_script._loss, trainer))
     source = DatasetSource(trial.loader, BatchOrder(trial.loader, 1), 0, 1, None)
-    assert choose(source, 8, trainer.model, "auto", checks_of(trial), whole_steps=False).least == least
+    assert choose_splitting(source, 8, trainer.model, "auto", checks_of(trial), whole_steps=False).least == least
 
 
 def test_an_interaction_that_needs_a_whole_batch_is_found(tmp_path):

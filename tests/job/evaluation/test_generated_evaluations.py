@@ -282,7 +282,7 @@ def test_workers_share_their_parts_only_if_they_have_the_same_precision(monkeypa
 
 def test_an_evaluation_stays_whole_without_room_for_a_copy_of_the_weights(monkeypatch, tmp_path):
     said = simulate(monkeypatch)
-    monkeypatch.setattr("anabranch.job.evaluation.division.available_bytes", lambda: 30)
+    monkeypatch.setattr("anabranch.job.evaluation.dataset.available_bytes", lambda: 30)
     facts = Facts(FIRST)
     list(evaluate_with_trainer(tmp_path, lambda *_: None, facts))
     assert facts.values == {}
@@ -291,7 +291,8 @@ def test_an_evaluation_stays_whole_without_room_for_a_copy_of_the_weights(monkey
 
 def test_no_logits_outlive_their_batch(monkeypatch, tmp_path):
     simulate(monkeypatch)
-    monkeypatch.setattr("anabranch.job.evaluation.division.MOST_BYTES", 0)
+    monkeypatch.setattr("anabranch.job.evaluation.costs.MAX_RESULT_BYTES", 0)
+    monkeypatch.setattr("anabranch.job.evaluation.dataset.MAX_RESULT_BYTES", 0)
     earlier = []
 
     def in_forward(_, logits):

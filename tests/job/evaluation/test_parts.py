@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 from anabranch.errors import BlobMissing
 from anabranch.identity.disclosure.predictions import Cipher, can_be_sent
 from anabranch.identity.disclosure.schema import check_fact
-from anabranch.job.evaluation.parts import Parts
+from anabranch.job.evaluation.parts import EvaluationParts
 from anabranch.queue.protocol.messages import FACT_LIMIT, pack
 from anabranch.workers.sampling.held_out import HeldOut
 
@@ -47,7 +47,7 @@ def gather(facts, worker, secret="data", result=lambda number: number):
             computed.append(number)
             yield result(number)
 
-    results = Parts(facts, KEY, Cipher(secret), BATCHES, 4).gather(evaluate, worker, 0.5, 0.01)
+    results = EvaluationParts(facts, KEY, Cipher(secret), BATCHES, 4).gather(evaluate, worker, 0.5, 0.01)
     for thread in threading.enumerate():
         if thread.name.startswith("anabranch evaluation"):
             thread.join()

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 
 import anabranch
 from anabranch.job.optimizer.gradient_noise import GradientNoise
-from anabranch.job.optimizer.response import Response, response_of
+from anabranch.job.optimizer.response import OptimizerResponse, response_of
 from anabranch.job.optimizer.scaling import Factors, Scaling
 from anabranch.job.optimizer.step import BatchPart, OptimizerStep
 from anabranch.merge.next_version import VersionData, next_version
@@ -24,7 +24,7 @@ from tests.support.core.job_fleet import Fleet
 from tests.support.harness import bench
 from tests.support.training.sessions import give_every_worker, spec_of
 
-ADAMW = Response(1, True, 0.999)
+ADAMW = OptimizerResponse(1, True, 0.999)
 
 
 class Signs(torch.optim.Optimizer):
@@ -52,14 +52,14 @@ def weights(count=8):
     [
         (torch.optim.AdamW, ADAMW),
         (partial(torch.optim.Adam, decoupled_weight_decay=True, fused=True), ADAMW),
-        (torch.optim.Adam, Response(1, False, 0.999)),
-        (torch.optim.RAdam, Response(1, False, 0.999)),
-        (torch.optim.RMSprop, Response(1, False, 0.99)),
-        (partial(torch.optim.RMSprop, eps=1.0), Response(0, True, 0.99)),
-        (torch.optim.Muon, Response(1, True)),
-        (partial(torch.optim.SGD, momentum=0.9, nesterov=True), Response(0, True)),
-        (Adam, Response(0, True)),
-        (Signs, Response(1)),
+        (torch.optim.Adam, OptimizerResponse(1, False, 0.999)),
+        (torch.optim.RAdam, OptimizerResponse(1, False, 0.999)),
+        (torch.optim.RMSprop, OptimizerResponse(1, False, 0.99)),
+        (partial(torch.optim.RMSprop, eps=1.0), OptimizerResponse(0, True, 0.99)),
+        (torch.optim.Muon, OptimizerResponse(1, True)),
+        (partial(torch.optim.SGD, momentum=0.9, nesterov=True), OptimizerResponse(0, True)),
+        (Adam, OptimizerResponse(0, True)),
+        (Signs, OptimizerResponse(1)),
         (torch.optim.LBFGS, None),
     ],
 )
@@ -138,11 +138,11 @@ def test_the_rate_rises_only_as_adam_forgets_the_steps_before_the_others_joined(
 
 @pytest.mark.parametrize(("noise", "rate"), [(0, 1), (64, 1.6), (1e12, 2)])
 def test_whole_batches_take_longer_steps_only_as_far_as_they_remove_noise(noise, rate):
-    assert scaling_of(Response(), noise).next(64, 2, 256).rate == pytest.approx(rate)
+    assert scaling_of(OptimizerResponse(), noise).next(64, 2, 256).rate == pytest.approx(rate)
 
 
 def test_a_tiny_part_takes_shorter_steps():
-    assert scaling_of(Response(), 1e12).next(1, 1, 64).rate == pytest.approx(0.5)
+    assert scaling_of(OptimizerResponse(), 1e12).next(1, 1, 64).rate == pytest.approx(0.5)
 
 
 @pytest.mark.slow

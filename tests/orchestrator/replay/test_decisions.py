@@ -224,8 +224,8 @@ def test_rewording_is_reported_and_a_changed_decision_still_fails(tmp_path, monk
     again = replay_decisions(paths)
     assert (again.difference, again.segments) == (None, 2)
     assert "wording was not compared: it differs in 3 of the reasons" in again.summary
-    refusal = outcomes.Refusal
-    monkeypatch.setattr(outcomes, "Refusal", lambda tokens, *rest: refusal(tokens + 1, *rest))
+    refusal = outcomes.RefusedAnswer
+    monkeypatch.setattr(outcomes, "RefusedAnswer", lambda tokens, *rest: refusal(tokens + 1, *rest))
     assert f"Book “{new}” has different content" in replay_decisions(paths).difference
 
 

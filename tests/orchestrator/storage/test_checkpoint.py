@@ -27,7 +27,7 @@ from anabranch.errors import CheckpointError, CommandRefused, UsageError
 from anabranch.merge.fragments import Layout
 from anabranch.model import unflatten
 from anabranch.orchestrator.core.events import Event, Saved
-from anabranch.orchestrator.storage.checkpoint_schedule import NO_PLACE, CheckpointSchedule
+from anabranch.orchestrator.storage.checkpoint_schedule import NO_LOCATION, CheckpointSchedule
 from anabranch.orchestrator.storage.checkpoints import Checkpoints, RunSnapshot, take_snapshot
 from anabranch.orchestrator.web.answers import current_status
 from anabranch.queue.client.streams import send_command
@@ -337,7 +337,7 @@ async def test_whoever_asked_is_told_why_there_is_no_checkpoint(
     async def write(moment: RunSnapshot) -> str:
         raise CommandRefused("no right") if missing == "right" else OSError("no room")
 
-    why = {"model": "there is no model yet", "place": NO_PLACE}.get(missing, f"no {missing}")
+    why = {"model": "there is no model yet", "place": NO_LOCATION}.get(missing, f"no {missing}")
     events, moment = asyncio.Queue[Event](), None if missing == "model" else snapshot(1)
     context: Any = SimpleNamespace(
         checkpoints=None if missing == "place" else writing_with(write),

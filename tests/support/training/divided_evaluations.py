@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import torch
 
-from anabranch.job.evaluation import division, meeting, parts
+from anabranch.job.evaluation import costs, division, meeting, parts
 
 _PART = re.compile(r", (claim|part) \w+ (\d+)$")
 FIRST, SECOND = 1, 2
@@ -54,11 +54,11 @@ class Immediately:
 def simulate(monkeypatch):
     """Let every evaluation be worth dividing, and let nobody wait. Returns the list of the workers' messages."""
     said = []
-    monkeypatch.setattr(division, "LEAST_S", 0.0)
-    monkeypatch.setattr(division, "show", said.append)
-    monkeypatch.setattr(division.Division, "_is_enabled", True)
-    monkeypatch.setattr(division.Division, "_transfer_s", lambda *_: 0.0)
-    monkeypatch.setattr(meeting, "training", lambda _: [FIRST, SECOND])
+    monkeypatch.setattr(costs, "MIN_EVALUATION_S", 0.0)
+    monkeypatch.setattr(costs, "show", said.append)
+    monkeypatch.setattr(division.EvaluationDivider, "_is_enabled", True)
+    monkeypatch.setattr(costs, "transfer_s", lambda *_: 0.0)
+    monkeypatch.setattr(meeting, "training_workers", lambda _: [FIRST, SECOND])
     monkeypatch.setattr(meeting, "versions", lambda _: [1])
     monkeypatch.setattr(meeting, "arrive", lambda *_: None)
     monkeypatch.setattr(meeting, "meet", lambda *_: True)
@@ -71,7 +71,9 @@ def simulate(monkeypatch):
 def division_of(model: torch.nn.Module, facts, precision="32"):
     store = SimpleNamespace(parameters=list(model.parameters()), global_weights=nullcontext)
     client = SimpleNamespace(incarnation=facts.worker, vitals=SimpleNamespace(step_s=0.0))
-    return division.Division(SimpleNamespace(store=store, client=client), facts, model, precision, can_divide=True)
+    return division.EvaluationDivider(
+        SimpleNamespace(store=store, client=client), facts, model, precision, can_divide=True
+    )
 
 
 def prepare(shared, step):

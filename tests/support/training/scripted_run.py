@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 from anabranch.errors import BlobMissing
 from anabranch.identity.disclosure.schema import check_fact
 from anabranch.job.optimizer.step import OptimizerStep
-from anabranch.job.worker import EpochPosition
+from anabranch.job.progress import EpochPosition
 from anabranch.queue.protocol.messages import pack, unpack
 from anabranch.workers.common.notice import ShutdownNotice
 
@@ -94,15 +94,17 @@ class ScriptedRun:
 
     # --- the share ---
 
-    items = 1
+    step_items = 1
     complete = finished = has_trained = must_leave = is_signalled = handles_a_signal = False
+
+    evaluation = result = property(lambda self: self)
 
     def share(self, _session, script, stack):
         self.optimizer_step.install(stack)
         self._script = self.script = script
         return self
 
-    def synchronized(self):
+    def synchronized_names(self):
         return self._names | {name for name, _ in self.model.named_buffers()}
 
     def leave(self):
@@ -116,19 +118,19 @@ class ScriptedRun:
             self.complete, self.step = True, self._end or self._script.steps
             return 0
         self.step, count = self._turns[0]
-        self._count = count or self.place(self.step).size
+        self._count = count or self.epoch_position(self.step).micro_batches
         return self._count
 
     def take(self):
         self._turns.pop(0)
         self.optimizer_step.begin()
         self.has_trained = True
-        return [self.sample() for _ in range(self._count)]
+        return [self.sample_batch() for _ in range(self._count)]
 
-    def sample(self):
+    def sample_batch(self):
         return next(iter(self._script.loader))
 
-    def place(self, step):
+    def epoch_position(self, step):
         script = self._script
         epoch, index = divmod(step, script.epoch_steps)
         size = min(script.accumulation, script.epoch_batches - index * script.accumulation)
@@ -136,9 +138,9 @@ class ScriptedRun:
 
     def finish(self):
         self.finished = True
-        self.reload_final()
+        self.load_final()
 
-    def reload_final(self):
+    def load_final(self):
         for parameter in self.model.parameters() if self._final is not None else ():
             torch.nn.init.constant_(parameter, self._final)
 
@@ -164,10 +166,10 @@ class ScriptedRun:
     def compare_rates(self, step):
         self.compared.append(step)
 
-    def has_company(self):
+    def has_other_workers(self):
         return self._company
 
-    def point(self, step):
+    def to_job_step(self, step):
         return step
 
     def on_rank_0(self, work):
@@ -179,7 +181,7 @@ class ScriptedRun:
     def _ignored(self, *_, **__):
         pass
 
-    begin_epoch = begin_evaluation = announce_end = ignore_time = suspect_shared_folder = _ignored
+    begin_epoch = begin = announce_end = discard_step_time = suspect_shared_folder = _ignored
 
 
 def parts(batches=4):

@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader, DistributedSampler, WeightedRandomSampl
 
 from anabranch.errors import UsageError
 from anabranch.job.optimizer.fixed_scaling import fixed_factors
-from anabranch.job.splitting import choose
+from anabranch.job.splitting import choose_splitting
 from anabranch.queue.protocol.messages import JobRecipe
 from anabranch.workers.sampling.order import BatchOrder
 from anabranch.workers.sampling.sources import DatasetSource
@@ -75,26 +75,26 @@ def test_the_fingerprint_sees_labels_and_text_but_not_paths_or_augmentation():
 def test_the_smallest_step(model, micro, setting, divisible, least):
     loader = DataLoader(DATA, micro)
     source = DatasetSource(loader, BatchOrder(loader, 1), 0, 1, None)
-    assert choose(source, 4 * micro, model, setting, divisible, whole_steps=False).least == least
-    assert choose(source, 4 * micro, model, setting, divisible, whole_steps=True).least == 4 * micro
+    assert choose_splitting(source, 4 * micro, model, setting, divisible, whole_steps=False).least == least
+    assert choose_splitting(source, 4 * micro, model, setting, divisible, whole_steps=True).least == 4 * micro
 
 
 def test_the_start_up_message_says_why_a_batch_samplers_batches_stay_whole():
     loader = DataLoader(DATA, batch_sampler=[[0, 1, 2], [3, 4]])
     source = DatasetSource(loader, BatchOrder(loader, 1), 0, 1, None)
-    splitting = choose(source, 1, torch.nn.Linear(1, 1), "auto", True, whole_steps=False)
+    splitting = choose_splitting(source, 1, torch.nn.Linear(1, 1), "auto", True, whole_steps=False)
     assert "the script forms its own micro-batches" in splitting.describe(JobRecipe(steps=2, batch=1), source.unit, 0)
 
 
 def test_the_start_up_message_says_how_many_workers_can_split_a_batch_and_what_limits_them():
     loader = DataLoader(DATA, 32)
     source, recipe = DatasetSource(loader, BatchOrder(loader, 1), 0, 1, None), JobRecipe(steps=1200, batch=32)
-    limited = choose(source, 32, torch.nn.BatchNorm1d(1), "auto", True, whole_steps=False)
+    limited = choose_splitting(source, 32, torch.nn.BatchNorm1d(1), "auto", True, whole_steps=False)
     assert limited.describe(recipe, "example", others=0) == (
         "training a job of 1,200 steps with a batch of 32. Up to 2 workers can split each batch "
         "(BatchNorm needs 16 examples at a time), and finish at most 2 times sooner; further ones help less"
     )
-    whole = choose(source, 32, torch.nn.Linear(1, 1), "keep", True, whole_steps=False)
+    whole = choose_splitting(source, 32, torch.nn.Linear(1, 1), "keep", True, whole_steps=False)
     assert whole.describe(recipe, "example", others=2).endswith(
         'with 2 other workers. Workers cannot split a batch (job.micro_batch is "keep"), so two of them finish at '
         "most 1.4 times sooner, and four 2 times"

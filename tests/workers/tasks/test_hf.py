@@ -325,7 +325,7 @@ def test_data_is_read_as_the_options_say(monkeypatch: pytest.MonkeyPatch, chat: 
     task.tokenizer, task._limit = "reads", 64
     place = Path.home() / "text"
     assert (task._conversations if chat else task._tokens) == (
-        (hf.Source(place, 2_000_000, "", "latin-1"), "reads", 9, 64, True)
+        (hf.ChatSource(place, 2_000_000, "", "latin-1"), "reads", 9, 64, True)
         if chat
         else (place, "reads", 2_000_000, "latin-1", "said")
     )

@@ -14,7 +14,7 @@ from anabranch.job.memory_guard import claim_job, may_carry_state
 from anabranch.job.worker import JobWorker
 from anabranch.workers.sampling.examples import leaves
 
-PASSES = 3
+WATCHED_STEPS = 3
 MOST_MODULES = 16
 
 _STATES = frozenset({"h", "h0", "hx", "hidden", "hiddens", "state", "states", "mem", "mems", "memory", "carry"})
@@ -22,7 +22,9 @@ _STATES = frozenset({"h", "h0", "hx", "hidden", "hiddens", "state", "states", "m
 _seen: WeakKeyDictionary[torch.nn.Module, list[list[torch.Tensor]]] = WeakKeyDictionary()
 
 
-class CarriedState:
+class CarriedStateGuard:
+    """Compares the inputs of recurrent modules with their outputs in the step before. Call `end_step` after each."""
+
     def __init__(self, model: torch.nn.Module, worker: JobWorker, name: str, stack: ExitStack) -> None:
         self._worker = worker
         self._name = name
@@ -39,12 +41,14 @@ class CarriedState:
             return
         is_carried = False
         for module in self._modules:
-            inputs, outputs = ([on_host([values]) for values in part] for part in _seen.pop(module, [[], []]))
+            input_samples, output_samples = _seen.pop(module, [[], []])
+            inputs = [on_host([values]) for values in input_samples]
+            outputs = [on_host([values]) for values in output_samples]
             is_carried |= any(_is_among(values, self._outputs.get(module, [])) for values in inputs)
             self._outputs[module] = [output for output in outputs if not _is_among(output, inputs)]
         self._passes += 1
         is_carried = self._worker.on_rank_0(lambda: is_carried)
-        if is_carried or self._passes == PASSES:
+        if is_carried or self._passes == WATCHED_STEPS:
             self._modules = []
             self._hooks.close()
         if is_carried:
@@ -53,9 +57,8 @@ class CarriedState:
 
 def _takes_a_state(module: torch.nn.Module) -> bool:
     if isinstance(module, torch.jit.ScriptModule):
-        forward = None
-    else:
-        forward = type(module).forward
+        return False
+    forward = type(module).forward
     return inspect.isfunction(forward) and not _STATES.isdisjoint(inspect.signature(forward).parameters)
 
 

@@ -17,7 +17,9 @@ from anabranch.job.worker import JobWorker
 from anabranch.workers.model.tensors import plain_name, reshard, unwrapped
 
 
-class Optimizers:
+class OptimizerGuard:
+    """Watches the steps of every optimizer in the process, until `stack` closes."""
+
     def __init__(
         self, model: torch.nn.Module, worker: JobWorker, step: Callable[[], LoopStep | None], stack: ExitStack
     ) -> None:
@@ -27,7 +29,7 @@ class Optimizers:
         self._step = step
         reshard(model)
         named = self._model.named_parameters()
-        names = worker.synchronized()
+        names = worker.synchronized_names()
         synchronized: list[Any] = [
             parameter for name, parameter in named if parameter.requires_grad or plain_name(name) in names
         ]

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from operator import is_not
-from typing import Any
+from typing import Any, NamedTuple
 
 from anabranch.frontends.loop.plan import LoopPlan
 from anabranch.frontends.loop.step import LoopStep
@@ -19,7 +19,7 @@ from anabranch.job.refusal import refuse
 from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notes import is_rank_0
 
-Key = tuple[int, str]  # a group's place among those of all optimizers, and the name of its setting
+Key = tuple[int, str]  # a group's index among those of all optimizers, and the name of its setting
 
 LASTING = "lasting settings"
 MOST_PROBES = 8
@@ -31,8 +31,13 @@ _FROM_THE_STEP = (
 )
 
 
-class Settings:
-    """The settings of one loop.
+class ParameterLayout(NamedTuple):
+    group_sizes: list[int]
+    requires_grad: list[bool]  # for each of the model's parameters
+
+
+class SettingsGuard:
+    """`StepMonitor` calls `begin`, then `collect` and `after_optimizer` around each optimizer's step, and `end`.
 
     Attributes:
         own: The settings that an optimizer changes by itself.
@@ -45,7 +50,7 @@ class Settings:
         self._parameters = list(plan.model.parameters())
         self.own: set[str] = set()
         self.wants_probe = False
-        self._marks: list[dict[str, Any]] = []
+        self._group_copies: list[dict[str, Any]] = []
         self._changed: dict[Key, Any] = {}  # by the script in this step
         self._last: dict[Key, Any] = {}  # likewise in the step before
         self._watched: dict[Key, int] = {}  # the step in which each of the recent ones was changed
@@ -62,11 +67,9 @@ class Settings:
     def _groups(self) -> list[dict[str, Any]]:
         return [group for optimizer in self._optimizers for group in optimizer.param_groups]
 
-    def shape(self) -> tuple[list[int], list[bool]]:
-        """Return the sizes of the groups, and which parameters require gradients."""
-        return [len(group["params"]) for group in self._groups()], [
-            parameter.requires_grad for parameter in self._parameters
-        ]
+    def layout(self) -> ParameterLayout:
+        sizes = [len(group["params"]) for group in self._groups()]
+        return ParameterLayout(sizes, [parameter.requires_grad for parameter in self._parameters])
 
     def set_trained(self, flags: list[bool]) -> None:
         for parameter, flag in zip(self._parameters, flags, strict=False):
@@ -75,21 +78,24 @@ class Settings:
     # --- whose change it is -------------------------------------------------------------------------------
 
     def _differences(self) -> dict[Key, Any]:
-        before = self._marks
-        self._marks = [group.copy() for group in self._groups()]
-        return {
-            (place, name): value
-            for place, (old, group) in enumerate(zip(before, self._marks, strict=False))
-            if any(map(is_not, old.values(), group.values()))
-            for name, value in group.items()
-            if _is_setting(value) and value is not old.get(name) and value != old.get(name)
-        }
+        before = self._group_copies
+        self._group_copies = [group.copy() for group in self._groups()]
+        differences = {}
+        for index, (old, group) in enumerate(zip(before, self._group_copies, strict=False)):
+            if not any(map(is_not, old.values(), group.values())):
+                continue
+            for name, value in group.items():
+                if _is_setting(value) and value is not old.get(name) and value != old.get(name):
+                    differences[index, name] = value
+        return differences
 
     def collect(self) -> None:
         """Charge the changes since the last call to the script."""
         groups = self._groups()
-        marks = self._marks
-        self._assigned.update(key for key in self._renewed if groups[key[0]][key[1]] is not marks[key[0]][key[1]])
+        copies = self._group_copies
+        for index, name in self._renewed:
+            if groups[index][name] is not copies[index][name]:
+                self._assigned.add((index, name))
         self._changed |= self._differences()
 
     @property
@@ -105,7 +111,7 @@ class Settings:
         """Ignore the changes of a scheduler that the job keeps at its step."""
         self.collect()
         yield
-        self._marks = [group.copy() for group in self._groups()]
+        self._group_copies = [group.copy() for group in self._groups()]
 
     # --- a step -------------------------------------------------------------------------------------------
 
@@ -117,38 +123,42 @@ class Settings:
             self._renewed = [
                 (n, name) for n, group in enumerate(groups) for name in group if _is_setting(group[name])
             ]
-        for place, name in self._renewed:  # A new object shows an assignment even of the same value.
-            value = groups[place][name]
-            groups[place][name] = (*value,) if isinstance(value, tuple) else value * 1.0
-        self._marks = [group.copy() for group in groups]
+        for index, name in self._renewed:  # A new object shows an assignment even of the same value.
+            value = groups[index][name]
+            groups[index][name] = (*value,) if isinstance(value, tuple) else value * 1.0
+        self._group_copies = [group.copy() for group in groups]
         self._changed = {}
         self._assigned = set()
-        self._at_start, self._shape, self.wants_probe = self._marks, self.shape(), False
+        self._at_start = self._group_copies
+        self._layout = self.layout()
+        self.wants_probe = False
 
     def end(self, step: LoopStep) -> bool:
         """Returns whether the step has changed which parameters are trained."""
         self.collect()
         changed = self._changed
-        shape = self.shape()
+        layout = self.layout()
         if step.repeats:
             self._compare(step)
             return False
         if step.probe_factor is not None:  # The step itself follows.
-            for place, name in changed:
-                self._groups()[place][name] = self._at_start[place][name]
-            return shape != self._shape
+            for index, name in changed:
+                self._groups()[index][name] = self._at_start[index][name]
+            return layout != self._layout
         self._passes += 1
         self._check_assignments(step)
         if not step.is_marked:
             started = changed.keys() - self._last.keys()
             self.wants_probe = bool(changed.keys() - self._probed or (started and self._probes < MOST_PROBES))
             is_steady = step.follows and self._passes > 1
-            self._sudden = self._sudden - changed.keys() | (started - self._watched.keys() if is_steady else set())
+            self._sudden = self._sudden - changed.keys()
+            if is_steady:
+                self._sudden |= started - self._watched.keys()
             self._watched |= dict.fromkeys(changed, step.number)
-            if shape != self._shape:
-                self._reshaped(step, shape)
+            if layout != self._layout:
+                self._reshaped(step, layout)
         self._last = changed
-        return shape != self._shape
+        return layout != self._layout
 
     def _compare(self, step: LoopStep) -> None:
         self._probes += 1
@@ -169,19 +179,19 @@ class Settings:
                     f"{_FROM_THE_STEP}"
                 )
         if left and step.follows:
-            values = [[place, name, encoded(self._at_start[place][name])] for place, name in left]
+            values = [[index, name, encoded(self._at_start[index][name])] for index, name in left]
             self._publish(step.number - 1, values, [])
         self._watched = {key: at for key, at in self._watched.items() if key in self._assigned}
         self._sudden = {key for key in self._sudden if step.number <= self._watched.get(key, -2) + 1}
 
-    def _reshaped(self, step: LoopStep, shape: tuple[list[int], list[bool]]) -> None:
-        if shape[0] != self._shape[0]:
+    def _reshaped(self, step: LoopStep, layout: ParameterLayout) -> None:
+        if layout.group_sizes != self._layout.group_sizes:
             refuse(
                 f"the script changes its parameter groups in step {step.number:,}, which workers may skip or repeat: "
                 "change them between epochs, or at the interval every="
             )
         elif not self._toggled_at or self._passes > self._toggled_at + STEADY_STEPS:
-            self._publish(step.number, [], shape[1])
+            self._publish(step.number, [], layout.requires_grad)
         self._toggled_at = self._passes
 
     # --- workers that skip steps --------------------------------------------------------------------------
@@ -189,15 +199,15 @@ class Settings:
     def _publish(self, number: int, values: list[Any], trained: list[bool]) -> None:
         self._published += 1
         if is_rank_0() and self._published <= MOST_PUBLISHED:
-            self._worker.facts.append(LASTING, [self._worker.point(number), values, trained], within_s=1.0)
+            self._worker.facts.append(LASTING, [self._worker.to_job_step(number), values, trained], within_s=1.0)
 
     def published(self) -> list[Any]:
         """Return the steps that have left settings behind, each with the arguments of `apply`."""
         return self._worker.on_rank_0(lambda: self._worker.facts.series(LASTING))
 
     def apply(self, values: list[Any], trained: list[bool]) -> None:
-        for place, name, value in values:
-            self._groups()[place][name] = decoded(value)
+        for index, name, value in values:
+            self._groups()[index][name] = decoded(value)
         self.set_trained(trained)
 
 

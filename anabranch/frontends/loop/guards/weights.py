@@ -18,26 +18,28 @@ from anabranch.job.refusal import refuse
 from anabranch.workers.common.patching import replace
 from anabranch.workers.model.tensors import is_sharded
 
-SAMPLED = 3  # parameters in an ordinary step
+SAMPLED_PARAMETERS = 3  # parameters in an ordinary step
 ROUNDING = 1e-5  # relative, as after adding and subtracting a perturbation
-STEPS = 16  # the distance in optimizer steps up to which a change after a step belongs to it
-RESET = 0.25  # the relative change from which a single tensor counts as replaced
+MAX_WRAPPER_STEPS = 16  # the distance in optimizer steps up to which a change after a step belongs to it
+REPLACEMENT_CHANGE = 0.25  # the relative change from which a single tensor counts as replaced
 _PRECISIONS = (torch.float32, torch.float16, torch.bfloat16)  # An evaluation may cast the model and cast it back.
 
 
-class Weights:
+class WeightsGuard:
+    """Call `note` after each legitimate change of the weights, and one of the checks before the next one."""
+
     def __init__(self, optimizers: OptimizerStep, stack: ExitStack) -> None:
         self._all = [
             parameter for parameter in optimizers.parameters() if parameter.requires_grad and is_dense(parameter)
         ]
-        self._few = spread(self._all, SAMPLED)
+        self._sampled = spread(self._all, SAMPLED_PARAMETERS)
         # A schedule-free optimizer swaps its own average in for an evaluation.
         self._swaps = any(callable(getattr(optimizer, "eval", None)) for optimizer in optimizers.optimizers)
         self._cached: tuple[list[int], list[torch.Tensor]] = [], []
         self._samples: list[torch.Tensor] = []
         self._loaded_at = ""
-        self._suspect: int | None = None  # the previous step, if it has rewritten the weights
-        self._is_habit = False
+        self._suspect_step: int | None = None  # the previous step, if it has rewritten the weights
+        self._rewrites_every_step = False
         self._was_touched = False
         self._is_touched = False
         self._is_rewritten = False
@@ -55,19 +57,19 @@ class Weights:
     def note(self, *, thoroughly: bool = False, has_stepped: bool = False) -> None:
         """Call this whenever the optimizer or the run may have changed the weights."""
         self._before_step = self._samples if has_stepped else []
-        self._watched = self._all if thoroughly else self._few
+        self._watched = self._all if thoroughly else self._sampled
         self._loaded_at = ""
         self._samples = [view.clone() for view in self._views()]
         self._versions = [parameter._version for parameter in self._watched]
 
     def _views(self) -> list[torch.Tensor]:
         """Those of an ordinary step are reused, because creating them takes longer than copying their values."""
-        if self._watched is self._all or any(map(is_sharded, self._few)):
+        if self._watched is self._all or any(map(is_sharded, self._sampled)):
             self._cached = [], []  # They would keep the memory of a model that an evaluation moves elsewhere.
             return [view(parameter) for parameter in self._watched]
-        addresses = [parameter.data_ptr() for parameter in self._few]
+        addresses = [parameter.data_ptr() for parameter in self._sampled]
         if addresses != self._cached[0]:
-            self._cached = addresses, [view(parameter) for parameter in self._few]
+            self._cached = addresses, [view(parameter) for parameter in self._sampled]
         return self._cached[1]
 
     def _changes(self) -> list[float]:
@@ -89,11 +91,12 @@ class Weights:
         return bool(self._changes())
 
     def _are_replaced(self, changes: list[float]) -> bool:
-        if self._loaded_at or self._swaps:
-            return bool(self._loaded_at) and any(change > ROUNDING for change in changes)
-        return 2 * sum(change > ROUNDING for change in changes) > len(changes) or any(
-            change > RESET for change in changes
-        )
+        changed = [change for change in changes if change > ROUNDING]
+        if self._loaded_at:
+            return bool(changed)
+        if self._swaps:
+            return False
+        return len(changed) > len(changes) / 2 or any(change > REPLACEMENT_CHANGE for change in changed)
 
     def check_between_epochs(self, step: int) -> None:
         if self._are_replaced(self._changes()):
@@ -102,10 +105,12 @@ class Weights:
     def check_in_step(self, step: int) -> None:
         """Reading samples waits for an accelerator, so an ordinary step there examines only counted writes."""
         is_free = (
-            self._watched is self._all or self._suspect is not None or all(sample.is_cpu for sample in self._samples)
+            self._watched is self._all
+            or self._suspect_step is not None
+            or all(sample.is_cpu for sample in self._samples)
         )
         is_written = self._versions != [parameter._version for parameter in self._watched]
-        if not self._loaded_at and (self._is_habit or not (is_free or is_written)):
+        if not self._loaded_at and (self._rewrites_every_step or not (is_free or is_written)):
             return
         changes = self._changes()
         self._is_touched |= bool(changes) or is_written
@@ -121,18 +126,18 @@ class Weights:
         before = on_host(self._before_step)
         after = on_host(self._samples)
         now = on_host(self._views())
-        return distance(after, now) < min(RESET, STEPS * distance(before, after))
+        return distance(after, now) < min(REPLACEMENT_CHANGE, MAX_WRAPPER_STEPS * distance(before, after))
 
     def end_step(self, step: int, *, is_marked: bool) -> None:
         """Only the next step shows whether a script rewrites its weights in every step."""
         self.check_in_step(step)
-        if self._suspect is not None and not self._is_touched:
-            self._refuse(self._suspect)
-        self._is_habit |= self._is_touched and self._was_touched and not is_marked
-        if self._is_rewritten and not self._is_habit:
-            self._suspect = step
+        if self._suspect_step is not None and not self._is_touched:
+            self._refuse(self._suspect_step)
+        self._rewrites_every_step |= self._is_touched and self._was_touched and not is_marked
+        if self._is_rewritten and not self._rewrites_every_step:
+            self._suspect_step = step
         else:
-            self._suspect = None
+            self._suspect_step = None
         self._was_touched = self._is_touched
         self._is_touched = False
         self._is_rewritten = False

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 import torch
 
 from anabranch.frontends.loop.samples import on_host, sample
-from anabranch.frontends.loop.state.inventory import Inventory
+from anabranch.frontends.loop.state.inventory import TensorInventory
 from anabranch.frontends.loop.state.variables import Path
 from anabranch.frontends.loop.step import LoopStep
 from anabranch.identity.disclosure.references import References
@@ -47,25 +47,27 @@ class _Average:
 class WeightAverages:
     """All ranks call `begin` and `end` around every step. `handover.py` repairs gaps of more than `most_skipped`."""
 
-    def __init__(self, worker: JobWorker, inventory: Inventory, references: References, most_skipped: int) -> None:
+    def __init__(
+        self, worker: JobWorker, inventory: TensorInventory, references: References, most_skipped: int
+    ) -> None:
         self._hidden = references.hidden_path
         self._worker = worker
         self._inventory = inventory
         self._most_skipped = most_skipped
         self._averages: dict[Path, _Average] = {}
         self._before: dict[Path, dict[str, torch.Tensor]] = {}
-        self._trained = 0
-        self._next = 0
+        self._trained_steps = 0
+        self._expected_step = 0
 
     def begin(self, step: LoopStep) -> None:
         if step.is_rehearsal:
             return
-        skipped = step.number - self._next
-        self._next = step.number + 1
-        self._trained += 1
+        skipped = step.number - self._expected_step
+        self._expected_step = step.number + 1
+        self._trained_steps += 1
         if skipped and skipped <= self._most_skipped:
             self._catch_up(skipped)
-        if _begins_pair(self._trained) or _begins_pair(self._trained - 1):
+        if _begins_pair(self._trained_steps) or _begins_pair(self._trained_steps - 1):
             self._before = {
                 path: {name: sample(own) for name, (own, _) in pairs.items()} for path, pairs in self._find().items()
             }
@@ -74,7 +76,9 @@ class WeightAverages:
         """Call this before a global update changes the weights."""
         if step.is_rehearsal or self._worker.finished:
             return
-        before, self._before, ends_pair = self._before, {}, _begins_pair(self._trained - 1)
+        before = self._before
+        self._before = {}
+        ends_pair = _begins_pair(self._trained_steps - 1)
         # A late worker could not wait for a much later step, so it relies on what the others have found.
         if ends_pair:
             known = self._worker.on_rank_0(lambda: self._worker.facts.series(EXPONENTIAL))
@@ -85,13 +89,13 @@ class WeightAverages:
                 average = self._averages.setdefault(path, _Average())
                 rate, average.names = _measure(before.get(path, {}), pairs)
                 if ends_pair:
-                    average.rate = rate if _agree(rate, average.measured) else 0.0
+                    average.rate = rate if _are_close(rate, average.measured) else 0.0
                     average.is_exponential |= self._hidden(path) in known
                     self._classify(path, average, step.number)
                 average.measured = rate
 
     def _classify(self, path: Path, average: _Average, step: int) -> None:
-        if not average.rate or not (average.is_exponential or _agree(average.rate, average.earlier_rate)):
+        if not average.rate or not (average.is_exponential or _are_close(average.rate, average.earlier_rate)):
             average.earlier_rate = average.rate
             average.earlier_step = step
             average.lacking = 0
@@ -120,18 +124,17 @@ class WeightAverages:
         inventory = self._inventory
         found = dict[Path, Pairs]()
         moving = {path for path, entry in inventory.entries.items() if entry.is_moving}
-        if moving:
-            for path, holder in inventory.holders().items():
-                if path in moving and holder.is_sendable:
-                    for name, original in holder.originals.items():
-                        own = holder.tensors[name]
-                        weights = inventory.copies.weights[original]
-                        if own.is_floating_point() and original in inventory.copies.synchronized:
-                            if isinstance(weights, torch.nn.Parameter):
-                                kind = "parameters"
-                            else:
-                                kind = "buffers"
-                            found.setdefault((*path, kind), {})[name] = own, weights
+        if not moving:
+            return found
+        for path, holder in inventory.holders().items():
+            if path not in moving or not holder.is_sendable:
+                continue
+            for name, original in holder.originals.items():
+                own = holder.tensors[name]
+                weights = inventory.copies.weights[original]
+                if own.is_floating_point() and original in inventory.copies.synchronized:
+                    kind = "parameters" if isinstance(weights, torch.nn.Parameter) else "buffers"
+                    found.setdefault((*path, kind), {})[name] = own, weights
         return found
 
 
@@ -139,7 +142,7 @@ def _begins_pair(trained: int) -> bool:
     return trained > 1 and (trained.bit_count() == 1 or trained % MEASURE_EVERY == 0)
 
 
-def _agree(one: float, other: float) -> bool:
+def _are_close(one: float, other: float) -> bool:
     return math.isclose(one, other, rel_tol=TOLERANCE)
 
 
@@ -158,5 +161,5 @@ def _measure(before: dict[str, torch.Tensor], pairs: Pairs) -> tuple[float, list
     rate = float(move @ gap / (gap @ gap))
     fits = 0 < rate <= MOST_RATE and (move - rate * gap).norm() <= MOST_RESIDUAL * move.norm()
     if fits:
-        return (rate, list(updated))
-    return (0.0, [])
+        return rate, list(updated)
+    return 0.0, []

@@ -14,7 +14,7 @@ import torch
 from anabranch.errors import UsageError
 from anabranch.frontends.loop.plan import LoopPlan
 from anabranch.frontends.loop.samples import is_dense, on_host, overwrite, sample, spread
-from anabranch.frontends.loop.state.variables import Found, Path, Variables, shown
+from anabranch.frontends.loop.state.variables import Found, LoopVariables, Path, path_text
 from anabranch.queue.protocol.messages import pack, unpack
 from anabranch.workers.common.notes import is_rank_0
 from anabranch.workers.model.optimizer_copies import inner
@@ -22,7 +22,7 @@ from anabranch.workers.model.tensors import is_sharded, local, persistent_buffer
 
 Tensors = dict[str, torch.Tensor]
 
-SAMPLED = 16  # tensors of each holder
+SAMPLED_TENSORS = 16  # tensors of each holder
 
 
 @dataclass
@@ -54,7 +54,9 @@ def _buffers(module: torch.nn.Module) -> Tensors:
 def _address(tensor: torch.Tensor) -> int:
     if not is_dense(tensor):
         return 0
-    return (local(tensor) if is_sharded(tensor) else tensor).data_ptr()
+    if is_sharded(tensor):
+        tensor = local(tensor)
+    return tensor.data_ptr()
 
 
 def _paired(own: Tensors, model: Tensors) -> dict[str, str]:
@@ -70,7 +72,7 @@ def _paired(own: Tensors, model: Tensors) -> dict[str, str]:
 class WeightCopies:
     """`synchronized` has the names of the run's tensors, once the worker has joined."""
 
-    def __init__(self, plan: LoopPlan, variables: Variables) -> None:
+    def __init__(self, plan: LoopPlan, variables: LoopVariables) -> None:
         self._plan = plan
         self._variables = variables
         self._trained = [name for name, parameter in _parameters(plan.model).items() if parameter.requires_grad]
@@ -134,7 +136,7 @@ class WeightCopies:
         if not 0 < len(items) <= 8 * len(self.weights) or not all(isinstance(item, torch.Tensor) for item in items):
             return None
         if not isinstance(value, dict):
-            tensors = {str(place): tensor for place, tensor in enumerate(value)}
+            tensors = {str(index): tensor for index, tensor in enumerate(value)}
             originals = next(filter(None, (_paired(tensors, order) for order in orders)), {})
             if not originals:
                 return None
@@ -154,7 +156,7 @@ class WeightCopies:
     def sample(self, holder: TensorContainer, *, of_model: bool = False) -> torch.Tensor:
         """Sample a copy where the model is trained, or the model at the same places."""
         own = {original: name for name, original in holder.originals.items()}
-        names = spread([name for name in self._trained if name in own] or list(own), SAMPLED)
+        names = spread([name for name in self._trained if name in own] or list(own), SAMPLED_TENSORS)
         return on_host([sample(self.weights[name] if of_model else holder.tensors[own[name]]) for name in names])
 
     def pairs(self, holder: TensorContainer) -> list[tuple[torch.Tensor, torch.Tensor]]:
@@ -192,7 +194,9 @@ class WeightCopies:
             own = {name: tensor.to("cpu" if entries[name][2] else device) for name, tensor in tensors.items()}
             return self._variables.assign(found, path, own if kind == "dict" else list(own.values()))
         if any(name not in holder.tensors or holder.tensors[name].shape != tensors[name].shape for name in tensors):
-            raise UsageError(f"`{shown(path)}` has other tensors on another worker: create them all before the loop")
+            raise UsageError(
+                f"`{path_text(path)}` has other tensors on another worker: create them all before the loop"
+            )
         overwrite((holder.tensors[name], tensor) for name, tensor in tensors.items())
         holder.attributes.update({name: counter for name, counter in counters.items() if name in holder.attributes})
         return True

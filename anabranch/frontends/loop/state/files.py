@@ -30,7 +30,7 @@ TAIL_BYTES = 2**16  # The end of an archive has the checksums of its parts.
 MOST_FILES = 16  # that are followed between two records
 
 
-class Files:
+class SavedFiles:
     """While the worker `is_late`, it passes a point of the job with the weights of a later one."""
 
     def __init__(
@@ -64,7 +64,7 @@ class Files:
                 return original(obj, f, *args, **named)
             path = Path(f)
             step = self._step()
-            name, folder = self._place(path)
+            name, folder = self._name_and_folder(path)
             self._folders[name].add(folder)
             if self.is_late and self._step_of(path) >= step:
                 return show(f"{path} stays as the worker that trained step {step:,} has saved it")
@@ -80,7 +80,7 @@ class Files:
 
         return save
 
-    def _place(self, path: Path) -> tuple[str, str]:
+    def _name_and_folder(self, path: Path) -> tuple[str, str]:
         return self._references.of(path.name), self._references.of(path.absolute().parent.name)
 
     def _warn_if_skippable(self, path: Path, step: int) -> None:
@@ -98,12 +98,14 @@ class Files:
 
     def _step_of(self, path: Path) -> int:
         """Return the step at which a worker of this job has saved the file's content, or -1."""
-        if path.is_file():
-            digests = [self._references.of(digest := _digest(path))[1:], digest]
-        else:
-            digests = []
-        steps = (self._worker.facts.known(f"file {digest}") for digest in digests)  # Release 0.8 used no key.
-        return next((int(step) for step in steps if step is not None), -1)
+        if not path.is_file():
+            return -1
+        digest = _digest(path)
+        for name in (self._references.of(digest)[1:], digest):  # Release 0.8 used no key.
+            step = self._worker.facts.known(f"file {name}")
+            if step is not None:
+                return int(step)
+        return -1
 
     def take(self) -> list[tuple[str, int, str]]:
         saved = self._saved
@@ -114,12 +116,14 @@ class Files:
         for name, step, *folder in files:
             self._lacking[name if folder else self._references.of(name)] = step, "".join(folder)
         if self._lacking and is_rank_0() and not self._guards_loads:
-            self._guards_loads, torch.load = True, self._loading(torch.load)  # Scripts load after their loop.
+            self._guards_loads = True
+            torch.load = self._loading(torch.load)  # This is never undone, because scripts load after their loop.
 
     def _loading(self, original: Callable[..., Any]) -> Any:
         @wraps(original)
         def load(f: Any, *args: Any, **named: Any) -> Any:
-            if isinstance(f, str | os.PathLike) and self._is_outdated(path := Path(f)):
+            if isinstance(f, str | os.PathLike) and self._is_outdated(Path(f)):
+                path = Path(f)
                 refuse(
                     f"{script_line()} loads {path}, which is missing or outdated here: other workers saved "
                     f"{path.name} while this one was absent. Take the file from them, save to a folder that all "
@@ -131,7 +135,7 @@ class Files:
 
     def _is_outdated(self, path: Path) -> bool:
         """Machines may name their output folders differently, but not one that the script spells out."""
-        name, folder = self._place(path)
+        name, folder = self._name_and_folder(path)
         if name not in self._lacking:
             return False
         step, theirs = self._lacking[name]
@@ -145,7 +149,11 @@ class Files:
     def announce(self) -> None:
         if self._lacking:
             names = [name for name in map(self._references.shown, self._lacking) if name][-4:]
-            files = ", ".join(names + ["further files" if names else "files"] * (len(names) < len(self._lacking)))
+            if not names:
+                names.append("files")
+            elif len(names) < len(self._lacking):
+                names.append("further files")
+            files = ", ".join(names)
             show(f"other workers saved {files} while this one was absent: take those files from them")
 
 

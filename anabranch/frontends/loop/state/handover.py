@@ -15,11 +15,11 @@ from typing import Any
 
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.frontends.loop.samples import overwrite
-from anabranch.frontends.loop.state.inventory import Inventory, VariableEntry
-from anabranch.frontends.loop.state.variables import Path, Variables, shown
+from anabranch.frontends.loop.state.inventory import TensorInventory, VariableEntry
+from anabranch.frontends.loop.state.variables import LoopVariables, Path, path_text
 from anabranch.identity.disclosure.references import References
 from anabranch.job.refusal import refuse
-from anabranch.job.result import AVERAGE_S, MISSED
+from anabranch.job.result import AVERAGE_WAIT_S, MAX_MISSED_SHARE
 from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notes import is_rank_0, show
 
@@ -28,23 +28,36 @@ log = logging.getLogger("anabranch.worker")
 MOVING = "moving tensors"
 REQUEST = "request for tensors"
 OFFER = "offer of tensors"
+# An average may miss this many steps in a row, or this share of the job, before it is asked for.
 GAP_STEPS = 4
-GAP_SHARE = 0.02  # An average may miss so many steps in a row, or this share of the job.
+GAP_SHARE = 0.02
 ANSWER_TTL_S = 300.0
-ANSWERS = 3  # A worker has at most so many answers on the server.
+MAX_ANSWERS = 3  # that one worker has on the server at a time
 LEAVING_TTL_S = 24 * 3600.0
-LEAVING_S = 15.0  # A preempted machine must still have time for its last update.
+LEAVING_UPLOAD_S = 15.0  # A preempted machine must still have time for its last update.
 FINAL_TTL_S = 3600.0
-KEPT_S = 120.0  # to wait after the loop for a worker that has the kept weights
+KEPT_WEIGHTS_WAIT_S = 120.0  # to wait after the loop for a worker that has the kept weights
 
-Parcel = tuple[Path, bytes, bool]  # a holder's path and data, and whether it is moving
+ReceivedTensors = tuple[Path, bytes, bool]  # a holder's path and data, and whether it is moving
 
 
 class Handover:
-    """`recorded` is the step of the last point that this worker has passed or replayed."""
+    """A worker that misses changes calls `skipped` or `missed`, and then `receive` between its steps.
+
+    Every worker calls `serve` between its steps, and at the end either `unify` or `leave`.
+
+    Attributes:
+        gap: The most steps in a row that a moving holder may miss.
+        recorded: The step of the last point that this worker has passed or replayed.
+    """
 
     def __init__(
-        self, worker: JobWorker, inventory: Inventory, variables: Variables, references: References, steps: int
+        self,
+        worker: JobWorker,
+        inventory: TensorInventory,
+        variables: LoopVariables,
+        references: References,
+        steps: int,
     ) -> None:
         self._worker = worker
         self._inventory = inventory
@@ -57,7 +70,7 @@ class Handover:
         self.gap = max(GAP_STEPS, int(GAP_SHARE * steps))
         self.recorded = 0
         self._is_waiting = False  # the same on all ranks
-        self._unplaced: dict[Path, Parcel] = {}  # The script has yet to create their objects.
+        self._pending: dict[Path, ReceivedTensors] = {}  # The script has yet to create their objects.
         self._announced: set[Path] = set()
         self._asked: set[tuple[Path, int]] = set()
         self._tried: set[tuple[int, int]] = set()  # offers, with the step that was needed
@@ -90,50 +103,55 @@ class Handover:
     def receive(self) -> None:
         """All ranks call this between steps. It asks for what is lacking, and does not wait for the answer."""
         if self._is_waiting:
-            parcels, self._is_waiting = self._worker.on_rank_0(self._fetch)
-            for path in self._install(parcels):
-                show(f"this worker has received `{shown(path)}` from another worker")
+            received, self._is_waiting = self._worker.on_rank_0(self._fetch)
+            for path in self._install(received):
+                show(f"this worker has received `{path_text(path)}` from another worker")
 
-    def _fetch(self) -> tuple[list[Parcel], bool]:
+    def _fetch(self) -> tuple[list[ReceivedTensors], bool]:
         facts = self._worker.facts
-        parcels = list[Parcel]()
+        received = list[ReceivedTensors]()
         for number, (listed, step, missed, reference) in reversed(list(enumerate(facts.series(OFFER)))):
             path = self._revealed(listed)
             entry = self._entries.get(path)
             if entry is None or entry.lacks is None or (number, entry.lacks) in self._tried:
                 continue
             self._tried.add((number, entry.lacks))
-            if step >= entry.lacks and missed <= entry.missed and (data := self._download(path, reference)):
-                parcels.append((path, data, entry.is_moving))
+            if step < entry.lacks or missed > entry.missed:
+                continue
+            data = self._download(path, reference)
+            if data:
+                received.append((path, data, entry.is_moving))
                 entry.lacks = None
                 entry.missed = missed
                 entry.has_gap = False
         lacking = {(path, entry.lacks) for path, entry in self._entries.items() if entry.lacks is not None}
-        for path, step in () if self._worker.complete else lacking - self._asked:
-            facts.append(REQUEST, [self._hidden(path), step, self._entries[path].missed, self._name])
-            show(f"`{shown(path)}` has changed while this worker was absent, so it asks the other workers for it")
+        if not self._worker.complete:
+            for path, step in lacking - self._asked:
+                facts.append(REQUEST, [self._hidden(path), step, self._entries[path].missed, self._name])
+                name = path_text(path)
+                show(f"`{name}` has changed while this worker was absent, so it asks the other workers for it")
         self._asked |= lacking
-        return parcels, bool(lacking)
+        return received, bool(lacking)
 
     def _download(self, path: Path, reference: Any) -> bytes | None:
         try:
             return self._worker.facts.attachments.download(reference)
         except AnabranchError as error:
-            log.warning("another worker's `%s` cannot be read: %s", shown(path), error)
+            log.warning("another worker's `%s` cannot be read: %s", path_text(path), error)
             return None
 
-    def place(self) -> None:
+    def install_pending(self) -> None:
         """Install what arrived before the script had created its object."""
-        self._install(list(self._unplaced.values()))
+        self._install(list(self._pending.values()))
 
-    def _install(self, parcels: list[Parcel]) -> list[Path]:
-        for path, data, is_moving in parcels:
+    def _install(self, received: list[ReceivedTensors]) -> list[Path]:
+        for path, data, is_moving in received:
             if self._inventory.copies.install(path, data, is_moving=is_moving):
                 self._inventory.note(self._variables.find(), path)
-                self._unplaced.pop(path, None)
+                self._pending.pop(path, None)
             elif is_rank_0():
-                self._unplaced[path] = path, data, is_moving
-        return [path for path, _, _ in parcels if path not in self._unplaced]
+                self._pending[path] = path, data, is_moving
+        return [path for path, _, _ in received if path not in self._pending]
 
     # --- a worker that has them ---------------------------------------------------------------------------
 
@@ -144,8 +162,11 @@ class Handover:
         facts = self._worker.facts
         self._announce()
         for number, (listed, needed, missed, asker) in enumerate(facts.series(REQUEST)):
-            is_open = number not in self._closed and asker != self._name
-            if not is_open or (entry := self._entries.get(path := self._revealed(listed))) is None:
+            if number in self._closed or asker == self._name:
+                continue
+            path = self._revealed(listed)
+            entry = self._entries.get(path)
+            if entry is None:
                 continue
             donor = facts.known(f"donor {number}")
             if donor is not None:
@@ -160,7 +181,7 @@ class Handover:
 
     def _can_answer(self, entry: VariableEntry, step: int, needed: int, missed: int) -> bool:
         stored = sum(time.monotonic() - at < ANSWER_TTL_S for at in self._answered_at)
-        return self._as_of(entry, step) >= needed and entry.missed < max(1, missed) and stored < ANSWERS
+        return self._as_of(entry, step) >= needed and entry.missed < max(1, missed) and stored < MAX_ANSWERS
 
     def _announce(self) -> None:
         for path in {path for path, entry in self._entries.items() if entry.is_moving} - self._announced:
@@ -168,6 +189,7 @@ class Handover:
             self._worker.facts.append(MOVING, self._hidden(path))
 
     def _as_of(self, entry: VariableEntry, step: int) -> int:
+        """Return the step up to which this worker's holder has all changes, or -1 if it lacks some."""
         if entry.is_moving:
             return step
         if entry.lacks is None:
@@ -179,17 +201,19 @@ class Handover:
         if self._entries and is_rank_0() and self._worker.has_trained:
             self._announce()
             paths = sorted(self._entries, key=lambda path: self._entries[path].is_moving)
-            self._offering(paths, step, LEAVING_TTL_S, LEAVING_S)()
+            self._offering(paths, step, LEAVING_TTL_S, LEAVING_UPLOAD_S)()
 
     def _offering(self, paths: list[Path], step: int, ttl_s: float, within_s: float) -> Callable[[], None]:
         """Copy the holders now, and return a function that uploads them."""
         facts = self._worker.facts
         until = time.monotonic() + within_s
-        offers = [
-            (path, as_of, self._entries[path].missed, data)
-            for path in paths
-            if (as_of := self._as_of(self._entries[path], step)) >= 0 and (data := self._packed(path))
-        ]
+        offers = []
+        for path in paths:
+            entry = self._entries[path]
+            as_of = self._as_of(entry, step)
+            data = self._packed(path) if as_of >= 0 else None
+            if data:
+                offers.append((path, as_of, entry.missed, data))
 
         def upload() -> None:
             for path, as_of, missed, data in offers:
@@ -197,7 +221,7 @@ class Handover:
                     reference = facts.attachments.upload(data, ttl_s, max(0.0, until - time.monotonic()))
                     facts.append(OFFER, [self._hidden(path), as_of, missed, reference])
                 except AnabranchError as error:
-                    log.warning("`%s` has not reached the other workers: %s", shown(path), error)
+                    log.warning("`%s` has not reached the other workers: %s", path_text(path), error)
 
         return upload
 
@@ -223,16 +247,17 @@ class Handover:
         self.receive()
         self._load_older_averages()
 
-        def choose() -> list[Parcel]:
+        def choose() -> list[ReceivedTensors]:
             paths = [path for path, entry in self._entries.items() if entry.is_moving or not moving]
             # Two workers may each wait for what the other has.
             paths.sort(key=lambda path: self._entries[path].lacks is not None)
             return [(path, data, moving) for path in paths if (data := self._final(path))]
 
         self._install(self._worker.on_rank_0(choose))
-        self.place()
-        for path in () if moving else self._unplaced:
-            refuse(f"another worker's `{shown(path)}` has no place in this script: create it before the loop")
+        self.install_pending()
+        if not moving:
+            for path in self._pending:
+                refuse(f"another worker's `{path_text(path)}` has no place in this script: create it before the loop")
         for path in loaded:
             if path in self._entries:
                 overwrite((weights, own) for own, weights in inventory.copies.pairs(inventory.holders()[path]))
@@ -249,9 +274,9 @@ class Handover:
 
         for path, (reference, counters) in worker.on_rank_0(stored):
             holder = inventory.holders()[path]
-            worker.load_published(reference)
+            worker.result.load_published(reference)
             overwrite(inventory.copies.pairs(holder))
-            worker.reload_final()
+            worker.result.load_final()
             for name, value in counters.items():
                 if name in holder.tensors:
                     holder.tensors[name].fill_(value)
@@ -267,13 +292,14 @@ class Handover:
         entry = self._entries[path]
         if entry.is_final:
             return None
-        # The host keeps the blobs of keys that begin like this. Release 0.8 has hidden no part of the path.
-        older, key = (f"average or copy {shown(tuple(form))[-100:]}" for form in (path, self._hidden(path)))
-        key = key if facts.known(older) is None else older
+        # Release 0.8 has hidden no part of the path.
+        key = _final_key(path)
+        if facts.known(key) is None:
+            key = _final_key(self._hidden(path))
         if entry.lacks is not None and not entry.is_moving:
-            wait_s = KEPT_S
+            wait_s = KEPT_WEIGHTS_WAIT_S
         else:
-            wait_s = AVERAGE_S * entry.missed / self._steps
+            wait_s = AVERAGE_WAIT_S * entry.missed / self._steps
         own = None
         found = facts.awaited(key, wait_s)
         if found is None:
@@ -289,7 +315,7 @@ class Handover:
         return facts.attachments.download(found[0])
 
     def _check_complete(self, path: Path, entry: VariableEntry) -> None:
-        name = shown(path)
+        name = path_text(path)
         holder = self._inventory.holders().get(path)
         if not self._worker.has_trained and (entry.lacks is not None or not self._worker.facts.are_shared):
             raise UsageError(
@@ -303,5 +329,10 @@ class Handover:
                 "so this script must not use its own. `anabranch export` gives the final weights, and with --best "
                 "those of the best job.report(loss)"
             )
-        elif entry.missed > MISSED * self._steps or (entry.lacks is not None and not entry.is_moving):
+        elif entry.missed > MAX_MISSED_SHARE * self._steps or (entry.lacks is not None and not entry.is_moving):
             log.warning("`%s` lacks the updates of steps that other workers trained and did not hand over", name)
+
+
+def _final_key(path: Iterable[Any]) -> str:
+    """The host keeps the blobs of the facts whose keys begin like this."""
+    return f"average or copy {path_text(tuple(path))[-100:]}"

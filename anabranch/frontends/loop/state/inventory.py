@@ -14,8 +14,8 @@ import torch
 from anabranch.errors import UsageError
 from anabranch.frontends.loop.plan import LoopPlan
 from anabranch.frontends.loop.samples import distance, on_host, overwrite, preserved, sample, spread
-from anabranch.frontends.loop.state.copies import SAMPLED, TensorContainer, WeightCopies
-from anabranch.frontends.loop.state.variables import Found, Path, Variables, shown
+from anabranch.frontends.loop.state.copies import SAMPLED_TENSORS, TensorContainer, WeightCopies
+from anabranch.frontends.loop.state.variables import Found, LoopVariables, Path, path_text
 from anabranch.job.refusal import refuse
 
 ROUNDING = 0.01  # the relative change that casting a frozen module, or merging an adapter into it, may leave
@@ -33,7 +33,7 @@ class VariableEntry:
     missed: int = 0  # the most steps in a row that a moving one has missed
 
 
-class Inventory:
+class TensorInventory:
     """Construct it before joining, while a new average still equals the model.
 
     Attributes:
@@ -41,7 +41,7 @@ class Inventory:
         unrecorded: The kept holders that have changed since the last record.
     """
 
-    def __init__(self, plan: LoopPlan, variables: Variables) -> None:
+    def __init__(self, plan: LoopPlan, variables: LoopVariables) -> None:
         self._variables = variables
         self.copies = WeightCopies(plan, variables)
         holders = self.holders()
@@ -112,7 +112,7 @@ class Inventory:
             return self.copies.sample(holder)
         return _sample_of(holder, parameters=False)
 
-    def look(self, found: Found, step: int, *, after_steps: bool) -> dict[Path, TensorContainer]:
+    def note_changes(self, found: Found, step: int, *, after_steps: bool) -> dict[Path, TensorContainer]:
         """Note what has changed since the last look, either in ordinary steps or at a point that gets a record."""
         holders = self.copies.holders(found)
         before = self._samples
@@ -138,7 +138,8 @@ class Inventory:
             entry.has_changed = True
             if entry.is_moving and not holder.is_sendable:
                 refuse(
-                    f"the steps change `{shown(path)}`, which workers cannot exchange because it is sharded: use DDP"
+                    f"the steps change `{path_text(path)}`, which workers cannot exchange because it is sharded: "
+                    "use DDP"
                 )
             if not entry.is_moving:
                 self.unrecorded.add(path)
@@ -157,9 +158,9 @@ class Inventory:
         self._parameters[path] = identity, now
         if after_steps:
             refuse(
-                f"the steps change parameters of `{shown(path)}` that the run does not synchronize, so each worker "
-                "would have its own. Pass share one module that contains them all, such as a torch.nn.ModuleList, "
-                "and name those that need no gradients with also_sync="
+                f"the steps change parameters of `{path_text(path)}` that the run does not synchronize, so each "
+                "worker would have its own. Pass share one module that contains them all, such as a "
+                "torch.nn.ModuleList, and name those that need no gradients with also_sync="
             )
         self.entries.setdefault(path, VariableEntry()).has_trained_parameters = True
         return True
@@ -197,7 +198,7 @@ def _identity(holder: TensorContainer) -> int:
 
 def _sample_of(holder: TensorContainer, *, parameters: bool) -> torch.Tensor:
     chosen = [tensor for tensor in holder.tensors.values() if isinstance(tensor, torch.nn.Parameter) == parameters]
-    return on_host([sample(tensor) for tensor in spread(chosen, SAMPLED)])
+    return on_host([sample(tensor) for tensor in spread(chosen, SAMPLED_TENSORS)])
 
 
 def _is_copy(own: torch.Tensor, source: torch.Tensor) -> bool:

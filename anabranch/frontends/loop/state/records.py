@@ -10,15 +10,15 @@ import logging
 import zlib
 from typing import Any
 
-from anabranch.frontends.loop.guards.settings import Settings
+from anabranch.frontends.loop.guards.settings import SettingsGuard
 from anabranch.frontends.loop.plan import LoopPlan
 from anabranch.frontends.loop.schedules import Schedules
 from anabranch.frontends.loop.state.copies import TensorContainer
-from anabranch.frontends.loop.state.files import Files
+from anabranch.frontends.loop.state.files import SavedFiles
 from anabranch.frontends.loop.state.handover import Handover
-from anabranch.frontends.loop.state.inventory import Inventory
-from anabranch.frontends.loop.state.values import Values, complete, device_of
-from anabranch.frontends.loop.state.variables import Found, Path, Variables, shown
+from anabranch.frontends.loop.state.inventory import TensorInventory
+from anabranch.frontends.loop.state.values import ValueTracker, describe_all, device_of
+from anabranch.frontends.loop.state.variables import Found, LoopVariables, Path, path_text
 from anabranch.frontends.loop.step import LoopStep
 from anabranch.identity.disclosure.references import References, is_reference
 from anabranch.identity.disclosure.values import described_state, restore_state
@@ -29,9 +29,9 @@ from anabranch.workers.common.notes import show
 log = logging.getLogger("anabranch.worker")
 
 RESUMED = "resumed state"
-RESUMED_S = 30.0  # to wait for it, while the first worker has yet to begin its loop
+RESUMED_WAIT_S = 30.0  # to wait for it, while the first worker has yet to begin its loop
 MOST_BYTES = 2**24  # of a decompressed description
-NAMED = 8  # variables in a message
+MAX_NAMED_VARIABLES = 8  # variables in a message
 _SETTINGS = ("optimizer", "scheduler", "ema")  # A site with its own data describes only these.
 
 
@@ -41,18 +41,24 @@ def plain_state(plan: LoopPlan, holders: dict[Path, TensorContainer]) -> Any:
 
 
 class StepRecords:
-    _values: Values
+    """A *point* is an epoch, a step that `every` marks, or a step at a regular interval.
+
+    A worker that passes a point calls `record` after it. One that is behind the job asks `can_skip`, and then calls
+    `replay`, or `pass_late` if its own script must run there after all.
+    """
+
+    _values: ValueTracker
 
     def __init__(
         self,
         plan: LoopPlan,
         worker: JobWorker,
         schedules: Schedules,
-        settings: Settings,
-        variables: Variables,
-        inventory: Inventory,
+        settings: SettingsGuard,
+        variables: LoopVariables,
+        inventory: TensorInventory,
         references: References,
-        files: Files,
+        files: SavedFiles,
     ) -> None:
         self._plan = plan
         self._worker = worker
@@ -75,15 +81,18 @@ class StepRecords:
         found = self._variables.find()
         start = self._plan.start
         worker = self._worker
-        self._values = Values(self._variables, found)
+        self._values = ValueTracker(self._variables, found)
         self._inventory.begin(found, is_late=worker.step > start)
-        self._shape = self._settings.shape()
+        self._layout = self._settings.layout()
         if start == worker.start > 0:
-            effects = {"values": complete(found, ("optimizer", "scheduler")), "trained": self._shape[1]}
+            effects = {
+                "values": describe_all(found, ("optimizer", "scheduler")),
+                "trained": self._layout.requires_grad,
+            }
             declared = plain_state(self._plan, self._inventory.copies.holders(found))
-            worker.propose(RESUMED, self._record([], effects, declared))
+            worker.propose(RESUMED, self._packed_record([], effects, declared))
         elif start < worker.start:
-            record = worker.on_rank_0(lambda: worker.facts.awaited(RESUMED, RESUMED_S))
+            record = worker.on_rank_0(lambda: worker.facts.awaited(RESUMED, RESUMED_WAIT_S))
             if record is not None and "built" not in _effects(record):
                 start = worker.start
                 self._schedules.restart_at(start)
@@ -92,42 +101,39 @@ class StepRecords:
 
     # --- a worker that passes a point ---------------------------------------------------------------------
 
-    def look(self, step: int, found: Found | None = None) -> dict[Path, TensorContainer]:
+    def note_changes(self, step: int, found: Found | None = None) -> dict[Path, TensorContainer]:
         """Call this where ordinary steps begin or end, so that each change is charged to the right part."""
         after_steps = self._has_stepped
         self._has_stepped = False
-        return self._inventory.look(found or self._variables.find(), step, after_steps=after_steps)
+        return self._inventory.note_changes(found or self._variables.find(), step, after_steps=after_steps)
 
     def begin_step(self, step: LoopStep) -> None:
         if step.is_marked or (step.is_probe and self._has_stepped):
-            self.look(step.number)
+            self.note_changes(step.number)
         self._has_stepped = not step.is_marked
         self._passes += 1
 
-    def end_steps(self, step: int) -> None:
+    def note_changes_of_steps(self, step: int) -> None:
         if self._has_stepped:
-            self.look(step)
+            self.note_changes(step)
 
     def has_counted_to(self, number: int) -> bool:
         """Whether a variable has reached this number by counting the worker's own steps."""
         first = number - self._passes
         return self._worker.on_rank_0(lambda: self._values.has_counted(self._variables.find(), first, number))
 
-    def leave(self, point: str, step: int, calls: list[Any]) -> None:
+    def record(self, point: str, step: int, calls: list[Any]) -> None:
         """Record what the script has changed since the last point."""
         if step < self._plan.steps:
             self._schedules.catch_up(step)
         found = self._variables.find()
-        holders = self.look(step, found)
+        holders = self.note_changes(step, found)
         copies = {path for path, holder in holders.items() if holder.originals}
         changes, built = self._values.take(found, copies | {("ema", n) for n in range(len(self._plan.averages))})
-        before = self._shape
-        self._shape = self._settings.shape()
-        changes = [
-            change for change in changes if change[0][0] != "optimizer" or change[0][-1] not in self._settings.own
-        ]
+        before = self._layout
+        self._layout = self._settings.layout()
         declared = plain_state(self._plan, holders)
-        changes = [change for change in changes if change[0][0] != "state" or change[0][1] not in declared]
+        changes = [change for change in changes if not self._is_sent_otherwise(change[0], declared)]
         if self._worker.script.own_data:
             private = (path for path, *_ in changes if path[0] not in _SETTINGS and self._is_lasting(path))
             changes = [change for change in changes if change[0][0] in _SETTINGS]
@@ -140,9 +146,9 @@ class StepRecords:
             "files": self.files.take(),
         }
         self._inventory.unrecorded.clear()
-        if before[1] != self._shape[1]:
-            effects["trained"] = self._shape[1]
-        if built is not None or before[0] != self._shape[0]:
+        if before.requires_grad != self._layout.requires_grad:
+            effects["trained"] = self._layout.requires_grad
+        if built is not None or before.group_sizes != self._layout.group_sizes:
             effects["built"] = _variable(built) if built else "a parameter group"
         self.handover.recorded = step
         self._passes = 0
@@ -150,12 +156,18 @@ class StepRecords:
             self._apply([[], *self._worker.known(f"passed {point}")[1:]], step)
             self._late.remove(point)
             self.files.is_late = bool(self._late)
-            self.handover.place()
+            self.handover.install_pending()
             self._note_replays()
         elif not self._worker.handles_a_signal:  # The script's flag for that signal must not stop another worker.
-            self._worker.propose(f"passed {point}", self._record(calls, effects, declared))
+            self._worker.propose(f"passed {point}", self._packed_record(calls, effects, declared))
 
-    def _record(self, calls: list[Any], effects: dict[str, Any], declared: Any) -> list[Any]:
+    def _is_sent_otherwise(self, path: Path, declared: Any) -> bool:
+        """An optimizer changes some of its settings by itself, and `state` has its own part of the record."""
+        if path[0] == "optimizer":
+            return path[-1] in self._settings.own
+        return path[0] == "state" and path[1] in declared
+
+    def _packed_record(self, calls: list[Any], effects: dict[str, Any], declared: Any) -> list[Any]:
         effects = effects | {"values": list(map(self._references.hidden_change, effects["values"]))}
         record = [calls, declared, zlib.compress(pack(effects))]
         if len(pack(record)) > FACT_LIMIT:
@@ -216,7 +228,8 @@ class StepRecords:
         self._schedules.replay(record[0])
         if step < self._plan.steps:
             self._schedules.catch_up(step)
-        self._has_replayed, found = True, self._variables.find()
+        self._has_replayed = True
+        found = self._variables.find()
         changes = list(filter(None, map(self._references.revealed_change, effects.get("values", []))))
         self._taken |= dict.fromkeys(map(_variable, self._values.apply(found, changes)))
         if record[1]:
@@ -230,7 +243,7 @@ class StepRecords:
         self.handover.recorded = step
         self.files.missed(effects.get("files", []))
 
-    def settle(self) -> None:
+    def before_script_continues(self) -> None:
         """Call this before the script continues."""
         if not self._late:  # Otherwise the script may have yet to create the objects for what arrives.
             self.handover.receive()
@@ -239,16 +252,20 @@ class StepRecords:
     def _note_replays(self) -> None:
         if self._has_replayed:
             self._values.note(self._variables.find())
-            self._has_replayed, self._passes, self._shape = False, 0, self._settings.shape()
+            self._has_replayed = False
+            self._passes = 0
+            self._layout = self._settings.layout()
         names = [name for name in self._taken if name != "_"]
         if names:
-            more = f" and {len(names) - NAMED} more" * (len(names) > NAMED)
-            show(f"this worker has taken values from the steps that it skipped: {', '.join(names[:NAMED])}{more}")
+            listed = ", ".join(names[:MAX_NAMED_VARIABLES])
+            if len(names) > MAX_NAMED_VARIABLES:
+                listed += f" and {len(names) - MAX_NAMED_VARIABLES} more"
+            show(f"this worker has taken values from the steps that it skipped: {listed}")
         self._taken.clear()
 
 
 def _variable(path: Path) -> str:
-    return shown(path).partition(".")[0]
+    return path_text(path).partition(".")[0]
 
 
 def _effects(record: list[Any]) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from anabranch.frontends.loop.samples import is_dense, overwrite
-from anabranch.frontends.loop.state.variables import Found, Path, Variables, value_at
+from anabranch.frontends.loop.state.variables import Found, LoopVariables, Path, value_at
 from anabranch.identity.disclosure.values import UNSENT, WORD, decoded, encoded
 from anabranch.identity.machine import is_location
 from anabranch.identity.names import is_clock_reading
@@ -57,10 +57,10 @@ def _summary(value: Any) -> Any:
         whole = encoded(value if kind is list else list(value))
         return _List(len(value), whole, encoded(value[-1]) if value else UNSENT)
     plain = encoded(value)
-    if plain is not UNSENT or issubclass(kind, _DATA):
-        if plain is UNSENT:
-            return _Other()
+    if plain is not UNSENT:
         return plain
+    if issubclass(kind, _DATA):
+        return _Other()
     if issubclass(kind, torch.nn.Module):
         tensors = (
             attribute
@@ -78,8 +78,10 @@ def _summary(value: Any) -> Any:
     return _Other(id(value), callable(value) or issubclass(kind, DataLoader | Dataset | Sampler))
 
 
-class Values:
-    def __init__(self, variables: Variables, found: Found) -> None:
+class ValueTracker:
+    """`take` describes the changes since the last `note`, and `apply` repeats those of another worker."""
+
+    def __init__(self, variables: LoopVariables, found: Found) -> None:
         self._variables = variables
         self._flipped = set[Path]()
         variables.initial = set(found)
@@ -97,9 +99,9 @@ class Values:
             if type(parameter) is torch.nn.Parameter
         }
         for path, shape in self._arrays.items():
-            one = found.get(path)
-            if _is_small_array(one) and one.shape == shape and one.data_ptr() not in weights:
-                self._before[path] = ["tensor", ["list", *one.flatten().tolist()], True]
+            array = found.get(path)
+            if _is_small_array(array) and array.shape == shape and array.data_ptr() not in weights:
+                self._before[path] = ["tensor", ["list", *array.flatten().tolist()], True]
 
     def has_counted(self, found: Found, first: int, last: int) -> bool:
         """Whether a variable has gone from one of these numbers to the other."""
@@ -123,14 +125,16 @@ class Values:
             elif now is old or now == old or self._is_time(path, now):
                 continue
             elif isinstance(now, _Other):
-                built = built or (path if self._is_built(path, old, now, found[path]) else None)
+                if not built and self._is_built(path, old, now, found[path]):
+                    built = path
                 if now.identity and path not in before and not isinstance(found[path], LRScheduler):
                     closed.add(path)
             elif _has_new_cache(before, self._before, path):
                 closed.add(path)
             elif not isinstance(found[path], dict) or before.get(path) is None:
                 changes += _changes(path, before.get(path), now)
-                built = built or (path if self._is_first_flip(path, old, now) else None)
+                if not built and self._is_first_flip(path, old, now):
+                    built = path
                 if not isinstance(now, _List) or now.whole is not UNSENT:
                     closed.add(path)
         return changes, built
@@ -187,7 +191,7 @@ def device_of(model: torch.nn.Module) -> torch.device:
     )
 
 
-def complete(found: Found, roots: Container[str]) -> list[Change]:
+def describe_all(found: Found, roots: Container[str]) -> list[Change]:
     """Describe all values below these roots, whether or not they have changed."""
     plain = ((path, encoded(value)) for path, value in found.items() if path[0] in roots and type(value) is not dict)
     return [[path, "set", value, None] for path, value in plain if value is not UNSENT]

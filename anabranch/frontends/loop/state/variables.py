@@ -36,13 +36,13 @@ Found = dict[Path, Any]
 
 MOST_KEYS = 256  # A larger dictionary is data.
 MOST_OBJECTS = 2000  # below one variable, apart from the attributes of modules
-DEPTH = 24
+MAX_DEPTH = 24
 ATOMS = frozenset({int, float, bool, str, type(None)})
 _STATEFUL = (torch.nn.Module, DataLoader, Dataset, Sampler, Namespace, SimpleNamespace)
 _MODULE_INTERNALS = frozenset(vars(torch.nn.Module())) - {"training"}
 
 
-class Variables:
+class LoopVariables:
     """`frame` contains the loop, or else it consumes the `generator` that does."""
 
     def __init__(self, plan: LoopPlan, frame: FrameType) -> None:
@@ -88,9 +88,9 @@ class Variables:
         for number, optimizer in enumerate(plan.optimizers):
             # Each worker has its own moments, and a checkpoint's dictionary holds these very objects.
             search.seen.update(map(id, getattr(inner(optimizer), "state", {}).values()))
-            for place, group in enumerate(inner(optimizer).param_groups):
+            for index, group in enumerate(inner(optimizer).param_groups):
                 search.seen.add(id(group["params"]))
-                search.start(("optimizer", number, place), group)
+                search.start(("optimizer", number, index), group)
         given: Found = {("model",): unwrapped(plan.model), ("state",): plan.state, ("data",): plan.data}
         given |= {("scheduler", number): scheduler for number, scheduler in enumerate(plan.schedulers)}
         given |= {("ema", number): average for number, average in enumerate(plan.averages)}
@@ -118,7 +118,8 @@ class Variables:
         key = str(path[-1]) if isinstance(path[-1], str) else path[-1]
         if str(key).startswith("__") or is_reference(path[-1]):
             return False
-        if len(path) == 2 and (frame := self._frames.get(str(path[0]))):
+        frame = self._frames.get(str(path[0])) if len(path) == 2 else None
+        if frame:
             if key not in (*frame.f_code.co_varnames, *frame.f_code.co_cellvars, *frame.f_code.co_freevars):
                 return False
             frame.f_locals[str(key)] = value
@@ -150,7 +151,8 @@ class Variables:
 
 def value_at(found: Found, path: Path) -> Any:
     """Return what `assign` would replace, even where the search has not looked, as in a large dictionary."""
-    if path in found or (parent := found.get(path[:-1])) is None:
+    parent = found.get(path[:-1])
+    if path in found or parent is None:
         return found.get(path)
     with suppress(ValueError):  # The variable has no value yet.
         if isinstance(parent, CellType):
@@ -169,8 +171,11 @@ def _drop_snapshot(frame: FrameType) -> None:
             snapshot.pop(name, None)
 
 
-def shown(path: Path) -> str:
-    return ".".join(map(str, path[path[0] in ("local", "generator", "global") :]))
+def path_text(path: Path) -> str:
+    """Write a path as the script would, such as `trainer.best_loss`."""
+    if path[0] in ("local", "generator", "global"):
+        path = path[1:]
+    return ".".join(map(str, path))
 
 
 class _Search:
@@ -178,10 +183,10 @@ class _Search:
         self.found: Found = {}
         self.seen: set[int] = set()
         self._package = package
-        self._room = 0
+        self._objects_left = 0
 
     def start(self, path: Path, value: Any, *, is_declared: bool = False) -> None:
-        self._room = MOST_OBJECTS
+        self._objects_left = MOST_OBJECTS
         self._visit(path, value, is_declared=is_declared)
 
     def _visit(self, path: Path, value: Any, *, is_declared: bool = False) -> None:
@@ -189,11 +194,17 @@ class _Search:
         if is_module:
             value = unwrapped(value)
         self.found[path] = value
-        if type(value) in ATOMS or id(value) in self.seen or len(path) > DEPTH or (self._room < 0 and not is_module):
+        if (
+            type(value) in ATOMS
+            or id(value) in self.seen
+            or len(path) > MAX_DEPTH
+            or (self._objects_left < 0 and not is_module)
+        ):
             return
         self.seen.add(id(value))
         for key, child in self._children(value, is_declared=is_declared):
-            self._room -= not is_module
+            if not is_module:
+                self._objects_left -= 1
             if type(key) is str and issubclass(type(value), dict) and path != ("state",) and path[0] != "optimizer":
                 key = DictKey(key)
             if type(child) in ATOMS:
@@ -204,10 +215,9 @@ class _Search:
     def _children(self, value: Any, *, is_declared: bool) -> Iterable[tuple[Any, Any]]:
         kind = type(value)
         if issubclass(kind, dict):
-            if dict.__len__(value) <= MOST_KEYS:
-                items = list(dict.items(value))
-            else:
-                items = []
+            if dict.__len__(value) > MOST_KEYS:
+                return ()
+            items = list(dict.items(value))
             return [(key, item) for key, item in items if type(key) is str or (type(key) is int and abs(key) < 2**63)]
         if kind in (list, tuple):
             if len(value) <= MOST_ITEMS and not set(map(type, value)) <= ATOMS:

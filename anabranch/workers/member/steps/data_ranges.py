@@ -19,6 +19,7 @@ from anabranch._util.shuffle import Indices, item_order
 from anabranch.errors import DatasetMismatch
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.messages import Lease
+from anabranch.queue.protocol.refusals import DataRefusal, data_refusal
 from anabranch.workers.member.updates.ledger import Ledger
 
 MOST_AT_ONCE = 64  # as many as a request may ask for (`messages.RangeRequest`)
@@ -67,12 +68,12 @@ class DataFeed:
     job: JobRequest | None = None
     clock: Callable[[], float] = lambda: time.monotonic()
     exhausted: bool = False  # the run has nothing more to give, for now
+    refusal: DataRefusal | None = field(default=None, init=False)  # of the last request
     _changed: Condition = field(default_factory=Condition, init=False)
     _open: list[_Open] = field(default_factory=list, init=False)
     _batch: int = field(default=1, init=False)  # items that were asked for last
     _item_s: float = field(default=0.0, init=False)  # seconds per item; 0 if unknown
     _taken: tuple[float, int] = field(default=(0.0, 0), init=False)  # when items were taken last, and how many
-    _refused: str = field(default="", init=False)
 
     def __post_init__(self) -> None:
         self._in_order = self.job is not None and self.job.recipe.steps > 0  # positions in a script's job
@@ -85,7 +86,7 @@ class DataFeed:
             self._open.clear()
             self.ledger = ledger
             self.exhausted = False
-            self._refused = ""
+            self.refusal = None
 
     def drop(self) -> None:
         """Drop all ranges at the end of an incarnation."""
@@ -95,10 +96,11 @@ class DataFeed:
         """Accept the run's reply, ignoring leases that are already known."""
         with self._changed:
             self.exhausted = exhausted
-            self._refused = refused
+            self.refusal = data_refusal(refused)
             for lease in leases:
                 if (lease.first + lease.stop > self.items and not self._in_order) or lease.start >= lease.stop:
-                    self._refused = f"range {lease.range} does not lie within the dataset's {self.items:,} items"
+                    problem = f"range {lease.range} does not lie within the dataset's {self.items:,} items"
+                    self.refusal = DataRefusal(problem)
                 elif self.ledger.lease(lease):
                     self._open.append(_Open(lease, lease.start, self._order(lease)))
             self._changed.notify_all()
@@ -118,7 +120,7 @@ class DataFeed:
     def wanted(self) -> int:
         """How many ranges to ask for."""
         with self._changed:
-            if self._refused:
+            if self.refusal is not None:
                 return 0
             return min(MOST_AT_ONCE, max(0, AHEAD - len(self._open), self._missing()))
 
@@ -172,7 +174,7 @@ class DataFeed:
     def next_position(self, timeout_s: float) -> int | None:
         """Return the first of a job's positions that is left to take, or None on timeout."""
         with self._changed:
-            if not self._open and not self._refused:
+            if not self._open and self.refusal is None:
                 self._changed.wait(timeout_s)
             if not self._open:
                 return None
@@ -186,10 +188,10 @@ class DataFeed:
         with self._changed:
             self._measure()
             self._batch = count
-            if not self._open and not self._refused:
+            if not self._open and self.refusal is None:
                 self._changed.wait(timeout_s)
-            if self._refused:
-                raise DatasetMismatch(self._refused)
+            if self.refusal is not None:
+                raise DatasetMismatch(self.refusal.text)
             taken: list[Indices] = []
             reserved: list[tuple[int, int]] = []
             epoch = self._open[0].lease.epoch if self._open else 0

@@ -81,7 +81,7 @@ class StepPlanner:
         return self.status is not None and self._part is not None
 
     @property
-    def has_company(self) -> bool:
+    def has_other_workers(self) -> bool:
         """Whether the job has other workers, or had them when it ended."""
         status = self.status
         return status is not None and any(incarnation != self._incarnation() for incarnation in status.incarnations)
@@ -93,7 +93,7 @@ class StepPlanner:
         A radial merge lengthens the common part of M noisy updates up to √M times, which overshoots where the loss is
         curved. Larger local steps meet that curvature themselves. A job with averaged updates needs no boost.
         """
-        if not self.boosts or not self.has_company or (status := self.status) is None or self._part is None:
+        if not self.boosts or not self.has_other_workers or (status := self.status) is None or self._part is None:
             return 1.0
         if status.recipe.averaged:
             return 1.0

@@ -33,7 +33,7 @@ class Worker:
         )
 
     def begin(self):
-        """Return the step at which this one begins, as `JobLink.turn` does."""
+        """Return the step at which this one begins, as `HostClient.next_turn` does."""
         self.planner.begin(Items(0, np.arange(BATCH)))
         return self.step
 
