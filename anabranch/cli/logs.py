@@ -1,4 +1,11 @@
-"""Logging to standard error, as text or JSON lines."""
+"""Logging to standard error, as text or JSON lines.
+
+Besides `FIELDS`, a log call may pass these in `extra`. They take effect after `speak_plainly`.
+
+- `plain`: a text that replaces the message, or "" to leave the record out.
+- `log_only`: whether a launcher that has started this host leaves the line out (`launch/ssh/remote/log_only.py`).
+- `advice`: the end of the line, which a launcher leaves out because it follows that advice itself.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +13,8 @@ import json
 import logging
 import sys
 from typing import Literal
+
+from anabranch.launch.ssh.remote import log_only
 
 Format = Literal["text", "json"]
 
@@ -27,7 +36,7 @@ def begin(form: Format, *, debug: bool) -> None:
     if debug:
         text = "%(asctime)s %(levelname)-7s %(name)s %(message)s"
     else:
-        text = "%(asctime)s %(message)s"
+        text = log_only.enclose("%(asctime)s ") + "%(message)s"
     handler.setFormatter(_JsonLines() if form == "json" else logging.Formatter(text, _TIME))
     handler.name = "text" if form == "text" and not debug else None
     logging.basicConfig(level=logging.DEBUG if debug else logging.INFO, handlers=[handler])
@@ -70,7 +79,11 @@ def about(**fields: str) -> None:
 
 class _PlainLines(logging.Formatter):
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
-        return f"{record.asctime} {getattr(record, 'plain', record.message)}"
+        text = getattr(record, "plain", record.message)
+        advice = getattr(record, "advice", "")
+        if getattr(record, "log_only", False):
+            return log_only.enclose(f"{record.asctime} {text}{advice}")
+        return log_only.enclose(f"{record.asctime} ") + text + log_only.enclose(advice)
 
 
 class _JsonLines(logging.Formatter):

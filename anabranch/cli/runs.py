@@ -36,6 +36,7 @@ from anabranch.cli.errors import require
 from anabranch.cli.lead_flags import OMITTED, LeadFlags, PagePort, leads
 from anabranch.errors import AnabranchError, ServerError
 from anabranch.host.allocator import keep_freed_memory
+from anabranch.launch.ssh.remote import log_only
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 from anabranch.spec import ID_PATTERN, JOB
 from anabranch.terminal.console import plain_console
@@ -261,7 +262,7 @@ def _print_closing(running: Up, host: Host, printed: dict[int, list[str]]) -> No
     if synchronizer.stopped.is_set() and (lines := list(closing_lines(synchronizer))) != printed.get(host.job):
         printed[host.job] = lines
         for line in lines:
-            typer.echo(line)
+            typer.echo(log_only.enclose(line))
 
 
 async def _lead(
@@ -323,8 +324,8 @@ async def _awaits_script(start: _Start, running: Up) -> bool:
 def _print_addresses(directory: Path, options: LeadOptions, running: Up, *, script: bool) -> None:
     from anabranch.host.services.publishing import is_mapped_port, public_page
 
-    typer.echo(f"run directory: {directory}\nstatus page:   {running.page}")
-    typer.echo(f"join with:     {join_line(joining_url(directory), script=script)}")
+    typer.echo(log_only.enclose(f"run directory: {directory}\nstatus page:   {running.page}"))
+    typer.echo(log_only.enclose(f"join with:     {join_line(joining_url(directory), script=script)}"))
     if options.page is not None and options.page.public_url and not is_mapped_port(options.page.public_url):
         typer.echo(f"public page:   {public_page(options.page.public_url, running.page)}")
 

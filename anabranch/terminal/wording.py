@@ -21,6 +21,8 @@ SUMMARY_EVERY_S = 15.0
 LOOK_S = 1.0
 NEWS_AFTER_S = 60.0  # a finding is logged again after being absent this long
 _PASSING = ("starting", "joining", "short pause")  # kinds of findings that end by themselves
+#: A launcher starts the workers and fetches the result itself, so the remedies of these findings would mislead.
+_LEFT_TO_A_LAUNCHER = ("no model yet", "no worker")
 
 
 def quantity(value: float | None) -> str:
@@ -120,20 +122,23 @@ class _Narrator:
         self._progress_at = -math.inf
         self._obstacle = ""
 
-    def line(self, shown: dict[str, Any], now: float, loss: float | None) -> str:
+    def fields(self, shown: dict[str, Any], now: float, loss: float | None) -> dict[str, Any]:
+        """Return the `extra` of the summary's log record (`cli/logs.py`)."""
         finding = next((finding for finding in shown.get("findings", ()) if finding["says"] == shown["phase"]), None)
         if finding is not None and finding["kind"] not in _PASSING:
             before = self._obstacle
             self._obstacle = _without_numbers(finding["says"])
-            has_event = finding["says"] == FINISHED and self._progress_at > -math.inf
+            is_finished = finding["says"] == FINISHED
+            has_event = is_finished and self._progress_at > -math.inf
             if has_event or before == self._obstacle:
-                return ""
-            return sentence(finding)
+                return {"plain": ""}
+            return {"plain": sentence(finding), "log_only": is_finished or finding["kind"] in _LEFT_TO_A_LAUNCHER}
         self._obstacle = ""
         if not (shown.get("tokens") or shown.get("progress")) or now - self._progress_at < SUMMARY_EVERY_S:
-            return ""
+            return {"plain": ""}
         self._progress_at = now
-        return progress_line(shown, loss)
+        has_progress_bar = bool((shown.get("job") or {}).get("steps"))
+        return {"plain": progress_line(shown, loss), "log_only": has_progress_bar}
 
 
 def _without_numbers(text: str) -> str:
@@ -158,7 +163,7 @@ async def report(current_status: Callable[[], dict[str, Any]]) -> None:
             phase = shown["phase"]
             logged_at = now
             logged = news
-            log.info("· %s", line, extra={"plain": narrator.line(shown, now, loss)})
+            log.info("· %s", line, extra=narrator.fields(shown, now, loss))
         for finding in shown.get("findings", ()):
             about = _without_numbers(finding["says"])
             if now - seen.get(about, -math.inf) > NEWS_AFTER_S:

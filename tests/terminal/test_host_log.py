@@ -1,21 +1,29 @@
 """The host's terminal speaks about the user's job, and the other forms of the log keep every detail."""
 
 import logging
+from types import SimpleNamespace
 
 import pytest
 
 from anabranch.cli import logs
+from anabranch.launch.ssh.remote import log_only
+from anabranch.orchestrator.core.instructions import NO_HINTS, NOT_ON_TERMINAL, LogHints, Note
+from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.reporting.event_lines import log_event
+from anabranch.orchestrator.reporting.tape import Tape, tape_event
+from anabranch.queue.protocol.messages import JobRecipe
+from anabranch.spec import RunSpec
 from anabranch.terminal import wording
 
+EVALUATED = "held-out loss 2.1311, the best so far"
 EVENTS = [
     ("joined", "worker a joined"),
     ("born", "version 0 of 8 fragments"),
-    ("gone", "a: no heartbeat for 3.1 s"),
+    ("gone", "a: no heartbeat for 3.1 s", LogHints(departure="silent")),
     ("closed", "a's token ledger is closed"),
     ("of a later release", "something new"),
     ("checkpoint", "runs/mine/1"),
-    ("evaluated", "held-out loss 2.1311 at 1,600 tokens, the best so far"),
+    ("evaluated", "held-out loss 2.1311 at 1,600 tokens, the best so far", LogHints(brief=EVALUATED)),
     ("checkpoint", "runs/mine/1"),
 ]
 TRAINING = {
@@ -42,9 +50,13 @@ def terminal(capsys, monkeypatch, caplog):
     logging.getLogger().removeHandler(*added)
 
 
+def log_note(kind, reason, hints=NO_HINTS, **details):
+    log_event(Tape(None).stamp(tape_event(Note(reason, kind, details, hints))), 1)
+
+
 def log_events():
-    for kind, reason in EVENTS:
-        log_event({"kind": kind, "reason": reason}, 1)
+    for event in EVENTS:
+        log_note(*event)
 
 
 def blocked(kind, says):
@@ -66,11 +78,13 @@ def test_each_event_that_matters_has_one_plain_line(terminal):
 def test_a_job_is_described_without_internal_terms_and_a_larger_batch_is_told_once(terminal):
     lines = terminal()
     events = [
-        {"kind": "job", "reason": "a declared the job: 9 steps with a batch of 3, resumed at step 2", "batch": 3},
         *({"kind": "job", "reason": f"an example counts as {one}", "discount": one} for one in (0.7, 1.0, 0.74)),
         {"kind": "distant", "reason": "a switches to push mode", "name": "a"},
     ]
-    for event in events:
+    state = SimpleNamespace(initialized=True, revision=0, spec=RunSpec())
+    request = SimpleNamespace(fingerprint="", items=27)
+    [note] = progress.declare_script(state, SimpleNamespace(name="a"), request, JobRecipe(steps=9, batch=3, start=2))
+    for event in [tape_event(note), *events]:
         log_event(event, 1)
     declared, larger, slow = lines()
     assert declared == "a declared the job: 9 steps, resumed at step 2"
@@ -82,7 +96,7 @@ def test_a_job_is_described_without_internal_terms_and_a_larger_batch_is_told_on
 def test_json_and_debugging_keep_every_event(terminal, options):
     lines = terminal(**options)
     log_events()
-    assert all(kind in line and reason in line for (kind, reason), line in zip(EVENTS, lines(), strict=True))
+    assert all(kind in line and reason in line for (kind, reason, *_), line in zip(EVENTS, lines(), strict=True))
 
 
 def test_a_spare_is_counted_but_its_old_loss_is_not():
@@ -111,3 +125,52 @@ async def test_the_progress_and_each_obstacle_are_told_once(terminal, monkeypatc
         *["no live worker; act"] * 2,
         "no merge for 60 s; act",
     ]
+
+
+@pytest.fixture
+def launched_host(terminal, monkeypatch, capsys):
+    """Like `terminal`, but its reader gives the lines of the host's log, and those that its launcher shows."""
+
+    def read():
+        logged, shown = log_only.Separator().separate(capsys.readouterr().err.encode())
+        shown_lines = shown.replace(log_only.BLANK, b"").decode().splitlines()
+        return [line[20:] for line in logged.decode().splitlines()], [line for line in shown_lines if line]
+
+    def begin():
+        monkeypatch.setenv(log_only.VARIABLE, "1")
+        terminal()
+        return read
+
+    return begin
+
+
+#: The reasons of the second and third case look like those that earlier releases recognized by their words.
+@pytest.mark.parametrize("reason", ["anything", "a left: done", "H = 8: no heartbeat, held-out loss at 1,600 tokens"])
+def test_rewording_a_reason_changes_nothing_but_its_words(launched_host, caplog, reason):
+    lines = launched_host()
+    log_note("set", reason, NOT_ON_TERMINAL)
+    log_note("gone", reason, LogHints(departure="done"))
+    log_note("gone", reason, LogHints(departure="silent"))
+    log_note("gone", reason)
+    log_note("evaluated", reason, loss=1.0)
+    log_note("evaluated", reason, loss=None)
+    lost = f"lost {reason}. The run goes on without it"
+    logged, shown = lines()
+    assert logged == [reason, f"{lost}; start it again to rejoin", reason, reason, reason]
+    assert shown == [lost, reason, reason]
+    assert [record.getMessage()[0] for record in caplog.records if record.event == "gone"] == ["·", "✕", "✕"]
+
+
+async def test_a_launcher_shows_neither_the_progress_nor_a_remedy_that_it_applies_itself(launched_host, monkeypatch):
+    lines = launched_host()
+    states = [TRAINING, blocked("no worker", "reworded"), blocked("standstill", "waiting for a merge")]
+    monkeypatch.setattr(wording, "LOOK_S", 0.0)
+    with pytest.raises(IndexError):
+        await wording.report(lambda: states.pop(0))
+    logged, shown = lines()
+    assert len(logged) == 3
+    assert shown == ["waiting for a merge; act"]
+
+
+def test_hints_are_not_stored():
+    assert tape_event(Note("why", "gone", {}, LogHints("brief", "done"))) == {"kind": "gone", "reason": "why"}

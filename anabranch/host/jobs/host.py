@@ -366,7 +366,7 @@ class Host:
     def _say(self, text: str, level: int = logging.INFO) -> None:
         if text != self._said:
             self._said = text
-            log.log(level, "%s", text)
+            log.log(level, "%s", text, extra={"log_only": level == logging.INFO})
 
     # --- answers ------------------------------------------------------------------------------------------
 

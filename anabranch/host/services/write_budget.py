@@ -89,6 +89,7 @@ async def _suspend(server: EmbeddedServer, term: Term, budget: float) -> bool:
         "every merge",
         size_text(budget),
         duration_text(term.checkpoint_every_s() or 0.0),
+        extra={"log_only": True},  # A launcher does not offer that option.
     )
     return True
 

@@ -29,6 +29,7 @@ FIRST_JOIN = "first-join"
 PLACEHOLDER = b"\0\xffAnabranch has not uploaded this output of an earlier launch. --send PATH does.\n"
 
 _FOLDER = "marks"
+_NOTES = "notes.jsonl"
 
 
 def add(own_folder: str, mark: str) -> None:
@@ -43,6 +44,8 @@ def remove(own_folder: str, mark: str) -> None:
 
 def clear(own_folder: str) -> None:
     shutil.rmtree(Path(own_folder, _FOLDER), ignore_errors=True)
+    with suppress(OSError):
+        Path(own_folder, _NOTES).unlink()
 
 
 def read(own_folder: str) -> set[str]:
@@ -50,6 +53,18 @@ def read(own_folder: str) -> set[str]:
         return set(os.listdir(Path(own_folder, _FOLDER)))
     except FileNotFoundError:
         return set()
+
+
+def add_note(own_folder: str, message: str) -> None:
+    """Record that a message concerns the worker's files. The launcher repeats it if it takes the results here."""
+    with suppress(OSError), Path(own_folder, _NOTES).open("a", encoding="ascii") as file:
+        file.write(json.dumps(message) + "\n")
+
+
+def read_notes(own_folder: str) -> list[str]:
+    with suppress(OSError, ValueError):
+        return [json.loads(line) for line in Path(own_folder, _NOTES).read_bytes().splitlines()]
+    return []
 
 
 def note_join(own_folder: str) -> None:

@@ -103,6 +103,13 @@ def note_start() -> None:
     trainers.add_this_process(Path(options.started))
 
 
+def note_about_files(message: str) -> None:
+    """Let `launch --on`, if it started this program, know that a shown message concerns this worker's files."""
+    options = launched()
+    if options is not None and options.own_folder:
+        marks.add_note(options.own_folder, message)
+
+
 def writes_for_its_machine(options: LaunchOptions) -> bool:
     """Under `launch --on`, each machine has one writer: its first worker that runs or has the job's result.
 

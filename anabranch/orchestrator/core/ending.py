@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from anabranch.orchestrator.core.events import Saved
-from anabranch.orchestrator.core.instructions import Checkpoint, Ended, Instruction, Note, Send
+from anabranch.orchestrator.core.instructions import NOT_ON_TERMINAL, Checkpoint, Ended, Instruction, Note, Send
 from anabranch.orchestrator.core.state import State
 from anabranch.queue.protocol.messages import Stop
 
@@ -43,7 +43,9 @@ def reopen(state: State) -> Iterator[Instruction]:
     """Admit workers again. They get the final model, the evaluations and the best checkpoint."""
     if state.stopped:
         state.stopped = False
-        yield Note("the finished job's model is served to scripts that join later", "continued")
+        yield Note(
+            "the finished job's model is served to scripts that join later", "continued", hints=NOT_ON_TERMINAL
+        )
 
 
 def saved(state: State, event: Saved) -> Iterator[Instruction]:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from anabranch.orchestrator.core import ending
 from anabranch.orchestrator.core.events import Received
-from anabranch.orchestrator.core.instructions import Checkpoint, Consume, Instruction, Note, Send
+from anabranch.orchestrator.core.instructions import Checkpoint, Consume, Instruction, LogHints, Note, Send
 from anabranch.orchestrator.core.rounds import outcomes
 from anabranch.orchestrator.core.state import HELDOUT_KEPT, EvaluationRequest, Member, State, TextSample
 from anabranch.queue.protocol.messages import Evaluate, Evaluated, Register
@@ -100,7 +100,8 @@ def record(state: State, by: Register, tokens: int, loss: float | None, score: f
         result = f"score {score:.4f} (lower is better)"
     else:
         result = f"held-out loss {loss:.4f}"
-    return Note(f"{result} at {tokens:,} tokens{', the best so far' * improved}", "evaluated", details)
+    rank = ", the best so far" if improved else ""
+    return Note(f"{result} at {tokens:,} tokens{rank}", "evaluated", details, LogHints(brief=result + rank))
 
 
 def out_of_patience(state: State) -> str:

@@ -11,7 +11,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Literal
 
 from anabranch.orchestrator.core.events import Offer, TimerName
 from anabranch.orchestrator.core.ledger import Column
@@ -27,12 +27,29 @@ class Instruction:
 
 
 @dataclass(frozen=True)
+class LogHints:
+    """What `reporting/event_lines.py` needs to know about an event, so that it never has to read the reason.
+
+    Hints are neither stored nor journaled, and no decision depends on them.
+    """
+
+    brief: str | None = None  # replaces the reason on the host's terminal; "" leaves the event out there
+    departure: Literal["", "done", "silent"] = ""  # A member has finished its work, or its heartbeats have stopped.
+
+
+NO_HINTS = LogHints()
+#: For an event whose content the progress line or a finding shows already.
+NOT_ON_TERMINAL = LogHints(brief="")
+
+
+@dataclass(frozen=True)
 class Send(Instruction):
     """Broadcast a message. If `on_tape` is set, also log it as an event of that kind, with `details`."""
 
     message: Message
     on_tape: str = ""
     details: dict[str, Any] = field(default_factory=dict)
+    hints: LogHints = field(default=NO_HINTS, compare=False, repr=False)
 
 
 @dataclass(frozen=True)
@@ -41,6 +58,7 @@ class Note(Instruction):
 
     what: str
     details: dict[str, Any] = field(default_factory=dict)
+    hints: LogHints = field(default=NO_HINTS, compare=False, repr=False)
 
 
 # --- at once ----------------------------------------------------------------------------------------------

@@ -101,6 +101,7 @@ def decision_record(instruction: Instruction, reword: Callable[[str], str] = lam
             content = [instruction.incarnation, instruction.entry]
         case _:
             content = {**vars(instruction), "reason": reword(instruction.reason)}
+            content.pop("hints", None)  # They concern only the log.
     return kind, instruction.reason, crc32(_pack(content))
 
 

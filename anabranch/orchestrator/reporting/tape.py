@@ -17,7 +17,7 @@ from typing import Any, BinaryIO
 
 from pydantic import BaseModel
 
-from anabranch.orchestrator.core.instructions import Instruction, Note, Send
+from anabranch.orchestrator.core.instructions import NO_HINTS, Instruction, LogHints, Note, Send
 from anabranch.orchestrator.options import MB, LeadOptions
 from anabranch.queue.protocol.messages import Claim
 
@@ -36,17 +36,30 @@ ROUTINE = frozenset({"opened", "called", "merged", "settled", "told closed", "le
 Event = dict[str, Any]
 
 
+class HintedEvent(Event):
+    """An event that this process has just made. Its items are stored, and its `hints` serve only its log line."""
+
+    def __init__(self, items: Event, hints: LogHints) -> None:
+        super().__init__(items)
+        self.hints = hints
+
+
+def hints_of(event: Event) -> LogHints:
+    return event.hints if isinstance(event, HintedEvent) else NO_HINTS
+
+
 def tape_event(instruction: Instruction) -> Event | None:
     """Convert an instruction to an event log entry, or return None if it is not logged."""
     reason = instruction.reason
     match instruction:
         case Note():
-            return {"kind": instruction.what, "reason": reason, **plain(instruction.details)}
+            fields = {"reason": reason, **plain(instruction.details)}
+            return HintedEvent({"kind": instruction.what, **fields}, instruction.hints)
         case Send():
             if not instruction.on_tape:
                 return None
             fields = {**plain(instruction.message), **plain(instruction.details), "reason": reason}
-            return {"kind": instruction.on_tape, **fields}
+            return HintedEvent({"kind": instruction.on_tape, **fields}, instruction.hints)
     if not instruction.kind:
         return None
     return {"kind": instruction.kind, **plain(instruction)}
@@ -104,7 +117,7 @@ class Tape:
         self._next_id += 1
         stamped = {"id": 0, "time": round(time.time(), 3)} | event
         stamped["id"] = self._next_id - 1
-        return stamped
+        return HintedEvent(stamped, hints_of(event))
 
     def catch_up(self, stored: list[dict[str, Any]]) -> None:
         """Append stored events that the file lacks, after a failover or restart."""

@@ -30,7 +30,7 @@ async def check_server(redis: Redis, url: RunUrl, *, patient: bool = False) -> d
     try:
         info = await answer(redis, url, patient=patient)
         while patient and int(info.get("loading", 0)):
-            log.info("waiting for %s: %s", url.redacted, loading(info))
+            log.info("waiting for %s: %s", url.redacted, loading(info), extra={"log_only": True})
             await asyncio.sleep(min(REPORT_AGAIN_S, max(1.0, float(info.get("loading_eta_seconds", 1)))))
             info = await answer(redis, url, patient=patient)
     except CommandRefused as error:

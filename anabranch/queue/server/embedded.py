@@ -248,7 +248,11 @@ class EmbeddedServer:
                 if not (directory / snapshot.MARKER).exists() or time.monotonic() - began >= SAVE_S:
                     self.kill()
                     break
-                log.warning("waiting for the server to save its data in %s, which needs free space", directory)
+                log.warning(
+                    "waiting for the server to save its data in %s, which needs free space",
+                    directory,
+                    extra={"log_only": True},
+                )
         if self._socket_folder is not None:
             shutil.rmtree(self._socket_folder, ignore_errors=True)
             self._socket_folder = None
@@ -380,7 +384,12 @@ class EmbeddedServer:
                 )
             if now >= log_at:
                 log_at = now + REPORT_AGAIN_S
-                log.info("waiting for the server: %s (for %.0f s)", self._loaded(read), now - began)
+                log.info(
+                    "waiting for the server: %s (for %.0f s)",
+                    self._loaded(read),
+                    now - began,
+                    extra={"log_only": True},
+                )
             time.sleep(_POLL_S)
 
     def _loaded(self, read: int | None) -> str:
@@ -552,7 +561,11 @@ async def wait_until_saved(directory: Path) -> None:
             return
         if now >= log_at:
             log_at = now + REPORT_AGAIN_S
-            log.info("waiting for the previous server to save its data in %s, which needs free space", directory)
+            log.info(
+                "waiting for the previous server to save its data in %s, which needs free space",
+                directory,
+                extra={"log_only": True},
+            )
         await asyncio.sleep(_POLL_S)
 
 

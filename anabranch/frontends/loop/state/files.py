@@ -21,6 +21,7 @@ from anabranch.frontends.loop.guards.script_line import script_line
 from anabranch.identity.disclosure.references import References
 from anabranch.job.refusal import refuse
 from anabranch.job.worker import JobWorker
+from anabranch.launch.hook.options import note_about_files
 from anabranch.workers.common.notes import is_rank_0, show
 from anabranch.workers.common.patching import replace
 
@@ -154,7 +155,9 @@ class SavedFiles:
             elif len(names) < len(self._lacking):
                 names.append("further files")
             files = ", ".join(names)
-            show(f"other workers saved {files} while this one was absent: take those files from them")
+            message = f"other workers saved {files} while this one was absent: take those files from them"
+            show(message)
+            note_about_files(message)
 
 
 def _digest(path: Path) -> str:

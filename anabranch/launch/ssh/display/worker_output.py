@@ -116,9 +116,10 @@ class Reporter:
                 f"{worker.name} was restarted, so it has no checkpoints of the time for which it was away"
             )
         if worker is not self._shown:
+            notes = {f"anabranch: {note}": note for note in worker.notes}  # by the line that the script has printed
             for line in worker.lines()[-TAIL_LINES:]:
-                if line.startswith("anabranch: ") and "files" in line:
-                    self._screen.say(f"{worker.name}: {line.removeprefix('anabranch: ')}")
+                if line in notes:
+                    self._screen.say(f"{worker.name}: {notes[line]}")
 
 
 def mentioned(paths: list[str], error: list[str]) -> str:

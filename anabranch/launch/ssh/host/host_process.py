@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import re
 import shlex
 import ssl
 import sys
@@ -23,19 +22,12 @@ from anabranch.launch.ssh.machines.environment import Installation
 from anabranch.launch.ssh.machines.machine import DISK_FULL, LOCAL
 from anabranch.launch.ssh.machines.machine_setup import Launch, MachineSetup
 from anabranch.launch.ssh.machines.remote_process import HEALTHY_S, RESTARTS, SETTLE_S, Exit, RemoteProcess, Start
+from anabranch.launch.ssh.remote import log_only
 from anabranch.queue.client.url import RunUrl
 
 NAME = "the-host"
 SAVE_S = 600.0  # for a host that was asked to end, which first writes its checkpoint
 ANSWER_S = 10.0
-
-# The launcher's own lines and progress bar replace these, or they concern options that it does not offer.
-_ROUTINE = re.compile(
-    r"(run directory|status page|join with):"
-    r"|step [\d,]+ of|exiting in|waiting (up to|for)|the job has ended|saved a checkpoint|\S+ left: done"
-    r"|held-out loss|best checkpoint|.*: +anabranch (launch run|export |attach --add)"
-    r"|\S+ declared the job|from now on only checkpoints"
-)
 
 
 class HostProcess:
@@ -171,16 +163,15 @@ class HostProcess:
         self._has_begun = True
         script = f"""for one in run-*; do [ "$one" = {self._folder} ] || rm -rf "$one"; done
             {self.site.installation.command("anabranch")} up --dir {self._folder} {options}"""
-        variables = {"PYTHONUNBUFFERED": "1"}
+        variables = {"PYTHONUNBUFFERED": "1", log_only.VARIABLE: "1"}
         for name, value in self._launch.plan.variables.items():
             if name.startswith("ANABRANCH_") and value is not None:  # Settings hold wherever the host runs.
                 variables[name] = value
         return Start(script, variables, self._launch.plan.is_detached, SAVE_S, SAVE_S)
 
     def _read(self, line: str) -> None:
-        text = re.sub(r"^[\d-]{10} [\d:]{8} ", "", line)
-        if not (_ROUTINE.match(text) or self._is_ending or self.is_quiet):
-            self._launch.screen.say(f"host: {text.removesuffix('; start it again to rejoin')}")
+        if not (self._is_ending or self.is_quiet):
+            self._launch.screen.say(f"host: {line}")
 
     async def _find(self) -> None:
         """Wait until the host listens, which it does while its local socket's file exists, and read its addresses."""

@@ -39,6 +39,7 @@ class Exit:
     was_stopped: bool = False  # by a launcher, or for lack of one
     is_full: bool = False  # The disk is.
     marks: Sequence[str] = ()  # that the script has left (`launch/hook/marks.py`)
+    notes: Sequence[str] = ()  # the script's messages about its files (`marks.add_note`)
 
 
 class RemoteProcess:
@@ -51,7 +52,8 @@ class RemoteProcess:
         self._name = name
         self._on_line = on_line
         self._offset = self.log.stat().st_size if self.log.exists() else 0
-        self._lines = LineSplitter()
+        self._logged_lines = LineSplitter()
+        self._shown_lines = LineSplitter()
         self._stopping = asyncio.Event()
 
     def stop(self) -> None:
@@ -71,7 +73,7 @@ class RemoteProcess:
                 async for line in process.stdout:
                     news = _news(line)
                     if "end" in news:
-                        self._show(b"\n")
+                        self._take_output(b"\n", b"\n")
                         self._stopping.clear()
                         return Exit(**news["end"])
                     self._take(news)
@@ -88,11 +90,13 @@ class RemoteProcess:
             self._offset = news["offset"]
             with suppress(OSError), self.log.open("ab") as log:  # The machine has the log too.
                 log.write(data)
-            self._show(b"" if news["is_old"] else data)
+            if not news["is_old"]:
+                self._take_output(data, news.get("shown", news["output"]).encode("latin-1"))
 
-    def _show(self, data: bytes) -> None:
-        for line in self._lines.take(data):
-            self.recent.append(line)
+    def _take_output(self, logged: bytes, shown: bytes) -> None:
+        """The two differ only for a host (`remote/log_only.py`)."""
+        self.recent.extend(self._logged_lines.take(logged))
+        for line in self._shown_lines.take(shown):
             self._on_line(line)
 
     async def _beat(self, process: Process, request: dict[str, Any]) -> None:

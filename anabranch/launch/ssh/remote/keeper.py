@@ -1,8 +1,17 @@
 """Runs one command apart from the SSH session, and reports its output and exit status to the launcher.
 
+```text
+launcher ── SSH ──▶ follower ── keeper.sock ──▶ keeper ──▶ command
+                        ▲                         │
+                        └────── output.log ◀──────┘
+```
+
 The session's process is the *follower*. It reads the log, and passes the launcher's signs of life to the *keeper*,
-the command's parent, through a socket in the worker's folder. Unless the launch is detached, the keeper ends the
-command as soon as it has no follower. A follower ends when its input does, or has been silent for `SILENT_S`.
+which is the command's parent. Unless the launch is detached, the keeper ends the command as soon as it has no
+follower. A follower ends when its input does, or has been silent for `SILENT_S`.
+
+The follower's first line of input is a request in JSON, whose `place` is the command's folder. Each line of its
+output is a report in JSON, which `machines/remote_process.py` reads.
 """
 
 from __future__ import annotations
@@ -24,28 +33,23 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.launch.hook import marks
+from anabranch.launch.ssh.remote import log_only
 
-ALIVE = b"."
+ALIVE = b"."  # the launcher's sign of life
 STOP = b"s"
 SILENT_S = 60
 ORPHAN_S = 10.0  # from SIGTERM to SIGKILL when the launcher is gone, and probably the host with it
-FULL_BYTES = 1 << 20
+MIN_FREE_BYTES = 1 << 20  # A disk with less counts as full.
 
 _SOCKET = "keeper.sock"
 _LOG = "output.log"
+_SHOWN = "output.shown"  # exists only for a host; see `log_only.py`
 _STATE = "state.json"
 _STATE_BYTES = 512
 _READ_BYTES = 1 << 16
-_LOOK_S = 0.05
+_POLL_INTERVAL_S = 0.05
+_STDIN = 0
 _PR_SET_PDEATHSIG = 1
-
-
-def _connect() -> socket.socket | None:
-    connection = socket.socket(socket.AF_UNIX)
-    if connection.connect_ex(_SOCKET) == 0:
-        return connection
-    connection.close()
-    return None
 
 
 def end_previous(place: str) -> None:
@@ -58,32 +62,45 @@ def end_previous(place: str) -> None:
             connection.recv(1)
 
 
-def _state() -> dict[str, Any]:
+def _connect() -> socket.socket | None:
+    """Return a connection to the current folder's keeper, or None if none is running."""
+    connection = socket.socket(socket.AF_UNIX)
+    if connection.connect_ex(_SOCKET) == 0:
+        return connection
+    connection.close()
+    return None
+
+
+def _read_state() -> dict[str, Any]:
     with suppress(OSError, ValueError):
         return dict(json.loads(Path(_STATE).read_bytes()))
     return {}
 
 
-def _store(state: dict[str, Any]) -> None:
+def _store_state(state: dict[str, Any]) -> None:
     """Write in place, which also works on a full disk."""
     with open(os.open(_STATE, os.O_WRONLY | os.O_CREAT, 0o600), "w") as file:
         file.write(json.dumps(state).ljust(_STATE_BYTES))
 
 
-def _start(request: dict[str, Any]) -> tuple[socket.socket | None, int]:
-    """Return the connection to the new keeper, and the size of the earlier starts' output."""
+# --- the keeper -------------------------------------------------------------------------------------------
+
+
+def _start_keeper(request: dict[str, Any]) -> tuple[socket.socket | None, int]:
+    """Fork a keeper. Return the connection to it, and the size of the earlier starts' output."""
     end_previous(".")
-    if _state().get("launch") != request["launch"]:
+    if _read_state().get("launch") != request["launch"]:
         Path(_LOG).write_bytes(b"")
-    _store({"launch": request["launch"]})
-    earlier = os.path.getsize(_LOG)
+        Path(_SHOWN).unlink(missing_ok=True)
+    _store_state({"launch": request["launch"]})
+    old_bytes = os.path.getsize(_LOG)
     Path(_SOCKET).unlink(missing_ok=True)
     marks.clear(".")
     marks.add(".", marks.RUNNING)
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(_SOCKET)
         listener.listen()
-        if not os.fork():
+        if os.fork() == 0:
             try:
                 os.setsid()
                 for descriptor in range(3):
@@ -91,42 +108,64 @@ def _start(request: dict[str, Any]) -> tuple[socket.socket | None, int]:
                 _keep(request, listener)
             finally:
                 os._exit(0)
-        return _connect(), earlier
+        return _connect(), old_bytes
+
+
+class _LogWriter:
+    """Appends the command's output to the log, without the launch's secrets."""
+
+    def __init__(self, request: dict[str, Any]) -> None:
+        self._secrets = re.compile(os.fsencode(request["secrets"]))
+        self._log = os.open(_LOG, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+        self._separator = log_only.Separator() if log_only.VARIABLE in request["variables"] else None
+
+    def write(self, data: bytes) -> None:
+        data = self._secrets.sub(b"***", data)
+        if self._separator is not None:
+            data, shown = self._separator.separate(data)
+            # This file is written first, so that a follower finds it complete for whatever it has read in the log.
+            with suppress(OSError), open(os.open(_SHOWN, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+                file.seek(os.fstat(self._log).st_size)
+                file.write(shown)
+        os.write(self._log, data)
+
+
+def _start_command(request: dict[str, Any], output: int) -> subprocess.Popen[bytes]:
+    """Start the command such that, on Linux, it dies with the keeper."""
+    prctl = ctypes.CDLL(None).prctl if sys.platform == "linux" else lambda *_: 0
+    return subprocess.Popen(
+        ["sh", "-c", request["script"]],
+        env=os.environ | request["variables"],
+        stdout=output,
+        stderr=output,
+        preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL)),
+    )
 
 
 def _keep(request: dict[str, Any], listener: socket.socket) -> None:
+    """Run the command to its end, and store its exit for the followers."""
     listener.settimeout(SILENT_S)
     followers = [listener.accept()[0]]
+    log = _LogWriter(request)
+    output, write_end = os.pipe()
+    child = _start_command(request, write_end)
     kill_at = math.inf
-    secrets = re.compile(os.fsencode(request["secrets"]))
-    log = os.open(_LOG, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
-    output, its_end = os.pipe()
-    prctl = ctypes.CDLL(None).prctl if sys.platform == "linux" else lambda *_: 0
-    child = subprocess.Popen(
-        ["sh", "-c", request["script"]], env=os.environ | request["variables"], stdout=its_end, stderr=its_end,
-        preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL)),
-    )  # fmt: skip
     while True:
         status = child.poll()
         sources: list[Any] = [output, listener, *followers]
-        ready = select.select(sources, [], [], _LOOK_S if status is None else 0)[0]
-        if followers or request["is_detached"]:
-            grace_s = None
-        else:
+        readable, _, _ = select.select(sources, [], [], _POLL_INTERVAL_S if status is None else 0)
+        grace_s = None  # is set if the command must end
+        if not followers and not request["is_detached"]:
             grace_s = request["orphan_s"]
-        if output in ready:
+        if output in readable:
             with suppress(OSError):  # A full disk must not end the training.
-                os.write(log, secrets.sub(b"***", os.read(output, 1 << 20)))
+                log.write(os.read(output, 1 << 20))
         elif status is not None:
             break
-        if listener in ready:
+        if listener in readable:
             followers.append(listener.accept()[0])
-        for follower in (one for one in list(followers) if one in ready):
-            heard = _hear(follower)
-            if STOP in heard:
-                grace_s = request["stop_s"]
-            elif not heard:
-                followers.remove(follower)
+        if _read_followers(followers, readable):
+            grace_s = request["stop_s"]
         if grace_s is not None and status is None:
             if kill_at == math.inf:
                 child.terminate()
@@ -134,58 +173,102 @@ def _keep(request: dict[str, Any], listener: socket.socket) -> None:
         if time.monotonic() > kill_at:
             child.kill()
     marks.remove(".", marks.RUNNING)
-    end = {"status": status, "was_stopped": kill_at < math.inf, "is_full": shutil.disk_usage(".").free < FULL_BYTES}
-    _store({"launch": request["launch"], "end": end | {"marks": sorted(marks.read("."))}})
+    end = {
+        "status": status,
+        "was_stopped": kill_at < math.inf,
+        "is_full": shutil.disk_usage(".").free < MIN_FREE_BYTES,
+        "marks": sorted(marks.read(".")),
+    }
+    _store_state({"launch": request["launch"], "end": end})
 
 
-def _hear(connection: socket.socket) -> bytes:
-    with suppress(ConnectionError):
-        return connection.recv(4096)
-    return b""
+def _read_followers(followers: list[socket.socket], readable: list[Any]) -> bool:
+    """Remove the followers that have ended, and return whether any has asked to stop the command."""
+    must_stop = False
+    for follower in list(followers):
+        if follower not in readable:
+            continue
+        data = b""
+        with suppress(ConnectionError):
+            data = follower.recv(4096)
+        if STOP in data:
+            must_stop = True
+        elif not data:
+            followers.remove(follower)
+    return must_stop
 
 
-def _tell(**news: Any) -> None:
-    sys.stdout.write(f"\n{json.dumps(news)}\n")
+# --- the follower -----------------------------------------------------------------------------------------
+
+
+def _report(**fields: Any) -> None:
+    sys.stdout.write(f"\n{json.dumps(fields)}\n")
     sys.stdout.flush()
 
 
-def _follow(offset: int, keeper: socket.socket | None, earlier: int = 0) -> None:
+def _report_output(data: bytes, start: int, *, is_old: bool) -> None:
+    """Send a piece of the log, which begins at the offset `start`."""
+    fields = {"output": data.decode("latin-1"), "offset": start + len(data), "is_old": is_old}
+    with suppress(FileNotFoundError), open(_SHOWN, "rb") as file:
+        file.seek(start)
+        shown = file.read(len(data))
+        shown += data[len(shown) :]  # On a full disk, the file may be shorter than the log.
+        fields["shown"] = shown.replace(log_only.BLANK, b"").decode("latin-1")
+    _report(**fields)
+
+
+def _report_end() -> None:
+    """A keeper that was killed has stored nothing, and its command has died with it."""
+    end = _read_state().get("end", {"status": -signal.SIGKILL})
+    notes = marks.read_notes(".")
+    if notes:
+        end["notes"] = notes
+    _report(end=end)
+
+
+def _follow(offset: int, keeper: socket.socket | None, old_bytes: int = 0) -> None:
+    """Report the log from `offset` on, and then the command's exit. Its first `old_bytes` are of earlier starts."""
     with open(_LOG, "rb") as log:
-        log.seek(offset if offset <= os.path.getsize(_LOG) else 0)
-        _tell(is_running=keeper is not None)
+        if offset <= os.path.getsize(_LOG):
+            log.seek(offset)
+        _report(is_running=keeper is not None)
         signal.alarm(SILENT_S)  # It also ends a write that a dead connection blocks.
         while True:
-            text = log.read(min(left, _READ_BYTES) if (left := earlier - log.tell()) > 0 else _READ_BYTES)
-            if text:
-                _tell(output=text.decode("latin-1"), offset=log.tell(), is_old=left > 0)
+            start = log.tell()
+            is_old = start < old_bytes
+            data = log.read(min(old_bytes - start, _READ_BYTES) if is_old else _READ_BYTES)
+            if data:
+                _report_output(data, start, is_old=is_old)
             elif keeper is None:
-                return _tell(end=_state().get("end", {"status": -signal.SIGKILL}))
-            sources: list[Any] = [0, *filter(None, [keeper])]
-            ready = select.select(sources, [], [], 0 if text else _LOOK_S)[0]
-            if 0 in ready:
-                heard = os.read(0, 4096)
-                if not heard:
-                    return None
+                _report_end()
+                return
+            sources: list[Any] = [_STDIN] if keeper is None else [_STDIN, keeper]
+            readable, _, _ = select.select(sources, [], [], 0 if data else _POLL_INTERVAL_S)
+            if _STDIN in readable:
+                signs = os.read(_STDIN, 4096)
+                if not signs:
+                    return
                 signal.alarm(SILENT_S)
                 if keeper is not None:
                     with suppress(ConnectionError):
-                        keeper.sendall(heard)
-            if keeper in ready:
+                        keeper.sendall(signs)
+            if keeper in readable:  # The keeper sends nothing, so it has exited.
                 keeper = None
 
 
 def main() -> None:
-    """A request without a `script` follows the command that this launch has started before, if there is one."""
-    with open(0, "rb", buffering=0, closefd=False) as unbuffered:
+    """Serve one request. Without a `script`, follow the command that this launch has started before, if any."""
+    with open(_STDIN, "rb", buffering=0, closefd=False) as unbuffered:
         request = json.loads(unbuffered.readline())
     os.makedirs(request["place"], exist_ok=True)
     os.chdir(request["place"])
     if "script" in request:
-        _follow(request["offset"], *_start(request))
-    elif _state().get("launch") == request["launch"]:
+        keeper, old_bytes = _start_keeper(request)
+        _follow(request["offset"], keeper, old_bytes)
+    elif _read_state().get("launch") == request["launch"]:
         _follow(request["offset"], _connect())
     else:
-        _tell(end={"status": None})
+        _report(end={"status": None})
 
 
 if __name__ == "__main__":

@@ -64,6 +64,7 @@ class RemoteWorker:
         self.problem = ""
         self.restarts = 0
         self.has_trained = False  # The script had its last job's result when it ended.
+        self.notes: list[str] = []  # the messages about its files that the script has printed
         self.is_tunneled = False
         self.may_run = False  # A script was started, perhaps by another launcher, and its end is not known.
         self.program = RemoteProcess(launch, site, self.name, lambda line: on_line(self, self._localized(line)))
@@ -145,6 +146,7 @@ class RemoteWorker:
         self.state = "preparing"
         self.may_run = False
         self.status = end.status or 0
+        self.notes = [self._localized(note) for note in end.notes]
         return self._judge(end)
 
     def _judge(self, end: Exit) -> str:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from anabranch.orchestrator.core.instructions import Instruction, Note, Send
+from anabranch.orchestrator.core.instructions import Instruction, LogHints, Note, Send
 from anabranch.orchestrator.core.job import division, larger_parts, links
 from anabranch.orchestrator.core.job.equal_loss import END_CYCLES
 from anabranch.orchestrator.core.state import DataQueue, JobState, Member, State
@@ -46,12 +46,16 @@ def declare_script(state: State, member: Member, request: RangeRequest, recipe: 
     state.initial = None if state.initialized else request.initial
     if state.revision >= 9 and recipe.averaged:
         state.job.larger_parts = False
-    reason = f"{member.name} declared the job: {recipe.steps:,} steps with a batch of {recipe.batch:,}"
+    declared = f"{member.name} declared the job: {recipe.steps:,} steps"
+    remarks = ""
     if recipe.start:
-        reason += f", resumed at step {recipe.start:,}"
+        remarks += f", resumed at step {recipe.start:,}"
     if state.spec.data.epochs:
-        reason += f"; data.epochs = {state.spec.data.epochs} does not apply to a script's job"
-    yield Note(reason, "job", {"steps": recipe.steps, "batch": recipe.batch, "items": request.items})
+        remarks += f"; data.epochs = {state.spec.data.epochs} does not apply to a script's job"
+    details = {"steps": recipe.steps, "batch": recipe.batch, "items": request.items}
+    # The terminal leaves the batch out, because the host cannot tell examples from a sampler's own micro-batches.
+    hints = LogHints(brief=declared + remarks)
+    yield Note(f"{declared} with a batch of {recipe.batch:,}{remarks}", "job", details, hints)
 
 
 def admit(state: State, data: DataQueue, member: Member, request: RangeRequest) -> Iterator[Instruction]:

@@ -6,7 +6,17 @@ from collections.abc import Iterator
 
 from anabranch.orchestrator.core import ranges
 from anabranch.orchestrator.core.events import Received
-from anabranch.orchestrator.core.instructions import Book, CloseBooks, Consume, Drop, Instruction, Note, Send
+from anabranch.orchestrator.core.instructions import (
+    NO_HINTS,
+    Book,
+    CloseBooks,
+    Consume,
+    Drop,
+    Instruction,
+    LogHints,
+    Note,
+    Send,
+)
 from anabranch.orchestrator.core.ledger import COLUMNS, imbalance, weighted
 from anabranch.orchestrator.core.rounds import eligibility
 from anabranch.orchestrator.core.state import DROPPED_KEPT, Departed, Member, State
@@ -29,7 +39,8 @@ def leave(state: State, event: Received, message: messages.Farewell) -> Iterator
     if member.expelled:
         return
     member.left = True
-    yield from go(state, member, f"{member.name} left" + (f": {message.reason}" if message.reason else ""))
+    reason = f"{member.name} left" + (f": {message.reason}" if message.reason else "")
+    yield from go(state, member, reason, LogHints(departure="done" if message.reason == "done" else ""))
 
 
 def expire(state: State, now: float) -> Iterator[Instruction]:
@@ -38,10 +49,11 @@ def expire(state: State, now: float) -> Iterator[Instruction]:
         return
     for member in list(state.members.values()):
         if member.live and eligibility.is_expired(member, state, now):
-            yield from go(state, member, f"{member.name}: no heartbeat for {now - member.seen_at:.1f} s")
+            reason = f"{member.name}: no heartbeat for {now - member.seen_at:.1f} s"
+            yield from go(state, member, reason, LogHints(departure="silent"))
 
 
-def go(state: State, member: Member, reason: str) -> Iterator[Instruction]:
+def go(state: State, member: Member, reason: str, hints: LogHints = NO_HINTS) -> Iterator[Instruction]:
     """Mark a member as gone. Its buffered contributions stay valid."""
     member.live = False
     member.gone = reason[: messages.REASON_LIMIT]
@@ -50,7 +62,7 @@ def go(state: State, member: Member, reason: str) -> Iterator[Instruction]:
     state.changed.add(member.incarnation)
     for round_ in state.rounds.values():
         round_.called.discard(member.incarnation)
-    yield Note(reason, "gone", {**who(member), "left": member.left})
+    yield Note(reason, "gone", {**who(member), "left": member.left}, hints)
     yield from ask_for_init(state)
 
 

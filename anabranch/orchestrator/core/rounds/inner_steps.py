@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 
 from anabranch._util.values import brief
-from anabranch.orchestrator.core.instructions import Instruction, Send
+from anabranch.orchestrator.core.instructions import NOT_ON_TERMINAL, Instruction, Send
 from anabranch.orchestrator.core.members import distance
 from anabranch.orchestrator.core.rounds import credit, eligibility
 from anabranch.orchestrator.core.state import Member, State
@@ -70,7 +70,7 @@ def adapt(state: State, now: float) -> Iterator[Instruction]:
     state.fewer_steps = 0
     reason = f"H = {best} instead of {rounds.inner_steps}: {_reason(best, state)}"
     state.spec = state.spec.paced(best)
-    yield Send(reason, Setting(key="rounds.inner_steps", value=best), "set")
+    yield Send(reason, Setting(key="rounds.inner_steps", value=best), "set", hints=NOT_ON_TERMINAL)
 
 
 def _has_a_large_fragment(state: State) -> bool:

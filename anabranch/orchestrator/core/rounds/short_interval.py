@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from statistics import fmean
 
 from anabranch._util.values import brief
-from anabranch.orchestrator.core.instructions import Instruction, Note
+from anabranch.orchestrator.core.instructions import NOT_ON_TERMINAL, Instruction, Note
 from anabranch.orchestrator.core.job import equal_loss
 from anabranch.orchestrator.core.rounds import eligibility
 from anabranch.orchestrator.core.rounds.grace import SPARE
@@ -52,7 +52,8 @@ def adapt(state: State, now: float) -> Iterator[Instruction]:
             job.raised_at = state.merges
             for member in workers:
                 member.sync_cost.samples.clear()
-        yield Note(f"H = {steps} instead of {before}: {why}", "set", {"key": "rounds.inner_steps", "value": steps})
+        details = {"key": "rounds.inner_steps", "value": steps}
+        yield Note(f"H = {steps} instead of {before}: {why}", "set", details, NOT_ON_TERMINAL)
 
 
 def _obstacle(state: State, job: JobState) -> str:

@@ -1,0 +1,62 @@
+"""What the launcher learns from a keeper besides the log. The keeper runs here, without SSH."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+from anabranch.launch.ssh.machines.machine import started
+from anabranch.launch.ssh.machines.remote_process import RemoteProcess, Start
+from anabranch.launch.ssh.remote import log_only
+
+pytestmark = pytest.mark.usefixtures("processes")
+
+PYTHON = shlex.quote(sys.executable)
+HOST = """
+from anabranch.launch.ssh.remote.log_only import enclose
+print(enclose("any words, and a secret"))
+print(enclose("12:00 ") + "join with: is no keyword" + enclose("; advice"))
+print("an error of another program")
+"""
+WORKER = "from anabranch.launch.hook import marks; marks.add_note('.', 'größe\\nis missing')"
+
+
+async def run(folder, code, variables):
+    """Return the program's exit, and the lines that the launcher would show."""
+    launch = SimpleNamespace(
+        record=SimpleNamespace(log=lambda _: folder / "log"), plan=SimpleNamespace(id="1"), secrets=lambda: "secret"
+    )
+    site = SimpleNamespace(
+        machine=SimpleNamespace(start=lambda script: started("sh", "-c", script)),
+        installation=SimpleNamespace(command=lambda module: f"exec {PYTHON} -m {module}"),
+    )
+    shown = []
+    start = Start(f"{PYTHON} -c {shlex.quote(code)}", variables, is_detached=False, stop_s=1.0)
+    return await RemoteProcess(launch, site, "name", shown.append).run(str(folder / "there"), start), shown
+
+
+async def test_the_host_decides_what_is_shown_and_both_logs_keep_everything(tmp_path):
+    for starts in (1, 2):
+        ended, shown = await run(tmp_path, HOST, {log_only.VARIABLE: "1"})
+        assert ended.status == 0
+        assert shown == ["join with: is no keyword", "an error of another program"]
+        whole = "any words, and a ***\n12:00 join with: is no keyword; advice\nan error of another program\n"
+        assert (tmp_path / "log").read_text() == (tmp_path / "there/output.log").read_text() == starts * whole
+
+
+async def test_the_notes_of_the_last_start_come_with_its_exit_and_a_scripts_bytes_stay(tmp_path):
+    ended, _ = await run(tmp_path, WORKER, {})
+    assert ended.notes == ["größe\nis missing"]
+    ended, shown = await run(tmp_path, "print('a\\x02b')", {})
+    assert not ended.notes
+    assert shown == ["a\x02b"]
+
+
+def test_enclosed_text_may_arrive_in_pieces(monkeypatch):
+    monkeypatch.setenv(log_only.VARIABLE, "1")
+    separator = log_only.Separator()
+    pieces = [separator.separate(bytes([byte])) for byte in f"a{log_only.enclose('bc')}d".encode()]
+    assert [b"".join(side) for side in zip(*pieces, strict=True)] == [b"abcd", b"a\0\0d"]
