@@ -152,9 +152,9 @@ def launch(
     from anabranch.launch.ssh import controller
     from anabranch.launch.ssh.display.screen import Screen
     from anabranch.launch.ssh.launch_folder import LaunchPlan
-    from anabranch.launch.ssh.machines.machine import LOCAL
+    from anabranch.launch.ssh.machines.address import LOCAL
     from anabranch.launch.ssh.plan import planning, variables
-    from anabranch.launch.ssh.plan.packages import Wishes
+    from anabranch.launch.ssh.plan.packages import PackageOptions
 
     words = [name if value is True else f"{name}={value}" for name, value in passed.items() if value]
     plan = LaunchPlan(command=command, options=[*words, *(f"--ignore={name}" for name in ignore)], again=again)
@@ -175,17 +175,17 @@ def launch(
         plan.url = _checked_url(where, plan.wait_s, several=len(plan.machines) > 1 or plan.per_gpu)
     _hide_outages()
     screen = Screen()
-    wishes = Wishes(options.packages, options.extra, options.dependency_group)
-    record = planning.begin(
+    package_options = PackageOptions(options.packages, options.extra, options.dependency_group)
+    launch_folder = planning.begin(
         Path.cwd(),
         plan,
-        screen.say,
+        screen.notify,
         sent=options.send,
-        wishes=wishes,
+        package_options=package_options,
         ignored=ignore,
         sends_logins=options.send_logins,
     )
-    return asyncio.run(controller.run(record, screen))
+    return asyncio.run(controller.run(launch_folder, screen))
 
 
 def _hide_outages() -> None:
@@ -249,35 +249,39 @@ def attach(
     if add:
         planning.machines_in([add])
     chosen = (one for one in LaunchFolder.all_in(Path.cwd()) if number is None or one.path.name == str(number))
-    record = next((one for one in chosen if one.is_active(one.plan())), None)
-    if record is None:
+    launch_folder = next((one for one in chosen if one.is_active(one.plan())), None)
+    if launch_folder is None:
         which = "no launch" if number is None else f"no launch {number}"
         raise UsageError(
             f"{Path.cwd()} has {which} that is running or has files to fetch: start one with `launch --on`"
         )
-    if record.plan().release != release.digest() and record.archive.exists():
+    if launch_folder.plan().release != release.digest() and launch_folder.archive.exists():
         options = ["--stop"] if stop else [f"--add={add}"]
-        release.hand_over(record.archive, ["attach", record.path.name, *options])
+        release.hand_over(launch_folder.archive, ["attach", launch_folder.path.name, *options])
     if stop:
         request = controller.STOP
     else:
         request = add and f"{controller.ADD} {add}"
-    if record.lock():
+    if launch_folder.lock():
         _hide_outages()
-        raise typer.Exit(asyncio.run(controller.run(record, Screen(), attaches=True, request=request)))
+        raise typer.Exit(asyncio.run(controller.run(launch_folder, Screen(), attaches=True, request=request)))
     if not request:
-        raise UsageError(f"another terminal shows {record}. `anabranch attach --add` and --stop work from here too")
-    _ask(record, request)
-    while stop and record.has_launcher():
+        raise UsageError(
+            f"another terminal shows {launch_folder}. `anabranch attach --add` and --stop work from here too"
+        )
+    _ask(launch_folder, request)
+    while stop and launch_folder.has_launcher():
         time.sleep(0.1)
-    typer.echo(f"the launcher of {record} has ended" if stop else f"the launcher of {record} now checks {add}")
+    typer.echo(
+        f"the launcher of {launch_folder} has ended" if stop else f"the launcher of {launch_folder} now checks {add}"
+    )
 
 
-def _ask(record: LaunchFolder, request: str) -> None:
-    file = record.ask(request)
+def _ask(launch_folder: LaunchFolder, request: str) -> None:
+    file = launch_folder.ask(request)
     give_up_at = time.monotonic() + ANSWER_S
     while file.exists():
         if time.monotonic() > give_up_at:
             file.unlink(missing_ok=True)
-            raise UsageError(f"the launcher of {record} does not answer: look at its terminal")
+            raise UsageError(f"the launcher of {launch_folder} does not answer: look at its terminal")
         time.sleep(0.05)

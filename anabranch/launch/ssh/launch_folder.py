@@ -27,11 +27,13 @@ from anabranch.launch.ssh.plan.project import OURS, Project
 
 M = TypeVar("M", bound=BaseModel)
 #: A launch is `collecting` from its first finished worker until the files are here.
-Stage = Literal["starting", "training", "collecting", "finished"]
+LaunchStage = Literal["starting", "training", "collecting", "finished"]
 DEFAULT_REMOTE_DIR = "~/.anabranch"
 
 
 class LaunchPlan(BaseModel):
+    """What the user has asked for, and how far the launch has come. It is stored, so its fields keep their names."""
+
     format: Literal[1, 2] = 2
     command: list[str]
     options: list[str] = []  # of each worker's `anabranch launch`
@@ -64,10 +66,12 @@ class LaunchPlan(BaseModel):
     workers: dict[str, dict[str, str | None]] = {}
     sends_outputs: bool = False  # The script has read a placeholder.
     began_ns: int = 0  # by the clock of the project's file system
-    state: Stage = "starting"
+    state: LaunchStage = "starting"
 
 
 class LaunchFolder:
+    """Reads and writes the files of one launch."""
+
     def __init__(self, path: Path) -> None:
         self.path = path
         self.root = path.parents[1]
@@ -81,21 +85,23 @@ class LaunchFolder:
     @classmethod
     def all_in(cls, root: Path) -> list[LaunchFolder]:
         """Return the project's launches, newest first."""
-        folders = (one.parent for one in (root / OURS).glob("*/launch.json") if one.parent.name.isdecimal())
-        return [cls(folder) for folder in sorted(folders, key=lambda one: -int(one.name))]
+        folders = [file.parent for file in (root / OURS).glob("*/launch.json") if file.parent.name.isdecimal()]
+        folders.sort(key=lambda folder: int(folder.name), reverse=True)
+        return [cls(folder) for folder in folders]
 
     @classmethod
     def create(cls, root: Path) -> LaunchFolder:
+        """Make the folder of the project's next launch, and lock it."""
         ours = RunDirectory(root / OURS)
         ours.write(".gitignore", "*")
-        number = max((int(one.name) for one in ours.path.iterdir() if one.name.isdecimal()), default=0)
-        record = cls(ours.path / str(number + 1))
-        record.path.mkdir()
-        record.lock()
-        return record
+        number = max((int(entry.name) for entry in ours.path.iterdir() if entry.name.isdecimal()), default=0)
+        launch_folder = cls(ours.path / str(number + 1))
+        launch_folder.path.mkdir()
+        launch_folder.lock()
+        return launch_folder
 
     def lock(self) -> bool:
-        """Return False if a launcher is running."""
+        """Become this launch's launcher. Return False if another one is running."""
         descriptor = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT, 0o600)
         if locks.take_if_there(descriptor, self.path):
             self._lock = descriptor
@@ -109,6 +115,7 @@ class LaunchFolder:
             self._lock = None
 
     def has_launcher(self) -> bool:
+        """Whether another process holds the lock."""
         try:
             return not self.lock()
         finally:
@@ -137,6 +144,7 @@ class LaunchFolder:
             ) from None
 
     def store(self, content: LaunchPlan | Project) -> None:
+        """Write the plan or the list of the project's files, atomically."""
         if isinstance(content, LaunchPlan):
             name = "launch.json"
         else:
@@ -144,6 +152,7 @@ class LaunchFolder:
         RunDirectory(self.path).write(name, json.dumps(content.model_dump(), default=sorted))
 
     def log(self, name: str) -> Path:
+        """Return the path of a worker's or the host's log."""
         (self.path / "logs").mkdir(exist_ok=True)
         return self.path / "logs" / f"{name}.log"
 
@@ -155,11 +164,13 @@ class LaunchFolder:
         return requests.path / name
 
     def requests(self) -> Iterator[str]:
+        """Yield the waiting requests. Each is deleted once the caller asks for the next."""
         for file in sorted((self.path / "requests").glob("*.txt")):
             with suppress(FileNotFoundError):
                 yield file.read_text().strip()
                 file.unlink()
 
     def remove(self, *folders: str) -> None:
+        """Delete some of the launch's subfolders."""
         for folder in folders:
             shutil.rmtree(self.path / folder, ignore_errors=True)

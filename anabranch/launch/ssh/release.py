@@ -14,12 +14,17 @@ from typing import NoReturn
 
 from packaging.requirements import Requirement
 
-_LAUNCHERS = ("pathspec", "uv")  # Only the launching machine needs them.
+_LAUNCHER_ONLY = ("pathspec", "uv")  # Only the launching machine needs them.
 
 
 def requirements() -> list[str]:
+    """Return the packages that Anabranch needs on a machine."""
     listed = map(Requirement, metadata.requires("anabranch") or ())
-    return [str(one) for one in listed if "extra" not in str(one.marker) and one.name not in _LAUNCHERS]
+    return [
+        str(requirement)
+        for requirement in listed
+        if "extra" not in str(requirement.marker) and requirement.name not in _LAUNCHER_ONLY
+    ]
 
 
 def _files() -> Iterator[tuple[str, bytes]]:
@@ -31,6 +36,7 @@ def _files() -> Iterator[tuple[str, bytes]]:
 
 
 def digest() -> str:
+    """Identify this release by the content of its files, which also tells two checkouts apart."""
     hashed = hashlib.sha256()
     for name, data in _files():
         hashed.update(b"%s %d %s" % (name.encode(), len(data), data))

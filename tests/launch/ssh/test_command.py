@@ -31,7 +31,7 @@ from tests.support.local_environments import environment
     ],
 )
 def test_a_tools_own_words_end_at_the_program(typed, tool, program):
-    assert runners.split(shlex.split(typed)) == runners.Run(tool.split(), program.split())
+    assert runners.split(shlex.split(typed)) == runners.ToolRun(tool.split(), program.split())
 
 
 @pytest.mark.parametrize("typed", ["python run", "uv sync", "uv run", "conda activate run"])

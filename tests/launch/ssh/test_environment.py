@@ -17,8 +17,9 @@ from uv import find_uv_bin
 from anabranch.errors import MachineFailed
 from anabranch.launch.ssh import release
 from anabranch.launch.ssh.machines import login, probe
+from anabranch.launch.ssh.machines.address import LOCAL
 from anabranch.launch.ssh.machines.environment import Installer
-from anabranch.launch.ssh.machines.machine import LOCAL, Machine
+from anabranch.launch.ssh.machines.shell import MachineShell
 from anabranch.launch.ssh.plan import packages
 from anabranch.launch.ssh.remote import overlay, pip_settings
 from tests.support.local_environments import environment
@@ -72,13 +73,15 @@ class Installed:
         self.said = []
         self.folder = shared / "a 'folder'"
         here = here.model_copy(update={"version": sys.version_info[:2]})
-        self._packages = packages.choose(root, here, packages.Wishes(**wishes), self.said.append, installs=not python)
+        self._packages = packages.choose(
+            root, here, packages.PackageOptions(**wishes), self.said.append, installs=not python
+        )
         self._packages.own = ["helper>=2"]
         self._root = root
         asyncio.run(self._install(shared, python))
 
     async def _install(self, shared, python):
-        machine = Machine(LOCAL, self._root / "socket")
+        machine = MachineShell(LOCAL, self._root / "socket")
         async with machine.connected(probe.script(str(self.folder))) as output:
             found = replace(probe.read(output), driver="", gpus=[])
             installer = Installer(
@@ -247,5 +250,5 @@ def test_a_conda_environment_is_activated(tmp_path, monkeypatch, name, prefix):
 @pytest.mark.parametrize("status", [0, 1, 142])
 async def test_a_gateway_that_refuses_commands_is_quoted(tmp_path, status):
     with pytest.raises(MachineFailed, match='answers "only terminals"'):
-        async with Machine(LOCAL, tmp_path / "socket").connected(f"echo only; echo terminals; exit {status}"):
+        async with MachineShell(LOCAL, tmp_path / "socket").connected(f"echo only; echo terminals; exit {status}"):
             pass

@@ -25,9 +25,9 @@ GPUS = """\
 """
 
 
-def site_with(visible="all", chosen=None, name="m"):
+def machine_with(visible="all", chosen=None, name="m"):
     found = probe.read(SAID.format(visible, GPUS), chosen)
-    return SimpleNamespace(name=name, survey=found, say=lambda _: None, activity=MachineActivity())
+    return SimpleNamespace(name=name, facts=found, notify=lambda _: None, activity=MachineActivity())
 
 
 @pytest.mark.parametrize(
@@ -45,9 +45,9 @@ def site_with(visible="all", chosen=None, name="m"):
     ],
 )
 def test_each_assigned_and_free_gpu_gets_a_worker(visible, chosen, options, workers):
-    seats = layout.choose(LaunchPlan(**{"command": ["python"]} | options), site_with(visible, chosen))
-    assert {seat.name: seat.gpus for seat in seats} == workers
-    assert [seat.is_tentative for seat in seats] == [len(seats) > 1] * len(seats)
+    slots = layout.choose(LaunchPlan(**{"command": ["python"]} | options), machine_with(visible, chosen))
+    assert {slot.name: slot.gpus for slot in slots} == workers
+    assert [slot.is_tentative for slot in slots] == [len(slots) > 1] * len(slots)
 
 
 @pytest.mark.parametrize(("visible", "gpus"), [("", GPUS), ("-1", GPUS), ("0", "@gpu NVIDIA-SMI has failed\n")])
@@ -58,7 +58,7 @@ def test_hidden_gpus_do_not_count(visible, gpus):
 @pytest.mark.parametrize(
     ("states", "work", "retries"),
     [
-        (["failed", "cramped"], {"a": 0}, True),
+        (["failed", "needs_all_gpus"], {"a": 0}, True),
         (["failed", "running"], {}, False),
         (["failed", "failed"], {"a": 9}, False),
     ],
@@ -107,14 +107,14 @@ def test_a_machine_that_installs_is_shown_while_another_trains(monkeypatch, caps
     monkeypatch.setattr(
         screen, "plain_console", lambda **_: Console(stderr=True, force_terminal=is_terminal, width=100)
     )
-    sites = [site_with(name=name) for name in ("fast", "slow", "gone")]
-    workers = [SimpleNamespace(name="fast", site=sites[0], state="running")]
-    board = machine_states.Board()
+    machines = [machine_with(name=name) for name in ("fast", "slow", "gone")]
+    workers = [SimpleNamespace(name="fast", machine=machines[0], state="running")]
+    board = machine_states.MachineStates()
     board.set_idle("gone", "failed", "it is unreachable")
     shown = screen.Screen()
-    with sites[1].activity.doing("installing", "the packages of [bold]uv.lock"):
-        sites[1].activity.note("Downloading torch\x07")
-        states = board.describe(sites, workers, {"fast"})
+    with machines[1].activity.doing("installing", "the packages of [bold]uv.lock"):
+        machines[1].activity.note("Downloading torch\x07")
+        states = board.describe(machines, workers, {"fast"})
         shown.machines(states)
     shown.end_progress()
     assert [one.state for one in states] == ["training", "installing", "failed"]

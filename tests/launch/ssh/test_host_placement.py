@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from anabranch.launch.ssh.host.hosting import lost_work
+from anabranch.launch.ssh.host.host_backup import lost_work
 from anabranch.launch.ssh.host.placement import Candidate, Link, decide
 from anabranch.launch.ssh.remote import host_files
 

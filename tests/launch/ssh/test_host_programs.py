@@ -13,15 +13,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from anabranch.launch.ssh.host import host_copy, routes
-from anabranch.launch.ssh.machines.machine import started, write
+from anabranch.launch.ssh.host import host_copy
+from anabranch.launch.ssh.machines.subprocesses import read_report, started, write
 from anabranch.launch.ssh.remote import filler
 from anabranch.launch.ssh.remote.host_files import PIECE_BYTES
 
 pytestmark = pytest.mark.usefixtures("processes")
 
-SITE = SimpleNamespace(
-    machine=SimpleNamespace(start=lambda script: started("sh", "-c", script)),
+MACHINE = SimpleNamespace(
+    shell=SimpleNamespace(start=lambda script: started("sh", "-c", script)),
     installation=SimpleNamespace(command=lambda module: f"exec {shlex.quote(sys.executable)} -m {module}"),
 )
 
@@ -46,12 +46,12 @@ async def test_a_copy_is_replaced_only_by_a_whole_one_even_if_the_host_prunes_me
     copy = host_copy.HostCopy(here)
     assert not copy.restore(here / "run")
     first = checkpoint(run, 1)
-    await copy.update(SITE, str(run), lambda: True)
+    await copy.update(MACHINE, str(run), lambda: True)
     expected = contents(run)
     shutil.rmtree(first)
     second = checkpoint(run, 2)
     answers = iter([True, True, False])
-    await copy.update(SITE, str(run), lambda: next(answers))
+    await copy.update(MACHINE, str(run), lambda: next(answers))
     assert contents(here / "copy") == expected
 
     def prune():
@@ -59,7 +59,7 @@ async def test_a_copy_is_replaced_only_by_a_whole_one_even_if_the_host_prunes_me
         return True
 
     expected = contents(run)
-    await copy.update(SITE, str(run), prune)
+    await copy.update(MACHINE, str(run), prune)
     assert copy.restore(here / "run")
     assert contents(here / "run") == expected
     assert len(list(here.glob("copy-*"))) == 1
@@ -69,14 +69,14 @@ async def test_a_copy_leaves_room_on_the_disk(tmp_path, monkeypatch):
     checkpoint(tmp_path / "run", 1)
     monkeypatch.setattr(host_copy, "SPARE_BYTES", 1e18)
     with pytest.raises(OSError, match="this disk has"):
-        await host_copy.HostCopy(tmp_path).update(SITE, str(tmp_path / "run"), lambda: True)
+        await host_copy.HostCopy(tmp_path).update(MACHINE, str(tmp_path / "run"), lambda: True)
     assert not list(tmp_path.glob("copy*"))
 
 
 async def test_the_listener_sends_filler_only_for_its_token_and_ends_with_its_input():
-    async with SITE.machine.start(SITE.installation.command(filler.__name__)) as process:
+    async with MACHINE.shell.start(MACHINE.installation.command(filler.__name__)) as process:
         write(process, json.dumps({"token": "right"}).encode() + b"\n")
-        port = (await routes.read_news(process, "port"))["port"]
+        port = (await read_report(process, "port"))["port"]
         for token in ("wrong", "right"):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             with closing(writer):

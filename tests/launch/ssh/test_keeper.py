@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from anabranch.launch.ssh.machines.machine import started
-from anabranch.launch.ssh.machines.remote_process import RemoteProcess, Start
+from anabranch.launch.ssh.machines.remote_process import RemoteProcess, StartRequest
+from anabranch.launch.ssh.machines.subprocesses import started
 from anabranch.launch.ssh.remote import log_only
 
 pytestmark = pytest.mark.usefixtures("processes")
@@ -27,15 +27,15 @@ WORKER = "from anabranch.launch.hook import marks; marks.add_note('.', 'größe\
 async def run(folder, code, variables):
     """Return the program's exit, and the lines that the launcher would show."""
     launch = SimpleNamespace(
-        record=SimpleNamespace(log=lambda _: folder / "log"), plan=SimpleNamespace(id="1"), secrets=lambda: "secret"
+        folder=SimpleNamespace(log=lambda _: folder / "log"), plan=SimpleNamespace(id="1"), secrets=lambda: "secret"
     )
-    site = SimpleNamespace(
-        machine=SimpleNamespace(start=lambda script: started("sh", "-c", script)),
+    machine = SimpleNamespace(
+        shell=SimpleNamespace(start=lambda script: started("sh", "-c", script)),
         installation=SimpleNamespace(command=lambda module: f"exec {PYTHON} -m {module}"),
     )
     shown = []
-    start = Start(f"{PYTHON} -c {shlex.quote(code)}", variables, is_detached=False, stop_s=1.0)
-    return await RemoteProcess(launch, site, "name", shown.append).run(str(folder / "there"), start), shown
+    start = StartRequest(f"{PYTHON} -c {shlex.quote(code)}", variables, is_detached=False, stop_s=1.0)
+    return await RemoteProcess(launch, machine, "name", shown.append).run(str(folder / "there"), start), shown
 
 
 async def test_the_host_decides_what_is_shown_and_both_logs_keep_everything(tmp_path):

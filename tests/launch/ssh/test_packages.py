@@ -6,7 +6,7 @@ import pytest
 
 from anabranch.errors import UsageError
 from anabranch.launch.ssh.plan import packages
-from anabranch.launch.ssh.plan.packages import Wishes
+from anabranch.launch.ssh.plan.packages import PackageOptions
 from tests.support.local_environments import environment
 
 PINS = ["py-yaml==6.0", "torch==2.13.0"]
@@ -47,7 +47,9 @@ def chosen(tmp_path):
     def chosen(here=None, files=None, **wishes):
         for name, text in (files or {}).items():
             (tmp_path / name).write_bytes(text if isinstance(text, bytes) else text.encode())
-        return packages.choose(tmp_path, here or environment(), Wishes(**wishes), chosen.said.append, installs=True)
+        return packages.choose(
+            tmp_path, here or environment(), PackageOptions(**wishes), chosen.said.append, installs=True
+        )
 
     chosen.said = []
     return chosen
@@ -64,7 +66,7 @@ def test_without_a_list_the_machines_get_the_installed_versions(chosen, tmp_path
     found = chosen(environment(a=("1", git), mine=mine, mlx="1", mlxtend="2", nvidia_ml_py="3", nvidia_nccl_cu12="4"))
     assert wanted(found) == ["a @ git+https://example.org/a.git@abc", "mlxtend==2", "nvidia-ml-py==3", *PINS]
     assert (found.version, found.paths, found.is_exact) == ("3.12", ["src"], True)
-    assert not packages.choose(tmp_path, environment(), Wishes(), print, installs=False).is_exact
+    assert not packages.choose(tmp_path, environment(), PackageOptions(), print, installs=False).is_exact
     assert not [one for one in found.own if one.startswith(("uv>", "pytest", "torch"))]
 
 

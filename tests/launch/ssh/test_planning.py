@@ -16,7 +16,7 @@ from anabranch.launch.ssh import release
 from anabranch.launch.ssh.display.screen import LineSplitter
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.machines import probe
-from anabranch.launch.ssh.machines.machine import Address
+from anabranch.launch.ssh.machines.address import Address
 from anabranch.launch.ssh.plan import local_environment, planning, variables
 from tests.support.local_environments import environment
 

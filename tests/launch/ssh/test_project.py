@@ -123,7 +123,7 @@ def test_a_home_folder_is_no_project(root, monkeypatch):
 
 
 def test_the_snapshot_has_the_code_and_large_data_is_watched(root, tmp_path):
-    write(root, "large.bin", text="x" * (project.COPIED_FILE_BYTES + 1))
+    write(root, "large.bin", text="x" * (project.MAX_COPIED_FILE_BYTES + 1))
     found = project.choose(root, ["python"])
     found.take_snapshot(root, tmp_path / "snapshot")
     assert found.copied == USUAL
@@ -169,7 +169,7 @@ def test_outputs_outside_the_project_must_be_writable_but_need_not_exist(root):
     ],
 )
 def test_large_outputs_get_placeholders_unless_they_are_named_as_inputs(root, arguments, send, placeholders):
-    large = "x" * (project.COPIED_FILE_BYTES + 1)
+    large = "x" * (project.MAX_COPIED_FILE_BYTES + 1)
     write(root, "data/checkpoint-5/weights", "model.pt", "rows.bin", "edited.pt", text=large)
     returned.add(root, ["model.pt", "edited.pt", "train.py"])
     write(root, "edited.pt", text=f"{large}x")
@@ -249,7 +249,7 @@ def test_results_replace_no_changed_file_and_lose_none(root, tmp_path):
     (fetched / "out/last").symlink_to("model")
     write(tmp_path, "private")
     names += ["away", "away/private", "out/last"]
-    placed = results.place(names, fetched, root, found, began_ns, tmp_path / "replaced")
+    placed = results.move_into_project(names, fetched, root, found, began_ns, tmp_path / "replaced")
     assert (placed.held_back, placed.links) == (["a file/x", "changed.txt", "new.log"], ["away", "away/private"])
     assert placed.moved == ["history.log", "out/last", "out/model", "sent.txt"]
     assert {(root / name).read_text() for name in placed.moved} == {"result"}

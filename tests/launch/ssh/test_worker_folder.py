@@ -11,7 +11,7 @@ from anabranch.launch.ssh.outputs import returned
 from anabranch.launch.ssh.plan import project
 from anabranch.launch.ssh.remote import folder
 
-LARGE = 2 * project.COPIED_FILE_BYTES
+LARGE = 2 * project.MAX_COPIED_FILE_BYTES
 
 
 def write(root, *names, size=1):

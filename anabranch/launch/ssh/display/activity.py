@@ -13,12 +13,14 @@ from anabranch._util.values import size_text
 from anabranch.errors import MachineFailed
 from anabranch.queue.protocol.host import MachineStage
 
-MEASURE_S = 3.0
-NOTE_LENGTH = 60
+MEASURE_INTERVAL_S = 3.0
+MAX_NOTE_LENGTH = 60
 
 
 @dataclass
 class MachineTask:
+    """One thing that the launcher does with a machine, such as an installation."""
+
     stage: MachineStage
     subject: str
     note: str = ""  # the latest sign of progress
@@ -32,6 +34,8 @@ class MachineTask:
 
 
 class MachineActivity:
+    """The tasks of one machine. They may overlap, and the latest is the one that is shown."""
+
     def __init__(self, hide_secrets: Callable[[str], str] = str) -> None:
         self._hide_secrets = hide_secrets
         self._tasks: list[MachineTask] = []
@@ -44,6 +48,7 @@ class MachineActivity:
 
     @contextmanager
     def doing(self, stage: MachineStage, subject: str = "") -> Iterator[MachineTask]:
+        """Show a task during the block."""
         task = MachineTask(stage, subject)
         self._tasks.append(task)
         try:
@@ -55,17 +60,17 @@ class MachineActivity:
         """Show a line of an installer's output beside the current task."""
         if self.current is not None and line.strip():
             text = " ".join(self._hide_secrets(line).split())
-            self.current.note = "".join(filter(str.isprintable, text))[:NOTE_LENGTH]
+            self.current.note = "".join(filter(str.isprintable, text))[:MAX_NOTE_LENGTH]
 
     @asynccontextmanager
     async def transferring(
         self, stage: MachineStage, subject: str, size: int, arrived_bytes: Callable[[], Awaitable[int]]
     ) -> AsyncIterator[None]:
-        """`arrived_bytes` is called only if the transfer lasts."""
+        """Show a transfer of `size` bytes during the block. `arrived_bytes` is called only if the transfer lasts."""
 
         async def measure() -> None:
             while True:
-                await asyncio.sleep(MEASURE_S)
+                await asyncio.sleep(MEASURE_INTERVAL_S)
                 with suppress(MachineFailed, OSError, ValueError):
                     arrived = min(size, max(0, await arrived_bytes()))
                     task.note = f"{size_text(arrived)} of {size_text(size)}"

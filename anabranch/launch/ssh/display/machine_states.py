@@ -5,57 +5,60 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Iterable
 
-from anabranch.launch.ssh.machines.machine_setup import MachineSetup
-from anabranch.launch.ssh.plan.project import counted
-from anabranch.launch.ssh.workers.worker import RemoteWorker
+from anabranch.launch.ssh.machines.machine import Machine
+from anabranch.launch.ssh.phrases import counted
+from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState
 from anabranch.queue.protocol.host import MachineStage, MachineState
 
 
-class Board:
+class MachineStates:
+    """Describes each machine by its current task, or else by its workers, and remembers since when that holds."""
+
     def __init__(self) -> None:
         self._idle: dict[str, tuple[MachineStage, str]] = {}  # the machines without workers, with the reason
         self._since: dict[str, tuple[MachineStage, float]] = {}
 
     def set_idle(self, machine: str, stage: MachineStage, reason: str) -> None:
+        """Record why a machine has no workers."""
         self._idle[machine] = (stage, reason)
 
     def describe(
-        self, sites: Iterable[MachineSetup], workers: Collection[RemoteWorker], joined: Collection[str]
+        self, machines: Iterable[Machine], workers: Collection[RemoteWorker], joined: Collection[str]
     ) -> list[MachineState]:
-        """`joined` names the workers that are in the run."""
+        """Return the state of each machine. `joined` names the workers that are in the run."""
         now = time.monotonic()
         states = []
-        for site in sites:
-            own = [worker for worker in workers if worker.site is site]
-            task = site.activity.current
+        for machine in machines:
+            its_workers = [worker for worker in workers if worker.machine is machine]
+            task = machine.activity.current
             if task is not None:
                 stage = task.stage
                 detail = task.detail
-            elif own:
-                stage, detail = _of_workers(own, joined)
+            elif its_workers:
+                stage, detail = _of_workers(its_workers, joined)
             else:
-                stage, detail = self._idle.get(site.name, ("checking", "its links"))
-            if site.name not in self._since or self._since[site.name][0] != stage:
-                self._since[site.name] = (stage, now)
-            seconds = now - self._since[site.name][1]
-            states.append(MachineState(name=site.name, state=stage, detail=detail, seconds=seconds))
+                stage, detail = self._idle.get(machine.name, ("checking", "its links"))
+            if machine.name not in self._since or self._since[machine.name][0] != stage:
+                self._since[machine.name] = (stage, now)
+            seconds = now - self._since[machine.name][1]
+            states.append(MachineState(name=machine.name, state=stage, detail=detail, seconds=seconds))
         return states
 
 
 def _of_workers(workers: list[RemoteWorker], joined: Collection[str]) -> tuple[MachineStage, str]:
     states = {worker.state for worker in workers}
-    training = [worker for worker in workers if worker.state == "running" and worker.name in joined]
+    training = [worker for worker in workers if worker.state == WorkerState.RUNNING and worker.name in joined]
     if training and len(workers) > 1:
         return "training", f"on {len(training)} of {counted(len(workers), 'GPU')}"
     if training:
         return "training", ""
-    if states & {"running", "preparing"}:
+    if states & {WorkerState.RUNNING, WorkerState.PREPARING}:
         return "starting", "the script"
-    if states & {"finished", "helper"}:
+    if states & {WorkerState.FINISHED, WorkerState.NOT_THE_WRITER}:
         return "finished", ""
-    if "unused" in states:
-        return "unused", workers[0].site.gpu_problem or ""
-    if "stopped" in states:
+    if WorkerState.UNUSED in states:
+        return "unused", workers[0].machine.gpu_problem or ""
+    if WorkerState.STOPPED in states:
         return "unused", "its worker was stopped"
     first = workers[0]
     return "failed", first.problem or f"the script has ended with exit status {first.status}"

@@ -16,13 +16,14 @@ from rich.table import Table
 from rich.text import Text
 
 from anabranch._util.values import duration_text
+from anabranch.launch.ssh.remote import foreign_output
 from anabranch.queue.client.url import without_passwords
 from anabranch.queue.protocol.host import MachineState
 from anabranch.terminal.console import plain_console
 from anabranch.terminal.wording import SUMMARY_EVERY_S, RecentLoss, progress_line
 
-MOST_ROWS = 12
-_MOVES = re.compile(r"\x1b\[\d*[A-K]|\x1b\[\?25[hl]")
+MAX_ROWS = 12
+_CURSOR_MOVES = re.compile(r"\x1b\[\d*[A-K]|\x1b\[\?25[hl]")
 
 
 class LineSplitter:
@@ -32,36 +33,42 @@ class LineSplitter:
         self._rest = b""
 
     def take(self, data: bytes) -> list[str]:
-        *whole, rest = (self._rest + data).split(b"\n")
-        self._rest = rest[max(0, rest.rfind(b"\r", 0, -1)) :]
-        return [line for line in map(_visible, whole) if line is not None]
+        """Return the lines that this piece of output completes."""
+        *complete, rest = (self._rest + data).split(b"\n")
+        # A progress bar redraws its line forever, so only its last version is kept.
+        last_redraw = max(0, rest.rfind(b"\r", 0, -1))
+        self._rest = rest[last_redraw:]
+        return [line for line in map(_visible, complete) if line is not None]
 
 
 def _visible(data: bytes) -> str | None:
+    """Return what a terminal would still show of a line, or None if that is blank."""
     written = data.decode(errors="replace").removesuffix("\r")
-    line = _MOVES.sub("", written.rpartition("\r")[2])
-    if line == written:
-        return line if line.strip() else None
-    if "\r" in written and (after_a_bar := re.search(r"\d%\|.*?\|[^]]*\](.*)|\[.*(?:it/s|s/it)[^]]*\](.*)", line)):
-        line = after_a_bar[1] or after_a_bar[2] or ""
+    line = _CURSOR_MOVES.sub("", written.rpartition("\r")[2])
+    if "\r" in written:
+        line = foreign_output.after_progress_bar(line)
     return line if line.strip() else None
 
 
 class Screen:
+    """Redraws the machines and the progress bar in a terminal. Any other output gets a summary at intervals."""
+
     def __init__(self) -> None:
         self._console = plain_console(stderr=True, highlight=False, soft_wrap=True)
         self._live = Live(console=self._console, transient=True, redirect_stdout=False, auto_refresh=False)
         self._loss = RecentLoss()
-        self._line = ""  # about the job, while it trains
-        self._share = 0.0
+        self._progress_line = ""  # about the job, while it trains
+        self._progress = 0.0
         self._machines: list[MachineState] = []
         self._shown_at = time.monotonic()
 
-    def say(self, text: str) -> None:
+    def notify(self, text: str) -> None:
+        """Show one of the launcher's own messages."""
         with suppress(OSError):  # A closed terminal must not keep the launcher from stopping its workers.
             self._console.print(Text.from_ansi(f"anabranch: {without_passwords(text)}"))
 
     def output(self, line: str) -> None:
+        """Show a line of the script."""
         with suppress(OSError):
             if self._console.is_terminal and sys.stdout.isatty():
                 self._console.print(Text.from_ansi(line))
@@ -70,17 +77,18 @@ class Screen:
                 sys.stdout.flush()
 
     def progress(self, status: dict[str, Any] | None) -> None:
-        """`status` is the run's, or None once the job no longer trains."""
+        """Update the progress bar. `status` is the run's, or None once the job no longer trains."""
         if status is None:
-            self._line = ""
+            self._progress_line = ""
             return
-        if not self._line:
+        if not self._progress_line:
             self._shown_at = -math.inf
-        self._line = progress_line(status, self._loss.take(status, time.monotonic()))
-        self._share = status.get("progress") or 0.0
+        self._progress_line = progress_line(status, self._loss.take(status, time.monotonic()))
+        self._progress = status.get("progress") or 0.0
         self._show()
 
     def machines(self, states: list[MachineState]) -> None:
+        """Update the table of machines."""
         self._machines = states
         self._show()
 
@@ -91,38 +99,41 @@ class Screen:
                 self._live.update(self._display(), refresh=True)
         elif time.monotonic() - self._shown_at >= SUMMARY_EVERY_S:
             self._shown_at = time.monotonic()
+            parts = [self._progress_line] if self._progress_line else []
             # A log needs only the machines that are on their way, since a message has said why any other is out.
-            coming = [one for one in self._machines if one.state not in ("training", "finished", "unused", "failed")]
-            parts = [self._line, *(f"{one.name}: {_described(one)}" for one in coming)]
-            if any(parts):
-                self.say("; ".join(filter(None, parts)))
+            for machine in self._machines:
+                if machine.state not in ("training", "finished", "unused", "failed"):
+                    parts.append(f"{machine.name}: {_describe(machine)}")
+            if parts:
+                self.notify("; ".join(parts))
 
     def _display(self) -> RenderableType:
         rows = Table.grid(padding=(0, 2))
         rows.add_column(no_wrap=True, style="bold")
         rows.add_column()
         machines = self._machines
-        if len(machines) > MOST_ROWS:
-            machines = sorted(machines, key=lambda one: one.state == "training")
-        width = max(20, self._console.width - 2 - max((len(one.name) for one in machines), default=0))
-        for machine in machines[:MOST_ROWS]:
-            text = Text(without_passwords(_described(machine)))
+        if len(machines) > MAX_ROWS:
+            machines = sorted(machines, key=lambda machine: machine.state == "training")
+        width = max(20, self._console.width - 2 - max((len(machine.name) for machine in machines), default=0))
+        for machine in machines[:MAX_ROWS]:
+            text = Text(without_passwords(_describe(machine)))
             text.truncate(width, overflow="ellipsis")
             rows.add_row(Text(machine.name), text)
-        if len(machines) > MOST_ROWS:
-            rows.add_row("", f"and {len(machines) - MOST_ROWS} more")
-        if not self._line:
+        if len(machines) > MAX_ROWS:
+            rows.add_row("", f"and {len(machines) - MAX_ROWS} more")
+        if not self._progress_line:
             return rows
         bar = Table.grid(padding=(0, 1))
-        bar.add_row(ProgressBar(1.0, self._share, width=20), Text(self._line))
+        bar.add_row(ProgressBar(1.0, self._progress, width=20), Text(self._progress_line))
         return Group(rows, bar)
 
     def end_progress(self) -> None:
+        """Remove the table and the progress bar."""
         with suppress(OSError):
             self._live.stop()
 
 
-def _described(machine: MachineState) -> str:
+def _describe(machine: MachineState) -> str:
     if machine.state in ("unused", "failed"):
         return f"{machine.state}: {machine.detail}"
     text = f"{machine.state} {machine.detail}".rstrip()

@@ -24,16 +24,16 @@ log = logging.getLogger("anabranch.launch")
 ANNOUNCE_S = 1.0
 URL_FILE = "host-url"
 
-_LOOK_S = 0.2  # for a host that is starting
+_POLL_INTERVAL_S = 0.2  # for a host that is starting
 
 
 async def announce(
-    record: LaunchFolder,
+    launch_folder: LaunchFolder,
     current_url: Callable[[], Awaitable[RunUrl | None]],
     machines: Callable[[], list[MachineState]],
 ) -> None:
-    """Run until cancelled. The host may be absent, fail or change at any time."""
-    is_own_host = not record.plan().url
+    """Announce the machines until cancelled. The host may be absent, fail or change at any time."""
+    is_own_host = not launch_folder.plan().url
     token = secrets.token_hex(8)
 
     async def find_url() -> RunUrl | None:
@@ -44,28 +44,28 @@ async def announce(
     def describe() -> Announcement:
         states = machines()[:MACHINES_ANNOUNCED]
         if is_own_host:
-            return Announcement(machines=states, launch_folder=str(record))
+            return Announcement(machines=states, launch_folder=str(launch_folder))
         # A detail may name files and packages.
-        return Announcement(machines=[one.model_copy(update={"detail": ""}) for one in states])
+        return Announcement(machines=[state.model_copy(update={"detail": ""}) for state in states])
 
     try:
         while True:
             url = await find_url()
-            _store(record, url)
+            _store_url(launch_folder, url)
             if url is None:
-                await asyncio.sleep(_LOOK_S)
+                await asyncio.sleep(_POLL_INTERVAL_S)
             else:
                 await _announce_to(url, token, find_url, describe)
     finally:
-        _store(record, None)
+        _store_url(launch_folder, None)
 
 
-def _store(record: LaunchFolder, url: RunUrl | None) -> None:
+def _store_url(launch_folder: LaunchFolder, url: RunUrl | None) -> None:
     try:
         if url is None:
-            (record.path / URL_FILE).unlink(missing_ok=True)
+            (launch_folder.path / URL_FILE).unlink(missing_ok=True)
         else:
-            RunDirectory(record.path).write(URL_FILE, str(url))
+            RunDirectory(launch_folder.path).write(URL_FILE, str(url))
     except (AnabranchError, OSError) as error:  # A full disk must not end the launch.
         log.debug("other commands cannot find the host: %s", error)
 
@@ -86,18 +86,18 @@ async def _announce_to(
         name = url.invitation.name
     async with aclosing(connect(url, name="anabranch-launch", retries=0)) as redis:
         announcer = Announcer(redis, Keys(url.run), f"{name}:{token}")
-        is_heard = False
+        is_delivered = False
         try:
             while await find_url() == url:
                 try:
                     async with asyncio.timeout(REPLY_S):
                         await announcer.send(describe())
-                    is_heard = True
+                    is_delivered = True
                 except (AnabranchError, *STALL) as error:
                     log.debug("the host does not know of the machines: %s", error)
-                    is_heard = False
+                    is_delivered = False
                 await asyncio.sleep(ANNOUNCE_S)
         except asyncio.CancelledError:
-            if is_heard:
+            if is_delivered:
                 await announcer.withdraw()
             raise

@@ -7,33 +7,37 @@ import shlex
 from collections import deque
 from pathlib import PurePosixPath
 
+from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines.environment import OTHER_WAYS
-from anabranch.launch.ssh.machines.machine_setup import Launch, MachineSetup
+from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.remote_process import RECENT_LINES
-from anabranch.launch.ssh.plan.project import some
-from anabranch.launch.ssh.workers.worker import RemoteWorker
+from anabranch.launch.ssh.phrases import list_some
+from anabranch.launch.ssh.remote import foreign_output
+from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState
 
 TAIL_LINES = 10  # of a script that has failed without a traceback
-_TRACEBACK = "Traceback (most recent call last)"
 
 
-class Reporter:
-    def __init__(self, launch: Launch) -> None:
+class WorkerOutput:
+    """Decides which of the workers' lines the user sees. The logs have all of them."""
+
+    def __init__(self, launch: LaunchContext) -> None:
         self._launch = launch
         self._screen = launch.screen
         self._shown: RemoteWorker | None = None
         self._printed = deque[str](maxlen=5 * RECENT_LINES)
-        self._of_errors: set[str] = set()  # lines that another worker need not repeat
-        self._of_gpus: set[str] = set()  # the machines whose unusable GPU has been named
+        self._error_lines: set[str] = set()  # lines that another worker need not repeat
+        self._gpu_warnings: set[str] = set()  # the machines whose unusable GPU has been named
 
     def line(self, worker: RemoteWorker, line: str) -> None:
-        if self._shown is None or self._shown.state not in ("running", "finished"):
+        """Show a line if its worker is the chosen one. Another is chosen once that has dropped out."""
+        if self._shown is None or self._shown.state not in (WorkerState.RUNNING, WorkerState.FINISHED):
             if self._shown is not worker:
-                self._screen.say(
-                    f"showing the output of {worker.name}; {self._launch.record}/logs has every worker's"
+                self._screen.notify(
+                    f"showing the output of {worker.name}; {self._launch.folder}/logs has every worker's"
                 )
             self._shown = worker
-        if worker is self._shown and line not in self._of_errors:
+        if worker is self._shown and line not in self._error_lines:
             self._print(line)
 
     def _print(self, line: str) -> None:
@@ -41,27 +45,34 @@ class Reporter:
         self._screen.output(line)
 
     def ended(self, worker: RemoteWorker) -> None:
-        if worker.state == "lost":
-            self._screen.say(f"{worker.name} cannot be used: {worker.problem}")
-        elif worker.state == "unfinished":
-            self._screen.say(f"{worker.name}: the script has exited with status 0, but has not finished its last job")
-        elif worker.state == "cramped":
-            self._screen.say(
+        """Say why a worker has ended, unless it has finished or was stopped."""
+        if worker.state == WorkerState.LOST:
+            self._screen.notify(f"{worker.name} cannot be used: {worker.problem}")
+        elif worker.state == WorkerState.UNFINISHED:
+            self._screen.notify(
+                f"{worker.name}: the script has exited with status 0, but has not finished its last job"
+            )
+        elif worker.state == WorkerState.NEEDS_ALL_GPUS:
+            self._screen.notify(
                 f"{worker.name} has ended, because the script does not keep to the GPU that it was given"
             )
-        elif worker.state == "failed":
-            lines = worker.lines()
-            error = lines[next((at for at, line in enumerate(lines) if _TRACEBACK in line), -TAIL_LINES) :]
-            if not self._printed or _exception_in(error) not in self._printed:
-                for line in error:
-                    self._print(line)
-            is_first = not self._of_errors
-            self._of_errors = self._of_errors | {*error}
-            log = worker.program.log.relative_to(self._launch.record.root)
-            self._screen.say(f"{worker.name}: the script has failed with exit status {worker.status}; see {log}")
-            if is_first:
-                for hint in self._hints(worker, error):
-                    self._screen.say(hint)
+        elif worker.state == WorkerState.FAILED:
+            self._show_failure(worker)
+
+    def _show_failure(self, worker: RemoteWorker) -> None:
+        lines = worker.lines()
+        tracebacks = foreign_output.traceback_starts(lines)
+        error = lines[tracebacks[0] :] if tracebacks else lines[-TAIL_LINES:]
+        if foreign_output.exception_line(error) not in self._printed:
+            for line in error:
+                self._print(line)
+        is_first = not self._error_lines
+        self._error_lines.update(error)
+        log = worker.process.log.relative_to(self._launch.folder.root)
+        self._screen.notify(f"{worker.name}: the script has failed with exit status {worker.status}; see {log}")
+        if is_first:
+            for hint in self._hints(worker, error):
+                self._screen.notify(hint)
 
     def _hints(self, worker: RemoteWorker, error: list[str]) -> list[str]:
         """Name what the script has here but not on the machine, since any of it may explain the failure."""
@@ -75,20 +86,21 @@ class Reporter:
         if worker.has_trained:
             return hints
         if left_out and not name:
-            hints.append(f"if the script needs something that was not sent ({some(left_out)}), add --send PATH")
-        replaced = worker.site.installation.replaced
+            hints.append(f"if the script needs something that was not sent ({list_some(left_out)}), add --send PATH")
+        replaced = worker.machine.installation.replaced
         if replaced:
             hints.append(
-                f"the script got newer versions than {some(replaced)}, because Anabranch needs them. If it fails "
-                "for that reason, upgrade those packages and the ones that are built on them in your environment"
+                f"the script got newer versions than {list_some(replaced)}, because Anabranch needs them. If it "
+                "fails for that reason, upgrade those packages and the ones that are built on them in your "
+                "environment"
             )
         if plan.withheld_logins:
-            hints.append(f"if the script needs your login ({some(plan.withheld_logins)}), add --send-logins")
+            hints.append(f"if the script needs your login ({list_some(plan.withheld_logins)}), add --send-logins")
         if worker.has_placeholders:
             hints.append(f"if it needs the earlier output {project.placeholders[0]}, add --send for that folder")
-        missing = [*worker.site.installation.left_out, *plan.packages.local_only]
+        missing = [*worker.machine.installation.left_out, *plan.packages.local_only]
         if missing:
-            hints.append(f"{worker.site.name} lacks {some(missing)}. If the script needs that, {OTHER_WAYS}")
+            hints.append(f"{worker.machine.name} lacks {list_some(missing)}. If the script needs that, {OTHER_WAYS}")
         elif plan.packages.files and not plan.packages.follows_local:
             hints.append(
                 f"the machines have only the packages of {plan.packages.source}. If the script needs more, "
@@ -96,10 +108,11 @@ class Reporter:
             )
         return hints
 
-    def unusable_gpu(self, site: MachineSetup, *, trains: bool) -> None:
-        if site.name in self._of_gpus:
+    def unusable_gpu(self, machine: Machine, *, trains: bool) -> None:
+        """Say once for each machine that torch cannot use its GPU."""
+        if machine.name in self._gpu_warnings:
             return
-        self._of_gpus.add(site.name)
+        self._gpu_warnings.add(machine.name)
         if trains:
             outcome = "so it trains on its CPU"
         else:
@@ -107,32 +120,30 @@ class Reporter:
         remedy = "Install a build of torch that suits this driver and GPU, or update the driver"
         if "uv.lock" in self._launch.plan.packages.files:
             remedy += ". --extra chooses among the lock's builds, and with `--packages installed` uv chooses one"
-        site.say(f"{site.gpu_problem}, {outcome}. {remedy}")
+        machine.notify(f"{machine.gpu_problem}, {outcome}. {remedy}")
 
     def results_from(self, worker: RemoteWorker) -> None:
-        """Its last notes may concern its files."""
+        """Say what may be missing among the files of the worker whose results are taken."""
         if worker.restarts:
-            self._screen.say(
+            self._screen.notify(
                 f"{worker.name} was restarted, so it has no checkpoints of the time for which it was away"
             )
         if worker is not self._shown:
             notes = {f"anabranch: {note}": note for note in worker.notes}  # by the line that the script has printed
             for line in worker.lines()[-TAIL_LINES:]:
                 if line in notes:
-                    self._screen.say(f"{worker.name}: {notes[line]}")
+                    self._screen.notify(f"{worker.name}: {notes[line]}")
 
 
 def mentioned(paths: list[str], error: list[str]) -> str:
     """Return the path that an error names, or "". A library may give only its last part, as in "hydra/default"."""
-    exception = _exception_in(error)
-    whole = next((path for path in paths if path.rstrip("/") in exception), "")
-    if whole:
-        return whole
-    words = set(re.findall(r"[\w.-]+", " ".join(line for line in error if not line[:1].isspace())))
-    return next((path for path in paths if PurePosixPath(path).name in words), "")
-
-
-def _exception_in(lines: list[str]) -> str:
-    """Return the first line after the last traceback's frames, or else the last line."""
-    after = max((at for at, line in enumerate(lines) if _TRACEBACK in line), default=len(lines)) + 1
-    return next((line for line in lines[after:] if not line.startswith(" ")), lines[-1] if lines else "")
+    exception = foreign_output.exception_line(error)
+    for path in paths:
+        if path.rstrip("/") in exception:
+            return path
+    unindented = " ".join(line for line in error if not line[:1].isspace())
+    words = set(re.findall(r"[\w.-]+", unindented))
+    for path in paths:
+        if PurePosixPath(path).name in words:
+            return path
+    return ""

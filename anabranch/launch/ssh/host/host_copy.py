@@ -20,9 +20,8 @@ from pathlib import Path
 from anabranch._util.values import size_text
 from anabranch.checkpoints.location import MANIFEST
 from anabranch.errors import MachineFailed
-from anabranch.launch.ssh.host.routes import read_news
-from anabranch.launch.ssh.machines.machine import write
-from anabranch.launch.ssh.machines.machine_setup import MachineSetup
+from anabranch.launch.ssh.machines.machine import Machine
+from anabranch.launch.ssh.machines.subprocesses import read_report, write
 from anabranch.launch.ssh.remote import host_files
 
 SPARE_BYTES = 200e6  # of this machine's disk, which a copy leaves free
@@ -30,17 +29,19 @@ _COPY = "copy"
 
 
 class HostCopy:
+    """One launch's copy. `HostBackup` calls `update` repeatedly, and `restore` if the host must move."""
+
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._link = folder / _COPY
 
-    async def update(self, site: MachineSetup, run: str, is_wanted: Callable[[], bool]) -> None:
+    async def update(self, machine: Machine, run: str, is_wanted: Callable[[], bool]) -> None:
         """Copy what is needed of the run directory `run`. If this fails or is given up, the previous copy stays."""
         new = self._folder / f"{_COPY}-{secrets.token_hex(4)}"
         try:
-            async with site.machine.start(f"{site.installation.command(host_files.__name__)} send") as process:
+            async with machine.shell.start(f"{machine.installation.command(host_files.__name__)} send") as process:
                 write(process, json.dumps({"run": run}).encode() + b"\n")
-                files = (await read_news(process, "files"))["files"]
+                files = (await read_report(process, "files"))["files"]
                 if not any(name.endswith(MANIFEST) for name, _, _ in files):
                     return
                 self._check_room(files)
@@ -54,7 +55,7 @@ class HostCopy:
                         return
             self._publish(new)
         finally:
-            self._sweep()
+            self._delete_unused_copies()
 
     def restore(self, run: Path) -> bool:
         """Make the copy the run directory `run`, and return whether there is one. This can be repeated."""
@@ -65,11 +66,14 @@ class HostCopy:
         return True
 
     def remove(self) -> None:
+        """Delete the copy."""
         self._link.unlink(missing_ok=True)
-        self._sweep()
+        self._delete_unused_copies()
 
     def _has(self, name: str, size: int, time_ns: int) -> bool:
-        """The host never changes a file in place."""
+        """Whether the previous copy has this file. Its size and time tell, since the host never changes a file in
+        place.
+        """
         try:
             status = (self._link / name).stat()
         except FileNotFoundError:
@@ -87,7 +91,7 @@ class HostCopy:
         link.symlink_to(new.name)
         link.replace(self._link)
 
-    def _sweep(self) -> None:
+    def _delete_unused_copies(self) -> None:
         current = self._link.resolve().name
         for folder in self._folder.glob(f"{_COPY}-*"):
             if folder.name != current:
@@ -95,7 +99,7 @@ class HostCopy:
 
 
 def _within(folder: Path, name: str) -> Path:
-    """The name comes from another machine."""
+    """Return the path for a file, and create its folder. The name comes from another machine."""
     if os.path.isabs(name) or ".." in name.split("/"):
         raise MachineFailed(f"{name!r} is not a file of the host")
     (folder / name).parent.mkdir(parents=True, exist_ok=True)

@@ -16,10 +16,13 @@ _COPY = Path("host", "copy")  # of a remote host's latest checkpoint (`host_copy
 
 def newest_launch(project: Path) -> str:
     """Return the folder of the project's newest launch, or "". One whose launcher is running comes first."""
-    records = LaunchFolder.all_in(project)
-    if not records:
+    launches = LaunchFolder.all_in(project)
+    if not launches:
         return ""
-    return str(next((one for one in records if one.has_launcher()), records[0]))
+    for launch_folder in launches:
+        if launch_folder.has_launcher():
+            return str(launch_folder)
+    return str(launches[0])
 
 
 def host_of(folder: Path) -> str:
@@ -27,8 +30,8 @@ def host_of(folder: Path) -> str:
 
     Raises `UsageError` with the remedy if the host cannot be reached.
     """
-    record = LaunchFolder(folder.absolute())
-    has_launcher = record.has_launcher()
+    launch_folder = LaunchFolder(folder.absolute())
+    has_launcher = launch_folder.has_launcher()
     announced = None
     if has_launcher:  # A launcher that was killed has left its file behind.
         announced = _url_in(folder / URL_FILE)
@@ -38,8 +41,8 @@ def host_of(folder: Path) -> str:
         return str(folder / _RUN_DIRECTORY)
     if announced is not None:
         return str(announced)
-    plan = record.plan()
-    if plan.url and record.is_active(plan):
+    plan = launch_folder.plan()
+    if plan.url and launch_folder.is_active(plan):
         return plan.url
     if has_launcher:
         raise UsageError(f"the host of the launch {folder} is not running at the moment; try again shortly")

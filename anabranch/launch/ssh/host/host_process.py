@@ -7,8 +7,8 @@ import json
 import shlex
 import ssl
 import sys
-import time
 from contextlib import suppress
+from enum import Enum, auto
 from importlib import import_module
 from types import ModuleType
 from typing import Any
@@ -17,11 +17,19 @@ from anabranch._util.loops import end_tasks
 from anabranch.errors import AnabranchError, ConnectionLost, MachineFailed, ServerError
 from anabranch.host.run_setup.run_directory import LOOPBACK
 from anabranch.host.services import local_socket
+from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.host.routes import free_port
+from anabranch.launch.ssh.machines.address import LOCAL
 from anabranch.launch.ssh.machines.environment import Installation
-from anabranch.launch.ssh.machines.machine import DISK_FULL, LOCAL
-from anabranch.launch.ssh.machines.machine_setup import Launch, MachineSetup
-from anabranch.launch.ssh.machines.remote_process import HEALTHY_S, RESTARTS, SETTLE_S, Exit, RemoteProcess, Start
+from anabranch.launch.ssh.machines.machine import Machine
+from anabranch.launch.ssh.machines.remote_process import (
+    SETTLE_S,
+    FailureCounter,
+    ProcessExit,
+    RemoteProcess,
+    StartRequest,
+)
+from anabranch.launch.ssh.machines.shell import DISK_FULL
 from anabranch.launch.ssh.remote import log_only
 from anabranch.queue.client.url import RunUrl
 
@@ -30,74 +38,97 @@ SAVE_S = 600.0  # for a host that was asked to end, which first writes its check
 ANSWER_S = 10.0
 
 
-class HostProcess:
-    """`site` is None for the launching machine. With `may_run`, another launcher may have started the host."""
+class _Life(Enum):
+    """What the launcher knows about the host's process. NEW ──▶ MAY_BE_RUNNING ◀──▶ EXITED."""
 
-    def __init__(self, launch: Launch, site: MachineSetup | None, *, may_run: bool = False) -> None:
-        self._launch = launch
-        self.site = site or MachineSetup(launch, NAME, LOCAL)
-        self.is_remote = not self.site.machine.is_local
-        self.own: RunUrl | None = None  # as the host has written it
-        self.here: RunUrl | None = None  # for this machine, unless the host's forwards no ports
-        self.page_port = 0  # likewise
+    NEW = auto()  # The run directory has never had a host.
+    MAY_BE_RUNNING = auto()  # It was started, perhaps by another launcher, and its end is not known.
+    EXITED = auto()
+
+
+class HostProcess:
+    """`anabranch up` on one machine. A host that moves gets a new instance.
+
+    `OwnHosting` runs `run` in a task, and ends it with `stop`. Each attempt within `run` starts the host through a
+    keeper, or follows the one that may be running. It then reads the host's addresses from the run directory, and
+    forwards its ports. From then on the host `is_up`, and `status` and `write_checkpoint` work.
+    """
+
+    def __init__(self, launch: LaunchContext, machine: Machine | None, *, may_be_running: bool = False) -> None:
+        """`machine` is None for the launching machine, where the host then runs in the launch's own folder."""
+        self.machine = machine or Machine(launch, NAME, LOCAL)
+        self.is_remote = not self.machine.shell.is_local
         self.is_quiet = False  # Its lines go only to the log.
-        self._is_here = site is None
+
+        # These are valid while it `is_up`.
+        self.own_url: RunUrl | None = None  # as the host has written it
+        self.local_url: RunUrl | None = (
+            None  # for the launching machine; None if the host's machine forwards no ports
+        )
+        self.page_port = 0  # on the launching machine
+
+        self._launch = launch
+        self._is_here = machine is None
+        self._run_name = "run" if self._is_here else f"run-{launch.plan.id}"
         # A log holds one keeper's output, and the host may move here.
-        log_name = f"{NAME}.{self.site.name}" if self.is_remote else NAME
-        self._program = RemoteProcess(launch, self.site, log_name, self._read)
-        self._folder = "run" if site is None else f"run-{launch.plan.id}"
-        self._may_run = may_run
-        self._has_begun = may_run or launch.plan.state != "starting"
-        self._is_found = False
+        log_name = f"{NAME}.{self.machine.name}" if self.is_remote else NAME
+        self._process = RemoteProcess(launch, self.machine, log_name, self._show_line)
+        if may_be_running:
+            self._life = _Life.MAY_BE_RUNNING
+        elif launch.plan.state == "starting":
+            self._life = _Life.NEW
+        else:
+            self._life = _Life.EXITED
+        self._has_addresses = False
         self._is_ending = False
-        self._is_over = asyncio.Event()  # `run` is not running.
-        self._is_over.set()
+        self._has_returned = asyncio.Event()  # `run` is not running.
+        self._has_returned.set()
         self._ports: dict[int, int] = {}  # of this machine, by the host's ports to which they lead
         self._forwarded: set[tuple[int, int]] = set()  # the connection, and the host's port
 
     @property
     def is_up(self) -> bool:
-        return self._is_found and self._program.running.is_set()
+        return self._has_addresses and self._process.running.is_set()
 
     @property
     def directory(self) -> str:
         """The run directory on the host's machine."""
-        return f"{self._place}/{self._folder}"
+        return f"{self._keeper_folder}/{self._run_name}"
 
     @property
-    def _place(self) -> str:
+    def _keeper_folder(self) -> str:
         if self._is_here:
-            return str(self._launch.record.path / "host")
-        return self.site.place(NAME)
+            return str(self._launch.folder.path / "host")
+        return self.machine.worker_path(NAME)
 
     async def stop(self) -> None:
         """End the host if it can be reached. Otherwise, the caller must still cancel `run`."""
         self._is_ending = True
-        if self._may_run and (self._is_here or self.site.machine.is_connected):
-            self._program.stop()
-            await self._is_over.wait()
+        if self._life is _Life.MAY_BE_RUNNING and (self._is_here or self.machine.shell.is_connected):
+            self._process.stop()
+            await self._has_returned.wait()
 
     async def run(self, *, is_ready: bool = False) -> None:
         """Return once the host has exited after its job. Raises `ServerError` if it keeps failing.
 
         With `is_ready`, the first start does not wait for the machine, which may be busy receiving the project.
         """
-        self._is_over.clear()
+        self._has_returned.clear()
         try:
             await self._run(is_ready)
         finally:
-            self._is_over.set()
+            self._has_returned.set()
 
     async def _run(self, is_ready: bool) -> None:
-        failures = 0
+        failures = FailureCounter()
         problem = ""
-        while failures <= RESTARTS:
-            began = time.monotonic()
+        while not failures.is_exhausted:
+            failures.begin_attempt()
             try:
                 if self._is_here:
-                    self.site.installation = Installation(sys.executable)
-                elif failures or not is_ready:
-                    await self.site.ready()
+                    self.machine.installation = Installation(sys.executable)
+                elif failures.count or not is_ready:
+                    await self.machine.ensure_ready()
                 problem = await self._attempt()
                 if not problem:
                     return
@@ -107,31 +138,34 @@ class HostProcess:
                 problem = str(error)
                 await asyncio.sleep(SETTLE_S)
             except MachineFailed as error:
-                where = "this machine" if self._is_here else self.site.name
+                where = "this machine" if self._is_here else self.machine.name
                 raise ServerError(f"the host cannot run on {where}: {error}") from None
-            failures = 1 if time.monotonic() - began > HEALTHY_S else failures + 1
-        raise ServerError(f"the host keeps failing: {problem}. Its log is {self._program.log}")
+            failures.add_failure()
+        raise ServerError(f"the host keeps failing: {problem}. Its log is {self._process.log}")
 
     async def _attempt(self) -> str:
         """Start or follow the host. Returns the problem if that calls for another start."""
         start = None
-        if not self._may_run:
-            if self._has_begun:
-                await self._prepare_restart()
-            start = self._start()
-        self._may_run = True
+        if self._life is _Life.NEW:
+            start = self._start_request(is_restart=False)
+        elif self._life is _Life.EXITED:
+            await self._prepare_restart()
+            start = self._start_request(is_restart=True)
+        self._life = _Life.MAY_BE_RUNNING
         end = await self._follow(start)
-        self._may_run = False
-        if end.status is None and self._is_needed():
+        self._life = _Life.EXITED
+        if end.status is None and self._holds_the_job():
             return "its folder is gone"
         if self._is_ending or not (end.status or end.was_stopped):
             return ""
-        self._launch.screen.say(f"the host has ended with status {end.status}")
+        self._launch.screen.notify(f"the host has ended with status {end.status}")
         if end.is_full:
             return DISK_FULL
-        return next(reversed(self._program.recent), f"status {end.status}")
+        if self._process.recent:
+            return self._process.recent[-1]
+        return f"status {end.status}"
 
-    def _is_needed(self) -> bool:
+    def _holds_the_job(self) -> bool:
         """Whether the run directory holds a job of which the launcher may have a copy."""
         plan = self._launch.plan
         return self.is_remote and plan.state == "training" and not (plan.is_detached or self._is_ending)
@@ -139,96 +173,101 @@ class HostProcess:
     async def _prepare_restart(self) -> None:
         """Remove a killed host's sign of life. A machine that was replaced would begin the job anew in silence."""
         script = f'run={shlex.quote(self.directory)}; rm -f "$run/{local_socket.NAME}"'
-        if self._is_needed():
+        if self._holds_the_job():
             script += "; [ -e \"$run/url\" ] || { echo 'its folder there is gone' >&2; exit 1; }"
-        await self.site.machine.run(script)
+        await self.machine.shell.run(script)
 
-    async def _follow(self, start: Start | None) -> Exit:
-        running = asyncio.create_task(self._program.run(self._place, start), name="follow the host")
-        finding = asyncio.create_task(self._find(), name="find the host's addresses")
+    async def _follow(self, start: StartRequest | None) -> ProcessExit:
+        """Return the host's exit, and meanwhile find its addresses."""
+        running = asyncio.create_task(self._process.run(self._keeper_folder, start), name="follow the host")
+        finding = asyncio.create_task(self._find_addresses(), name="find the host's addresses")
         try:
             await asyncio.wait([running, finding], return_when=asyncio.FIRST_COMPLETED)
             if finding.done() and not running.done():
                 finding.result()
             return await running
         finally:
-            self._is_found = False
+            self._has_addresses = False
             await end_tasks(running, finding)
 
-    def _start(self) -> Start:
+    def _start_request(self, *, is_restart: bool) -> StartRequest:
         # Workers may come through one forwarded port, so there is no second server.
         options = "--name launch --host 0.0.0.0 --tls --payloads none"
-        if self._has_begun:  # Its job may be finished, and it would then exit before a worker asks for the model.
+        if is_restart:  # Its job may be finished, and it would then exit before a worker asks for the model.
             options += " --stay"
-        self._has_begun = True
-        script = f"""for one in run-*; do [ "$one" = {self._folder} ] || rm -rf "$one"; done
-            {self.site.installation.command("anabranch")} up --dir {self._folder} {options}"""
+        script = f"""for one in run-*; do [ "$one" = {self._run_name} ] || rm -rf "$one"; done
+            {self.machine.installation.command("anabranch")} up --dir {self._run_name} {options}"""
         variables = {"PYTHONUNBUFFERED": "1", log_only.VARIABLE: "1"}
         for name, value in self._launch.plan.variables.items():
             if name.startswith("ANABRANCH_") and value is not None:  # Settings hold wherever the host runs.
                 variables[name] = value
-        return Start(script, variables, self._launch.plan.is_detached, SAVE_S, SAVE_S)
+        return StartRequest(script, variables, self._launch.plan.is_detached, SAVE_S, SAVE_S)
 
-    def _read(self, line: str) -> None:
+    def _show_line(self, line: str) -> None:
         if not (self._is_ending or self.is_quiet):
-            self._launch.screen.say(f"host: {line}")
+            self._launch.screen.notify(f"host: {line}")
 
-    async def _find(self) -> None:
+    async def _find_addresses(self) -> None:
         """Wait until the host listens, which it does while its local socket's file exists, and read its addresses."""
-        await self._program.running.wait()
-        said = await self.site.machine.run(
+        await self._process.running.wait()
+        output = await self.machine.shell.run(
             f"""run={shlex.quote(self.directory)}
             until [ -s "$run/{local_socket.NAME}" ]; do sleep 0.05 2>/dev/null || sleep 1; done
             echo; cat "$run/url" "$run/page-port" """
         )
-        url, page = said.split()[-2:]
-        self.own = RunUrl.parse(url)
-        port = await self._forward(self.own.hosts[0][1])
-        self.page_port = await self._forward(int(page))
-        self.here = self.own.at((LOOPBACK, port))
+        url, page_port = output.split()[-2:]
+        self.own_url = RunUrl.parse(url)
+        port = await self._forward(self.own_url.hosts[0][1])
+        self.page_port = await self._forward(int(page_port))
+        self.local_url = self.own_url.at((LOOPBACK, port))
         if self.is_remote and await _is_refused(port):
-            self.here = None
-        self._is_found = True
+            self.local_url = None
+        self._has_addresses = True
 
     async def _forward(self, port: int) -> int:
         """Return the port of this machine that leads to one of the host's."""
         if not self.is_remote:
             return port
-        here = self._ports.setdefault(port, free_port())
-        key = (self.site.connections, port)
+        local_port = self._ports.setdefault(port, free_port())
+        key = (self.machine.connection_count, port)
         if key not in self._forwarded:
-            await self.site.machine.forward("-L", f"{LOOPBACK}:{here}:{LOOPBACK}:{port}")
+            await self.machine.shell.forward("-L", f"{LOOPBACK}:{local_port}:{LOOPBACK}:{port}")
             self._forwarded.add(key)
-        return here
+        return local_port
 
     async def status(self) -> dict[str, Any]:
         """Return the run's status, which is empty if the host does not answer."""
-        operate = await _operate()
+        operate = await import_operate()
         with suppress(AnabranchError, ValueError, *operate.STALL):
             async with asyncio.timeout(ANSWER_S):
-                if self.here is not None:
-                    return dict(await operate.status(self.here))
-                command = f"{self.site.installation.command('anabranch')} status --json {shlex.quote(self.directory)}"
-                said = await self.site.machine.run(command)
-                return dict(json.loads(said[said.index("{") :]))
+                if self.local_url is not None:
+                    return dict(await operate.status(self.local_url))
+                command = (
+                    f"{self.machine.installation.command('anabranch')} status --json {shlex.quote(self.directory)}"
+                )
+                output = await self.machine.shell.run(command)
+                return dict(json.loads(output[output.index("{") :]))
         return {}
 
     async def write_checkpoint(self) -> None:
         """Ask for a checkpoint, and wait for it. If that fails, the host still writes its regular ones."""
-        operate = await _operate()
-        if self.here is not None:
+        operate = await import_operate()
+        if self.local_url is not None:
             with suppress(AnabranchError, *operate.STALL):
                 async with asyncio.timeout(SAVE_S):
-                    await operate.obeyed(self.here, "checkpoint", lambda _: None, by="the launcher")
+                    await operate.obeyed(self.local_url, "checkpoint", lambda _: None, by="the launcher")
 
 
-async def _operate() -> ModuleType:
-    """This import takes a third of a second, for which no worker should wait."""
+async def import_operate() -> ModuleType:
+    """Import the client in a thread. That takes a third of a second, for which no worker should wait."""
     return await asyncio.to_thread(import_module, "anabranch.admin.operate")
 
 
 async def _is_refused(port: int) -> bool:
-    """An SSH server that forwards no ports accepts the request, and then closes each connection."""
+    """Whether a forwarded port leads nowhere.
+
+    An SSH server that forwards no ports accepts the request, and then closes each connection.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False  # Only the handshake is sent.
     context.verify_mode = ssl.CERT_NONE

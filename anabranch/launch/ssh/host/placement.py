@@ -1,7 +1,7 @@
 """Decides where a launch's host runs. There is no I/O here.
 
-A place is judged by the time in which it can send one update to every machine. These transfers share its link, so
-their times add up. The host stays on the launching machine unless that is slow and another place is clearly faster.
+A machine is judged by the time in which it can send one update to every machine. These transfers share its link, so
+their times add up. The host stays on the launching machine unless that is slow and another one is clearly faster.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from anabranch._util.values import duration_text, rate_text
 
 UPDATE_BYTES = 11e6  # The model is not known yet. This is an update of 21M parameters.
 ENOUGH_BYTES_PER_S = 50e6 / 8  # for each machine. A job then loses about a tenth of its speed to the link.
-CLEARLY = 3.0  # A short measurement may be wrong by a factor of two.
+MIN_SPEEDUP = 3.0  # that justifies another machine. A short measurement may be wrong by a factor of two.
 
 
 @dataclass(frozen=True)
@@ -26,6 +26,7 @@ class Link:
 
     @property
     def update_s(self) -> float:
+        """The time in which one update crosses the link."""
         return self.round_trip_s + UPDATE_BYTES / min(self.up, self.down)
 
 
@@ -40,28 +41,30 @@ class Candidate:
 
 @dataclass(frozen=True)
 class HostPlacement:
+    """Where the host runs, and why."""
+
     machine: str  # or "" for the launching machine
     reason: str
 
 
 def is_fast(links: Mapping[str, Link]) -> bool:
-    """Whether the launching machine's links are so good that no other place needs to be measured."""
+    """Whether the launching machine's links are so good that no other machine needs to be measured."""
     return _seconds_here(links) <= UPDATE_BYTES / ENOUGH_BYTES_PER_S
 
 
 def decide(
     links: Mapping[str, Link], candidates: Collection[Candidate], *, trains_here: bool = False
 ) -> HostPlacement:
-    """`links` has the other machines that train, which include the candidates."""
+    """Choose the host's machine. `links` has the other machines that train, which include the candidates."""
     if is_fast(links):
         return HostPlacement("", "this machine's links are fast")
-    usable = [one for one in candidates if one.forwards_ports]
+    usable = [candidate for candidate in candidates if candidate.forwards_ports]
     if not usable:
         return HostPlacement("", "no machine that is ready forwards ports")
-    best = min(usable, key=lambda one: _seconds_on(one, links, trains_here))
-    if CLEARLY * _seconds_on(best, links, trains_here) > _seconds_here(links):
+    best = min(usable, key=lambda candidate: _seconds_on(candidate, links, trains_here))
+    if MIN_SPEEDUP * _seconds_on(best, links, trains_here) > _seconds_here(links):
         return HostPlacement("", "no machine has clearly better links to the others")
-    return HostPlacement(best.name, _figures(best, links[best.name]))
+    return HostPlacement(best.name, _describe_rates(best, links[best.name]))
 
 
 def _seconds_here(links: Mapping[str, Link]) -> float:
@@ -79,7 +82,7 @@ def _seconds_on(host: Candidate, links: Mapping[str, Link], trains_here: bool) -
     return seconds
 
 
-def _figures(host: Candidate, link: Link) -> str:
+def _describe_rates(host: Candidate, link: Link) -> str:
     text = (
         f"this machine reaches it at {rate_text(link.up)} up and {rate_text(link.down)} down, with a round trip of "
         f"{duration_text(link.round_trip_s)}"

@@ -12,7 +12,6 @@ import hashlib
 import json
 import os
 import platform
-import re
 import sys
 import tempfile
 from collections.abc import Callable, Mapping
@@ -25,12 +24,13 @@ from typing import Any
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.launch.ssh.display.activity import MachineActivity
 from anabranch.launch.ssh.machines.login import expanded
-from anabranch.launch.ssh.machines.machine import Machine, last_line, output_of
 from anabranch.launch.ssh.machines.probe import MachineFacts
+from anabranch.launch.ssh.machines.shell import MachineShell
+from anabranch.launch.ssh.machines.subprocesses import last_line, output_of
+from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.plan.local_environment import PROBE, PythonEnvironment
 from anabranch.launch.ssh.plan.packages import OLDEST_PYTHON, Packages
-from anabranch.launch.ssh.plan.project import some
-from anabranch.launch.ssh.remote import gpu_probe, install
+from anabranch.launch.ssh.remote import foreign_output, gpu_probe, install
 
 OTHER_WAYS = "--setup COMMAND can install what uv cannot, and --conda or --python names the machine's own environment"
 
@@ -39,6 +39,8 @@ _HAS_HEADERS = 'import os, sysconfig; exit(not os.path.exists(sysconfig.get_path
 
 @dataclass(frozen=True)
 class Installation:
+    """The Python with which a machine runs the script and Anabranch's own programs."""
+
     python: str
     paths: tuple[str, ...] = ()  # with Anabranch, and the packages that the environment lacks for it
     uv: str = ""  # that has built the environment, unless it is the user's
@@ -61,59 +63,68 @@ def _digest(*parts: object) -> str:
 
 @dataclass
 class Installer:
-    machine: Machine
-    survey: MachineFacts
+    """Builds an `Installation` on one machine. `Machine` calls `install` once for each connection."""
+
+    shell: MachineShell
+    facts: MachineFacts
     packages: Packages
     variables: Callable[[], Mapping[str, str]]  # that uv gets too, such as a proxy or an index
-    say: Callable[[str], None]
+    notify: Callable[[str], None]
     store_log: Callable[[str], Path]
     activity: MachineActivity = field(default_factory=MachineActivity)
     has_setup: bool = False  # The user's command may install what uv cannot.
     _anabranch: str = ""  # the folder with this release
 
     async def install(self, python: str, release: str, archive: Path) -> Installation:
-        """`python` is the user's, or "" to build one. `archive` has the `release` of Anabranch."""
-        if self.machine.is_local and python == sys.executable:
+        """Install whatever the machine lacks.
+
+        `python` is the user's, or "" to build one. `archive` has the `release` of Anabranch.
+        """
+        if self.shell.is_local and python == sys.executable:
             return Installation(python)
         unpack = "tar -xzof -"
-        self._anabranch = await self._made(
+        self._anabranch = await self._ensure_folder(
             f"anabranch-{release}", unpack, lambda: gzip.compress(archive.read_bytes(), 6)
         )
         if python:
-            found = await self._describe(expanded(python) if "/" in python else quote(python), python)
+            shell_word = expanded(python) if "/" in python else quote(python)
+            found = await self._describe(shell_word, python)
             return await self._with_additions(found)
-        folder = await self._built()
+        folder = await self._build_environment()
         found = await self._describe(f'"$(cd -P {quote(folder)} && pwd)/env/bin/python"', "")
-        left_out, changed = self._report(found, folder)
+        left_out, changed = self._report_differences(found, folder)
         installation = await self._with_additions(found)
-        return replace(installation, uv=await self._uv(), left_out=left_out, is_as_asked=not (left_out or changed))
+        return replace(
+            installation, uv=await self._ensure_uv(), left_out=left_out, is_as_asked=not (left_out or changed)
+        )
 
     async def gpu_problem(self, installation: Installation) -> str:
         """Say why torch cannot use the machine's free NVIDIA GPUs, or return "". A success is remembered."""
-        gpus = self.survey.free_gpus
+        gpus = self.facts.free_gpus
         if not gpus:
             return ""
         torch = f"{os.path.dirname(installation.python)} {installation.paths[1:]}"
-        name = f"gpu-works-{_digest(torch, self.survey.driver, self.survey.addresses, gpus)}"
-        if installation.uv and name in self.survey.installed:  # The user's own environment may have changed.
+        name = f"gpu-works-{_digest(torch, self.facts.driver, self.facts.addresses, gpus)}"
+        if installation.uv and name in self.facts.installed:  # The user's own environment may have changed.
             return ""
         choice = f"export CUDA_VISIBLE_DEVICES={quote(gpus[0])} CUDA_DEVICE_ORDER=PCI_BUS_ID\n"
         try:
-            said = json.loads(last_line(await self.machine.run(choice + installation.command(gpu_probe.__name__))))
+            result = json.loads(last_line(await self.shell.run(choice + installation.command(gpu_probe.__name__))))
         except ConnectionLost:
             raise
         except MachineFailed as error:  # A broken driver can crash the process.
-            said = {"build": "as installed", "problem": str(error)}
-        if said["problem"]:
-            return f"torch {said['build']} cannot use its GPU with driver {self.survey.driver} ({said['problem']})"
+            result = {"build": "as installed", "problem": str(error)}
+        if result["problem"]:
+            return f"torch {result['build']} cannot use its GPU with driver {self.facts.driver} ({result['problem']})"
         if installation.uv:
-            await self._made(name, ":")
+            await self._ensure_folder(name, ":")
         return ""
 
     async def _describe(self, python: str, typed: str) -> PythonEnvironment:
+        """Ask a Python for its packages. `python` is a word for the shell, and `typed` the user's name for it."""
         try:
             found = PythonEnvironment.model_validate_json(
-                last_line(await self.machine.run(f"{python} -c {quote(PROBE)}"))
+                last_line(await self.shell.run(f"{python} -c {quote(PROBE)}"))
             )
         except ConnectionLost:
             raise
@@ -124,7 +135,7 @@ class Installer:
             raise MachineFailed("{} is Python {}.{}, and Anabranch needs 3.11".format(found.python, *found.version))
         return found
 
-    def _report(self, found: PythonEnvironment, folder: str) -> tuple[tuple[str, ...], list[str]]:
+    def _report_differences(self, found: PythonEnvironment, folder: str) -> tuple[tuple[str, ...], list[str]]:
         """Say at every launch how the environment differs from the local one. Returns the missing and the changed."""
         packages = self.packages
         versions = found.versions()
@@ -139,21 +150,22 @@ class Installer:
             if local and local != versions[name].partition("+")[0]:
                 changed.append(f"{name} {versions[name]} for {local}")
         if changed:
-            self.say(f"it has other versions than you: {some(changed, 12)}")
+            self.notify(f"it has other versions than you: {list_some(changed, 12)}")
         if missing and not self.has_setup:
-            self.say(
-                f"it goes on without {some(missing, 12)}, which could not be installed ({folder}/install.log; delete "
-                f"that folder to try again). If the script needs any of them, {OTHER_WAYS}"
+            self.notify(
+                f"it goes on without {list_some(missing, 12)}, which could not be installed "
+                f"({folder}/install.log; delete that folder to try again). If the script needs any of them, "
+                f"{OTHER_WAYS}"
             )
-        if self.survey.gpus and not found.has_headers:
-            self.say("its Python has no headers, which torch.compile and Triton need: install python3-dev there")
+        if self.facts.gpus and not found.has_headers:
+            self.notify("its Python has no headers, which torch.compile and Triton need: install python3-dev there")
         return tuple(missing), changed
 
-    async def _made(self, name: str, script: str, data: Callable[[], bytes] | None = None) -> str:
+    async def _ensure_folder(self, name: str, script: str, data: Callable[[], bytes] | None = None) -> str:
         """Return the folder `name`, which `script` fills if it does not exist."""
-        if name not in self.survey.installed:
-            await self.machine.run(
-                f"""set -e; cd {quote(self.survey.folder)}/installed; new=$(mktemp -d "$PWD/{name}.XXXXXX")
+        if name not in self.facts.installed:
+            await self.shell.run(
+                f"""set -e; cd {quote(self.facts.folder)}/installed; new=$(mktemp -d "$PWD/{name}.XXXXXX")
                 trap 'rm -rf "$new"' EXIT; trap exit HUP INT TERM PIPE; cd "$new"
                 {script}
                 cd ..; [ -e {name} ] && exit
@@ -161,36 +173,39 @@ class Installer:
                 None if data is None else await asyncio.to_thread(data),
                 self.activity.note,
             )
-            self.survey.installed.add(name)
-        return f"{self.survey.folder}/installed/{name}"
+            self.facts.installed.add(name)
+        return f"{self.facts.folder}/installed/{name}"
 
-    async def _uv(self) -> str:
-        name = f"uv-{(version := metadata.version('uv'))}-{_digest(self.survey.system)[:6]}"
-        if name in self.survey.installed:
+    async def _ensure_uv(self) -> str:
+        version = metadata.version("uv")
+        name = f"uv-{version}-{_digest(self.facts.system)[:6]}"
+        if name in self.facts.installed:
             program = b""
         else:
-            program = await _uv_for(self.survey.system, version)
-        return await self._made(name, "gzip -d >uv; chmod +x uv", lambda: gzip.compress(program, 1)) + "/uv"
+            program = await _uv_for(self.facts.system, version)
+        return await self._ensure_folder(name, "gzip -d >uv; chmod +x uv", lambda: gzip.compress(program, 1)) + "/uv"
 
-    async def _with_uv(self, name: str, what: str, request: Mapping[str, Any], python: str, before: str = "") -> str:
+    async def _install_with_uv(
+        self, name: str, what: str, request: Mapping[str, Any], python: str, before: str = ""
+    ) -> str:
         """Run `remote/install.py` with `python`, a word for the shell that the script `before` may create."""
-        if name in self.survey.installed:
-            return f"{self.survey.folder}/installed/{name}"
-        self.say(f"installing {what}")
+        if name in self.facts.installed:
+            return f"{self.facts.folder}/installed/{name}"
+        self.notify(f"installing {what}")
         with self.activity.doing("installing", what):
-            uv = await self._uv()
+            uv = await self._ensure_uv()
             lines = [f"export {key}={quote(value)}" for key, value in self._variables_for_uv().items()]
             lines += [f"printf %s {quote(json.dumps({**request, 'uv': uv}))} >request.json", f"uv={quote(uv)}"]
             lines += ['mkdir tmp; export TMPDIR="$PWD/tmp"', before]  # /tmp may be too small to build a package.
             lines += [f"PYTHONPATH={quote(self._anabranch)} {python} -P -m {install.__name__}"]
             lines += ["rm -rf ./*.txt request.json lock tmp build-tools"]  # They may have an index's password.
             try:
-                return await self._made(name, "\n".join(lines))
+                return await self._ensure_folder(name, "\n".join(lines))
             except MachineFailed as error:
                 if isinstance(error, ConnectionLost) or not error.details:
                     raise
                 log = self.store_log(error.details)
-                failure = f"installing {what} has failed: {_reason(error)}. {log} has the details"
+                failure = f"installing {what} has failed: {_short_reason(error)}. {log} has the details"
                 raise MachineFailed(f"{failure}. {self._remedy(error)}".rstrip(". ")) from None
 
     def _variables_for_uv(self) -> dict[str, str]:
@@ -206,39 +221,43 @@ class Installer:
             return f"{mirror}. {OTHER_WAYS}"
         return f"{mirror}. `--packages installed` uses your local versions, {OTHER_WAYS}"
 
-    async def _built(self) -> str:
+    async def _build_environment(self) -> str:
         packages = self.packages
         request = packages.model_dump(include={"files", "lock_options", "follows_local", "local_only"})
-        request["has_driver"] = bool(self.survey.driver)
+        request["has_driver"] = bool(self.facts.driver)
         request["tolerates_failures"] = packages.follows_local or self.has_setup
-        name = f"environment-{_digest(request, packages.version, self.survey.system, self.survey.driver)}"
+        name = f"environment-{_digest(request, packages.version, self.facts.system, self.facts.driver)}"
         create = '"$uv" venv --quiet --no-project --clear env --python'
         before = f"{create} {quote(packages.version)} || {create} '>=3.11'"
-        if self.survey.driver:  # Triton compiles against the headers, which a system's Python often lacks.
+        if self.facts.driver:  # Triton compiles against the headers, which a system's Python often lacks.
             before += f"""
                 env/bin/python -c {quote(_HAS_HEADERS)} || {create} {quote(packages.version)} --managed-python || :"""
-        return await self._with_uv(name, f"the packages of {packages.source}", request, "env/bin/python", before)
+        return await self._install_with_uv(
+            name, f"the packages of {packages.source}", request, "env/bin/python", before
+        )
 
     async def _with_additions(self, found: PythonEnvironment) -> Installation:
         """Install beside an environment what uv would add to it for Anabranch."""
         if not found.lacks(self.packages.own):
             return Installation(found.python, (self._anabranch,))
-        name = f"additions-{_digest(found.prefix, found.packages, self.packages.own, self.survey.system, 2)}"
+        name = f"additions-{_digest(found.prefix, found.packages, self.packages.own, self.facts.system, 2)}"
         request = {"beside": self.packages.own}
-        folder = await self._with_uv(name, "the packages that Anabranch needs", request, quote(found.python))
-        listed = await self.machine.run(f"sed 's/^/@/' {quote(folder)}/replaced")  # A login may print something too.
-        replaced = [one.strip() for one in listed.split("@")[1:]]
+        folder = await self._install_with_uv(name, "the packages that Anabranch needs", request, quote(found.python))
+        listed = await self.shell.run(f"sed 's/^/@/' {quote(folder)}/replaced")  # A login may print something too.
+        replaced = [entry.strip() for entry in listed.split("@")[1:]]
         if replaced:
-            self.say(f"Anabranch cannot use {some(replaced)}, so a launched script gets other versions of them too")
+            self.notify(
+                f"Anabranch cannot use {list_some(replaced)}, so a launched script gets other versions of them too"
+            )
         return Installation(found.python, (self._anabranch, f"{folder}/site-packages"), replaced=tuple(replaced))
 
 
-def _reason(error: MachineFailed) -> str:
-    """Shorten the output for people. uv prints one error for each attempt, with its causes on the following lines."""
-    *before, last = re.split(r"^\s*(?:error:|×)", error.details, flags=re.MULTILINE)
-    if not before or error.is_disk_full:
-        return str(error).rstrip(".")
-    return " ".join(re.sub("[├╰─▶│]", "", re.split("hint:|warning:", last)[0]).split())[:400].rstrip(".")
+def _short_reason(error: MachineFailed) -> str:
+    """Shorten the output of uv for people."""
+    reason = foreign_output.last_uv_error(error.details)
+    if reason is None or error.is_disk_full:
+        reason = str(error)
+    return reason.rstrip(".")
 
 
 async def _uv_for(system: str, version: str) -> bytes:
@@ -248,7 +267,7 @@ async def _uv_for(system: str, version: str) -> bytes:
     if system == f"{platform.system()} {platform.machine()}":
         return await asyncio.to_thread(Path(find_uv_bin()).read_bytes)
     kind, _, processor = system.replace("arm64", "aarch64").partition(" ")
-    target = f"{processor}-{'apple-darwin' if kind == 'Darwin' else 'unknown-linux-musl'}"
+    target = f"{processor}-apple-darwin" if kind == "Darwin" else f"{processor}-unknown-linux-musl"
     with tempfile.TemporaryDirectory() as folder:
         options = ["--python", sys.executable, "--python-platform", target, "--target", folder, "--only-binary", "uv"]
         status, _, errors = await output_of(find_uv_bin(), "pip", "install", *options, f"uv=={version}")

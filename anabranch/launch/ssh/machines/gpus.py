@@ -14,6 +14,8 @@ BUSY_UTILIZATION_PERCENT = 50
 
 @dataclass(frozen=True)
 class Gpu:
+    """One GPU as nvidia-smi lists it."""
+
     index: str
     driver: str
     used_mib: int
@@ -36,6 +38,7 @@ class Gpu:
         return is_filled or self.utilization_percent >= BUSY_UTILIZATION_PERCENT
 
     def has_name(self, name: str) -> bool:
+        """Whether an entry of CUDA_VISIBLE_DEVICES, which is an index or the start of a UUID, means this GPU."""
         return name == self.index or (name.startswith("GPU-") and self.uuid.startswith(name))
 
     def load(self) -> str:
@@ -51,7 +54,12 @@ def assigned(installed: Sequence[Gpu], visible: str | None) -> list[str]:
 
 def busy(installed: Sequence[Gpu], names: Sequence[str]) -> dict[str, str]:
     """Describe the load of those among the named GPUs that somebody is using."""
-    return {name: gpu.load() for name in names for gpu in installed if gpu.has_name(name) and gpu.is_busy}
+    loads = {}
+    for name in names:
+        for gpu in installed:
+            if gpu.has_name(name) and gpu.is_busy:
+                loads[name] = gpu.load()
+    return loads
 
 
 def divide(machine: str, assigned: Sequence[str], free: Sequence[str], *, per_gpu: bool) -> dict[str, str | None]:

@@ -9,8 +9,8 @@ from anabranch._util.values import size_text
 from anabranch.errors import MachineFailed
 from anabranch.launch.ssh.machines import gpus, login
 
-LEAST_BYTES = 100e6  # for Anabranch, uv and the logs
-MOST_ADDRESSES = 8
+MIN_FREE_BYTES = 100e6  # for Anabranch, uv and the logs
+MAX_ADDRESSES = 8
 
 _BEFORE_LOGIN = """
 mkdir -p -m 700 FOLDER/installed FOLDER/projects && cd FOLDER || exit 1
@@ -30,6 +30,8 @@ nvidia-smi --query-gpu={gpus.QUERY} --format=csv,noheader,nounits 2>/dev/null | 
 
 @dataclass(frozen=True)
 class MachineFacts:
+    """What a machine has, as of its latest connection."""
+
     folder: str  # in which Anabranch keeps everything
     system: str  # `uname -sm`
     client: str  # the address from which the machine sees the SSH connection come
@@ -49,45 +51,49 @@ class MachineFacts:
 
 
 def script(folder: str, *, logs_in: bool = False, conda_environment: str = "") -> str:
+    """Return a shell script that creates Anabranch's `folder`, and prints each fact as a line `@NAME VALUE`."""
     capture = login.capture(conda_environment) if logs_in else ""
     return _BEFORE_LOGIN.replace("FOLDER", login.expanded(folder)) + capture + _AFTER_LOGIN
 
 
 def read(output: str, chosen_gpus: str | None = None) -> MachineFacts:
-    """Raises `MachineFailed` for a full disk.
+    """Parse the output of `script`. Raises `MachineFailed` for a full disk.
 
     `chosen_gpus` is the user's CUDA_VISIBLE_DEVICES for all machines. Those GPUs are used even if they are busy.
     """
     pairs = re.findall(r"^@(\w+) (.*)$", output, re.MULTILINE)
-    said = dict(pairs)
-    if said["free"].isdecimal() and (free := 1024 * int(said["free"])) < LEAST_BYTES:
-        raise no_room(said["folder"], free, LEAST_BYTES)
+    values = dict(pairs)
+    if values["free"].isdecimal():
+        free_bytes = 1024 * int(values["free"])
+        if free_bytes < MIN_FREE_BYTES:
+            raise no_room(values["folder"], free_bytes, MIN_FREE_BYTES)
     rows = (gpus.Gpu.parse(value) for key, value in pairs if key == "gpu")
     installed_gpus = [gpu for gpu in rows if gpu is not None]
     if chosen_gpus is None:
-        assigned = gpus.assigned(installed_gpus, said["visible"])
+        assigned = gpus.assigned(installed_gpus, values["visible"])
         busy = gpus.busy(installed_gpus, assigned)
     else:
         assigned = gpus.assigned(installed_gpus, chosen_gpus)
         busy = {}
-    connection = said["connection"].split() or ["", "", ""]
+    connection = values["connection"].split() or ["", "", ""]
     return MachineFacts(
-        folder=said["folder"],
-        system=said["system"],
+        folder=values["folder"],
+        system=values["system"],
         client=connection[0],
-        addresses=[*filter(None, connection[2:3]), *said["addresses"].split()[:MOST_ADDRESSES]],
+        addresses=[*filter(None, connection[2:3]), *values["addresses"].split()[:MAX_ADDRESSES]],
         installed={value for key, value in pairs if key == "installed"},
-        has_rsync="rsync" in said and output.startswith("\n@folder"),
+        has_rsync="rsync" in values and output.startswith("\n@folder"),
         gpus=assigned,
         busy_gpus=busy,
         driver=installed_gpus[0].driver if installed_gpus else "",
-        has_gpu=bool(assigned) or "other" in said or said["system"] == "Darwin arm64",
-        login_file=said.get("login", ""),
-        conda_prefix=said.get("conda", ""),
+        has_gpu=bool(assigned) or "other" in values or values["system"] == "Darwin arm64",
+        login_file=values.get("login", ""),
+        conda_prefix=values.get("conda", ""),
     )
 
 
 def no_room(folder: str, free: float, needed: float) -> MachineFailed:
+    """Return the error for a disk that is too small. The sizes are in bytes."""
     return MachineFailed(
         f"it has no room: {folder} has {size_text(free)} free, and needs {size_text(needed)}. Free some space, or "
         "choose another disk with --remote-dir"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from asyncio.subprocess import Process
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -12,20 +13,23 @@ from dataclasses import dataclass
 from typing import Any
 
 from anabranch._util.loops import end_tasks
+from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.display.screen import LineSplitter
-from anabranch.launch.ssh.machines.machine import write
-from anabranch.launch.ssh.machines.machine_setup import Launch, MachineSetup
+from anabranch.launch.ssh.machines.machine import Machine
+from anabranch.launch.ssh.machines.subprocesses import parse_report, write
 from anabranch.launch.ssh.remote import keeper
 
-RESTARTS = 3
+MAX_RESTARTS = 3  # in a row
 HEALTHY_S = 600.0  # A failure after so long is the first one again.
 SETTLE_S = 1.0  # for the end of a connection to become known
-BEAT_S = 5.0
+HEARTBEAT_INTERVAL_S = 5.0
 RECENT_LINES = 200
 
 
 @dataclass(frozen=True)
-class Start:
+class StartRequest:
+    """How the keeper should run a program. The fields are sent to it under these names."""
+
     script: str
     variables: Mapping[str, str]
     is_detached: bool
@@ -34,7 +38,9 @@ class Start:
 
 
 @dataclass(frozen=True)
-class Exit:
+class ProcessExit:
+    """How a program has ended, as its keeper reports it."""
+
     status: int | None  # negative for a signal; None if the launch has not started the program there
     was_stopped: bool = False  # by a launcher, or for lack of one
     is_full: bool = False  # The disk is.
@@ -42,13 +48,38 @@ class Exit:
     notes: Sequence[str] = ()  # the script's messages about its files (`marks.add_note`)
 
 
+class FailureCounter:
+    """Counts how often in a row a program has failed."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._began = 0.0
+
+    @property
+    def is_exhausted(self) -> bool:
+        return self.count > MAX_RESTARTS
+
+    def begin_attempt(self) -> None:
+        self._began = time.monotonic()
+
+    def add_failure(self) -> None:
+        if time.monotonic() - self._began > HEALTHY_S:
+            self.count = 0
+        self.count += 1
+
+
 class RemoteProcess:
-    def __init__(self, launch: Launch, site: MachineSetup, name: str, on_line: Callable[[str], None]) -> None:
-        self.log = launch.record.log(name)
+    """Runs a program through a keeper, copies its output to `log`, and passes each line to `on_line`.
+
+    The owner calls `run` once for each start, and once more after each lost connection.
+    """
+
+    def __init__(self, launch: LaunchContext, machine: Machine, name: str, on_line: Callable[[str], None]) -> None:
+        self.log = launch.folder.log(name)
         self.recent = deque[str](maxlen=RECENT_LINES)
         self.running = asyncio.Event()
         self._launch = launch
-        self._site = site
+        self._machine = machine
         self._name = name
         self._on_line = on_line
         self._offset = self.log.stat().st_size if self.log.exists() else 0
@@ -60,38 +91,40 @@ class RemoteProcess:
         """Ask the program to end. This holds until `run` has returned its exit."""
         self._stopping.set()
 
-    async def run(self, place: str, start: Start | None) -> Exit:
+    async def run(self, folder: str, start: StartRequest | None) -> ProcessExit:
         """Start the program, or with None follow the earlier start. Cancelling ends it, unless it is detached."""
-        request: dict[str, Any] = {"place": place, "launch": self._launch.plan.id, "offset": self._offset}
+        request: dict[str, Any] = {"place": folder, "launch": self._launch.plan.id, "offset": self._offset}
         if start is not None:
             request |= vars(start) | {"secrets": self._launch.secrets()}
             self.recent.clear()
-        async with self._site.machine.start(self._site.installation.command(keeper.__name__)) as process:
+        async with self._machine.shell.start(self._machine.installation.command(keeper.__name__)) as process:
             assert process.stdout is not None
-            beating = asyncio.create_task(self._beat(process, request), name=f"signs of life for {self._name}")
+            heartbeats = asyncio.create_task(
+                self._send_heartbeats(process, request), name=f"signs of life for {self._name}"
+            )
             try:
                 async for line in process.stdout:
-                    news = _news(line)
-                    if "end" in news:
+                    report = parse_report(line)
+                    if "end" in report:
                         self._take_output(b"\n", b"\n")
                         self._stopping.clear()
-                        return Exit(**news["end"])
-                    self._take(news)
-                raise await self._site.machine.failure_of(process)
+                        return ProcessExit(**report["end"])
+                    self._take_report(report)
+                raise await self._machine.shell.failure_of(process)
             finally:
                 self.running.clear()
-                await end_tasks(beating)
+                await end_tasks(heartbeats)
 
-    def _take(self, news: dict[str, Any]) -> None:
-        if news.get("is_running"):
+    def _take_report(self, report: dict[str, Any]) -> None:
+        if report.get("is_running"):
             self.running.set()
-        if "output" in news:
-            data = news["output"].encode("latin-1")
-            self._offset = news["offset"]
+        if "output" in report:
+            data = report["output"].encode("latin-1")
+            self._offset = report["offset"]
             with suppress(OSError), self.log.open("ab") as log:  # The machine has the log too.
                 log.write(data)
-            if not news["is_old"]:
-                self._take_output(data, news.get("shown", news["output"]).encode("latin-1"))
+            if not report["is_old"]:
+                self._take_output(data, report.get("shown", report["output"]).encode("latin-1"))
 
     def _take_output(self, logged: bytes, shown: bytes) -> None:
         """The two differ only for a host (`remote/log_only.py`)."""
@@ -99,18 +132,14 @@ class RemoteProcess:
         for line in self._shown_lines.take(shown):
             self._on_line(line)
 
-    async def _beat(self, process: Process, request: dict[str, Any]) -> None:
+    async def _send_heartbeats(self, process: Process, request: dict[str, Any]) -> None:
         write(process, json.dumps(request).encode() + b"\n")
         while True:
             is_stopping = self._stopping.is_set()
             write(process, keeper.STOP if is_stopping else keeper.ALIVE)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(BEAT_S):
-                    await (asyncio.Event() if is_stopping else self._stopping).wait()
-
-
-def _news(line: bytes) -> dict[str, Any]:
-    """A login script may print other lines."""
-    with suppress(ValueError, TypeError):
-        return dict(json.loads(line))
-    return {}
+            if is_stopping:
+                await asyncio.sleep(HEARTBEAT_INTERVAL_S)
+            else:
+                with suppress(TimeoutError):  # A request to stop ends the pause.
+                    async with asyncio.timeout(HEARTBEAT_INTERVAL_S):
+                        await self._stopping.wait()

@@ -7,49 +7,53 @@ from collections.abc import Iterable
 from shlex import quote
 
 from anabranch.errors import ConnectionLost, MachineFailed
-from anabranch.launch.ssh.machines.machine_setup import MachineSetup
+from anabranch.launch.ssh.machines.machine import Machine
 
-LIMIT_S = 120.0
+TIMEOUT_S = 120.0
 
 
-async def run(command: str, sites: Iterable[MachineSetup], status: int) -> bool:
-    """Return whether it has run everywhere. `status` is the launcher's. The launching machine is left out."""
-    remote = [site for site in sites if not site.machine.is_local]
-    for site in remote:  # One machine may be the way to another, so all connections are made first.
-        if not site.machine.is_connected:
-            site.forgive()
-            site.waits_for_return = False
+async def run(command: str, machines: Iterable[Machine], status: int) -> bool:
+    """Run the command on all machines but the launching one, and return whether it has run everywhere.
+
+    `status` is the launcher's, which the command gets as LAUNCH_STATUS.
+    """
+    remote = [machine for machine in machines if not machine.shell.is_local]
+    for machine in remote:  # One machine may be the way to another, so all connections are made first.
+        if not machine.shell.is_connected:
+            machine.reset_failure()
+            machine.waits_for_return = False
     problems = await asyncio.gather(*map(_connect, remote))
-    outcomes = await asyncio.gather(*(_run_on(*one, command, status) for one in zip(remote, problems, strict=True)))
-    return all(outcomes)
+    runs = [_run_on(machine, problem, command, status) for machine, problem in zip(remote, problems, strict=True)]
+    return all(await asyncio.gather(*runs))
 
 
-async def _connect(site: MachineSetup) -> str:
+async def _connect(machine: Machine) -> str:
+    """Return the reason why the machine cannot be reached, or ""."""
     try:
-        if not site.machine.is_connected:
-            await site.ready(installs=False)
+        if not machine.shell.is_connected:
+            await machine.ensure_ready(installs=False)
     except MachineFailed as error:
-        if not site.machine.is_connected:
+        if not machine.shell.is_connected:
             return str(error)
     return ""
 
 
-async def _run_on(site: MachineSetup, problem: str, command: str, status: int) -> bool:
+async def _run_on(machine: Machine, problem: str, command: str, status: int) -> bool:
     # The command outlives the connection, which it may well end itself.
     script = f"cd; trap '' HUP PIPE; LAUNCH_STATUS={status} $(command -v bash || echo sh) -c {quote(command)} >&2"
     outcome = "has run"
     try:
         if not problem:
-            async with asyncio.timeout(LIMIT_S):
-                await site.machine.run(script, b"")
+            async with asyncio.timeout(TIMEOUT_S):
+                await machine.shell.run(script, b"")
     except ConnectionLost:
         outcome = "has begun, and the connection has ended"
     except MachineFailed as error:
         problem = str(error)
     except TimeoutError:
-        problem = f"it still runs after {LIMIT_S:g} s"
+        problem = f"it still runs after {TIMEOUT_S:g} s"
     if problem:
-        site.say(f"the command of --at-end has failed, so the machine may still be running: {problem}")
+        machine.notify(f"the command of --at-end has failed, so the machine may still be running: {problem}")
     else:
-        site.say(f"the command of --at-end {outcome}")
+        machine.notify(f"the command of --at-end {outcome}")
     return not problem

@@ -8,29 +8,29 @@ from pathlib import Path
 
 from anabranch._util.values import size_text
 from anabranch.errors import ConnectionLost, MachineFailed
-from anabranch.launch.ssh.machines.machine_setup import Launch
-from anabranch.launch.ssh.machines.remote_process import RESTARTS, SETTLE_S
+from anabranch.launch.ssh.context import LaunchContext
+from anabranch.launch.ssh.machines.remote_process import MAX_RESTARTS, SETTLE_S
 from anabranch.launch.ssh.outputs import results, returned
+from anabranch.launch.ssh.phrases import counted, list_some
 from anabranch.launch.ssh.plan.command import paths_in
-from anabranch.launch.ssh.plan.project import counted, some
 from anabranch.launch.ssh.workers.worker import RemoteWorker
 
 
-async def fetch(launch: Launch, worker: RemoteWorker) -> list[str]:
-    """Copy them to the launch's `results/`, and return their names."""
-    site = worker.site
-    folder = launch.record.path / "results"
+async def fetch(launch: LaunchContext, worker: RemoteWorker) -> list[str]:
+    """Copy the files that the script has written to the launch's `results/`, and return their names."""
+    machine = worker.machine
+    folder = launch.folder.path / "results"
     folder.mkdir(exist_ok=True)
-    for _ in range(RESTARTS):
+    for _ in range(MAX_RESTARTS):
         try:
-            await site.ready()
-            written = await site.ask("written", place=site.place(worker.name))
-            names, downloads = results.select(written, launch.record.root, launch.project)
+            await machine.ensure_ready()
+            written = await machine.call_remote("written", place=machine.worker_path(worker.name))
+            names, downloads = results.select(written, launch.folder.root, launch.project)
             if names:
                 await _transfer(launch, worker, names, sum(written[name][0] for name in names), folder)
             if downloads:
-                listed = some([f"{name} ({size_text(size)})" for name, size in sorted(downloads.items())])
-                launch.screen.say(
+                listed = list_some([f"{name} ({size_text(size)})" for name, size in sorted(downloads.items())])
+                launch.screen.notify(
                     f"{worker.name} keeps {listed} in {worker.folder}, which is from before the training"
                 )
             return names
@@ -39,44 +39,48 @@ async def fetch(launch: Launch, worker: RemoteWorker) -> list[str]:
     raise MachineFailed("its connection keeps failing")
 
 
-async def _transfer(launch: Launch, worker: RemoteWorker, names: list[str], size: int, folder: Path) -> None:
+async def _transfer(launch: LaunchContext, worker: RemoteWorker, names: list[str], size: int, folder: Path) -> None:
     subject = counted(len(names), "file")
-    launch.screen.say(f"{worker.name}: fetching {subject} ({size_text(size)})")
+    launch.screen.notify(f"{worker.name}: fetching {subject} ({size_text(size)})")
 
     async def arrived_bytes() -> int:
         return await asyncio.to_thread(lambda: sum(path.lstat().st_size for path in folder.rglob("*")))
 
-    async with worker.site.activity.transferring("fetching", subject, size, arrived_bytes):
-        await worker.site.machine.fetch(worker.folder, folder, names)
+    async with worker.machine.activity.transferring("fetching", subject, size, arrived_bytes):
+        await worker.machine.shell.fetch(worker.folder, folder, names)
 
 
-def deliver(launch: Launch, names: list[str]) -> bool:
+def deliver(launch: LaunchContext, names: list[str]) -> bool:
     """Move fetched files into the project, and return whether all of them are there."""
-    record = launch.record
-    say = launch.screen.say
-    fetched = record.path / "results"
-    spare = record.path / "replaced"
-    placed = results.place(names, fetched, record.root, launch.project, launch.plan.began_ns, spare)
-    returned.add(record.root, set(placed.moved) - set(placed.unchanged))
-    if placed.moved:
-        say(f"the script has written {some(_tops(placed.moved))}")
+    launch_folder = launch.folder
+    notify = launch.screen.notify
+    fetched = launch_folder.path / "results"
+    replaced_folder = launch_folder.path / "replaced"
+    delivery = results.move_into_project(
+        names, fetched, launch_folder.root, launch.project, launch.plan.began_ns, replaced_folder
+    )
+    returned.add(launch_folder.root, set(delivery.moved) - set(delivery.unchanged))
+    if delivery.moved:
+        notify(f"the script has written {list_some(_top_folders(delivery.moved))}")
     elif not names:
-        say("the script has written no file in the project folder")
-    outside = [path for path in paths_in(launch.plan.command[1:]) if _is_outside(record.root, path)]
+        notify("the script has written no file in the project folder")
+    outside = [path for path in paths_in(launch.plan.command[1:]) if _is_outside(launch_folder.root, path)]
     if outside:
-        say(f"any files that the script has written to {some(outside)} stay on the machines")
-    if placed.links:
-        say(f"links that lead to other places on the machine are left out: {some(placed.links)}")
-    if placed.replaced:
-        say(f"the earlier versions of {some(_tops(placed.replaced))} are in {record}/replaced")
-    if placed.held_back:
-        say(
-            f"{some(placed.held_back)} changed here during the job, and stays as it is. The script's version "
-            f"is in {record}/results"
+        notify(f"any files that the script has written to {list_some(outside)} stay on the machines")
+    if delivery.links:
+        notify(f"links that lead to other places on the machine are left out: {list_some(delivery.links)}")
+    if delivery.replaced:
+        notify(
+            f"the earlier versions of {list_some(_top_folders(delivery.replaced))} are in {launch_folder}/replaced"
+        )
+    if delivery.held_back:
+        notify(
+            f"{list_some(delivery.held_back)} changed here during the job, and stays as it is. The script's version "
+            f"is in {launch_folder}/results"
         )
     else:
-        record.remove("results")
-    return not placed.held_back
+        launch_folder.remove("results")
+    return not delivery.held_back
 
 
 def _is_outside(root: Path, path: str) -> bool:
@@ -86,8 +90,8 @@ def _is_outside(root: Path, path: str) -> bool:
     return not (root / path).resolve().is_relative_to(root) and not os.path.isfile(root / path)
 
 
-def _tops(names: list[str]) -> list[str]:
+def _top_folders(names: list[str]) -> list[str]:
     """Name a folder instead of its files."""
     parents = {os.path.dirname(name) for name in names} - {""}
-    tops = {one for one in parents if not any(one.startswith(f"{other}/") for other in parents)}
-    return sorted([*(f"{one}/" for one in tops), *(name for name in names if "/" not in name)])
+    tops = {folder for folder in parents if not any(folder.startswith(f"{other}/") for other in parents)}
+    return sorted([*(f"{folder}/" for folder in tops), *(name for name in names if "/" not in name)])

@@ -15,7 +15,9 @@ from anabranch.launch.ssh.remote.folder import LARGE_DOWNLOAD_BYTES, by_top, ove
 
 
 @dataclass
-class Placed:
+class Delivery:
+    """What has become of each fetched file."""
+
     moved: list[str] = field(default_factory=list)
     unchanged: list[str] = field(default_factory=list)  # those of them that were here already, with that content
     held_back: list[str] = field(default_factory=list)  # because the local file has changed since the launch began
@@ -24,7 +26,10 @@ class Placed:
 
 
 def is_wanted(name: str) -> bool:
-    """A machine must not write outside the project, or into the files from which git runs programs."""
+    """Whether to fetch a file.
+
+    A machine must not write outside the project, or into the files from which git runs programs.
+    """
     path = PurePosixPath(name)
     if path.name == "_anabranch.lock":  # A launched Trainer leaves it beside its checkpoints.
         return False
@@ -56,29 +61,35 @@ def _is_cache(root: Path, path: str, is_folder: bool) -> bool:
     return PurePosixPath(path).name == ".cache" or is_ignored(root, path, is_folder=is_folder)
 
 
-def place(names: Collection[str], fetched: Path, root: Path, project: Project, began_ns: int, spare: Path) -> Placed:
-    """A local file that was not sent moves to `spare` first, because the script alone might have appended to it."""
-    placed = Placed(links=[name for name in sorted(names) if _leaves(fetched, name)])
-    for name in sorted({*names} - {*placed.links}):
+def move_into_project(
+    names: Collection[str], fetched: Path, root: Path, project: Project, began_ns: int, replaced_folder: Path
+) -> Delivery:
+    """Move the fetched files into the project, unless the user has changed their counterparts.
+
+    A local file that was not sent moves to `replaced_folder` first, because the script alone might have appended to
+    it.
+    """
+    delivery = Delivery(links=[name for name in sorted(names) if _leaves(fetched, name)])
+    for name in sorted({*names} - {*delivery.links}):
         source = fetched / name
         target = root / name
         if _has_changed(target, project.files.get(name), began_ns):
-            placed.held_back.append(name)
+            delivery.held_back.append(name)
             continue
         if _are_equal(source, target):
-            placed.moved.append(name)
-            placed.unchanged.append(name)
+            delivery.moved.append(name)
+            delivery.unchanged.append(name)
             continue
         if os.path.lexists(target) and name not in project.files:
-            (spare / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.move(target, spare / name)
-            placed.replaced.append(name)
+            (replaced_folder / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.move(target, replaced_folder / name)
+            delivery.replaced.append(name)
         target.parent.mkdir(parents=True, exist_ok=True)
         partial = target.with_name(f"{OURS}-part")
         shutil.move(source, partial)  # Between two disks, this is not atomic.
         partial.replace(target)
-        placed.moved.append(name)
-    return placed
+        delivery.moved.append(name)
+    return delivery
 
 
 def _are_equal(source: Path, target: Path) -> bool:
@@ -87,6 +98,7 @@ def _are_equal(source: Path, target: Path) -> bool:
 
 
 def _has_changed(target: Path, sent: list[int] | None, began_ns: int) -> bool:
+    """Whether the user has touched the local file since the launch began. `sent` is its stamp, if it was sent."""
     if not os.path.lexists(target):
         return any(os.path.lexists(above) and not above.is_dir() for above in target.parents)
     if target.is_dir() and not target.is_symlink():

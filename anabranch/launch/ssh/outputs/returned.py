@@ -16,7 +16,7 @@ from anabranch.launch.hook.file_stamps import stamp
 
 OURS = ".anabranch"
 FILE = "returned.json"
-MOST_ENTRIES = 2000  # of an unsent folder that its digest covers
+MAX_ENTRIES = 2000  # of an unsent folder that its digest covers
 
 
 def read(root: Path) -> dict[str, list[int]]:
@@ -27,6 +27,7 @@ def read(root: Path) -> dict[str, list[int]]:
 
 
 def add(root: Path, names: Iterable[str]) -> None:
+    """Record that these files have just arrived."""
     ours = RunDirectory(root / OURS)
     stamps = {name: stamp((root / name).lstat()) for name in names}
     with locks.held(ours.path / "lock"):
@@ -41,9 +42,9 @@ def unsent_digests(root: Path, ignored: Iterable[str], returned: Mapping[str, li
     """
     digests = {}
     for name in ignored:
-        files = itertools.islice(_stamps(root, name), MOST_ENTRIES)
-        users = [(its_name, its_stamp) for its_name, its_stamp in files if returned.get(its_name) != its_stamp]
-        digests[name] = _digest(users) if users else ""
+        files = itertools.islice(_stamps(root, name), MAX_ENTRIES)
+        touched = [(its_name, its_stamp) for its_name, its_stamp in files if returned.get(its_name) != its_stamp]
+        digests[name] = _digest(touched) if touched else ""
     for name, its_stamp in returned.items():
         if not os.path.lexists(root / name):
             digests[name] = _digest(its_stamp)

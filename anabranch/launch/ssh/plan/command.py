@@ -28,7 +28,10 @@ def split_variables(command: Sequence[str]) -> tuple[dict[str, str], list[str]]:
     if words[0] == "env" and len(words) > 1 and _ASSIGNMENT.fullmatch(words[1]):
         del words[0]
     variables = {}
-    while words and (assignment := _ASSIGNMENT.fullmatch(words[0])):
+    while words:
+        assignment = _ASSIGNMENT.fullmatch(words[0])
+        if assignment is None:
+            break
         variables[assignment[1]] = assignment[2]
         del words[0]
     if not words:
@@ -37,15 +40,21 @@ def split_variables(command: Sequence[str]) -> tuple[dict[str, str], list[str]]:
 
 
 def starts_its_own_ranks(command: Sequence[str]) -> bool:
-    """A wrapper that does so is noticed on the machine, at the cost of a second start."""
-    return any(starts_ranks(Path(word).name, list(command[at + 1 :])) for at, word in enumerate(command[:8]))
+    """Whether the command begins with a launcher such as torchrun.
+
+    A wrapper that starts one is noticed on the machine, at the cost of a second start.
+    """
+    words = list(command)
+    return any(starts_ranks(Path(word).name, words[index + 1 :]) for index, word in enumerate(words[:8]))
 
 
 def paths_in(arguments: Sequence[str]) -> list[str]:
     """Return the words that may be paths, also within `--data=a,b` and `data.files=[a,b]`."""
-    # `--report_to wandb` does not mean the folder of that name.
-    words = (word for before, word in pairwise(["", *arguments]) if not _TRACKERS.search(f"{before}={word}"))
-    parts = (part for word in words for part in (word, word.partition("=")[2], *re.split(r"[=,\[\]]", word)))
+    parts = []
+    for previous, word in pairwise(["", *arguments]):
+        if _TRACKERS.search(f"{previous}={word}"):  # `--report_to wandb` does not mean the folder of that name.
+            continue
+        parts += [word, word.partition("=")[2], *re.split(r"[=,\[\]]", word)]
     return [part for part in dict.fromkeys(parts) if part and "\0" not in part and os.path.normpath(part) not in "./"]
 
 

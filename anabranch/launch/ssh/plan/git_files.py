@@ -24,6 +24,7 @@ def _git(root: Path, *words: str, data: bytes = b"", **variables: str) -> bytes 
 
 
 def tracked(root: Path) -> set[str]:
+    """Return the files that git tracks. Without git or a repository, there are none."""
     listed = _git(root, "ls-files", "-z", "--recurse-submodules") or b""
     return {os.fsdecode(name) for name in listed.split(b"\0") if name}
 

@@ -63,14 +63,18 @@ class PythonEnvironment(BaseModel):
     has_headers: bool = True
 
     def versions(self) -> dict[str, str]:
+        """Return the version of each package, by its normalized name."""
         return {canonicalize_name(name): version for name, (version, _) in self.packages.items()}
 
     def lacks(self, requirements: list[str]) -> bool:
+        """Whether any of the requirements applies here and is not met."""
         versions = self.versions()
-        for one in map(Requirement, requirements):
-            if one.marker is None or one.marker.evaluate(self.markers):
+        for requirement in map(Requirement, requirements):
+            if requirement.marker is None or requirement.marker.evaluate(self.markers):
                 with suppress(KeyError, InvalidVersion):
-                    if one.specifier.contains(versions[canonicalize_name(one.name)], prereleases=True):
+                    if requirement.specifier.contains(
+                        versions[canonicalize_name(requirement.name)], prereleases=True
+                    ):
                         continue
                 return True
         return False
@@ -90,10 +94,13 @@ class PythonEnvironment(BaseModel):
 
 
 def find(root: Path, command: Sequence[str], variables: Mapping[str, str]) -> PythonEnvironment:
-    """`variables` are those that the command sets for itself, such as PYTHONPATH."""
+    """Describe the environment in which the command would run.
+
+    `variables` are those that the command sets for itself, such as PYTHONPATH.
+    """
     run = runners.split(list(command))
     if run is not None and shutil.which(run.tool[0]):
-        return describe(_through(run), variables)
+        return describe(_python_of_tool(run), variables)
     program = command[0] if run is None else run.program[0]
     own_python = _python_beside(program)
     if own_python and run is None:
@@ -107,7 +114,7 @@ def find(root: Path, command: Sequence[str], variables: Mapping[str, str]) -> Py
 
 
 def describe(python: Sequence[str], variables: Mapping[str, str]) -> PythonEnvironment:
-    """`python` is a command that starts an interpreter."""
+    """Run `PROBE`. `python` is a command that starts an interpreter."""
     try:
         done = subprocess.run(
             [*python, "-c", PROBE], capture_output=True, stdin=subprocess.DEVNULL, env={**os.environ, **variables}
@@ -165,7 +172,7 @@ def _python_beside(program: str) -> str:
     return ""
 
 
-def _through(run: runners.Run) -> list[str]:
+def _python_of_tool(run: runners.ToolRun) -> list[str]:
     """Ask the tool itself. A script with inline dependencies gets an environment of its own from uv."""
     if run.option("--env-file"):
         raise UsageError("the file of --env-file stays on this machine: export its variables, and pass them by --env")
@@ -195,4 +202,5 @@ def _named_by_wrapper(root: Path, command: Sequence[str]) -> list[list[str]]:
             candidates.append([tool, "run", "-p" if "/" in name else "-n", name, "python"])
     if not (os.environ.get("VIRTUAL_ENV") or os.environ.get("CONDA_PREFIX")):
         candidates += [[str(root / name / "bin/python")] for name in _USUAL_ENVIRONMENTS if name in text]
-    return [list(words) for words in dict.fromkeys(map(tuple, candidates)) if shutil.which(words[0])]
+    distinct = dict.fromkeys(tuple(words) for words in candidates)
+    return [list(words) for words in distinct if shutil.which(words[0])]

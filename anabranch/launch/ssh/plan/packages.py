@@ -21,11 +21,11 @@ from pydantic import BaseModel
 
 from anabranch.errors import UsageError
 from anabranch.launch.ssh import release
+from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.plan import requirements
 from anabranch.launch.ssh.plan.local_environment import PythonEnvironment
-from anabranch.launch.ssh.plan.project import some
 from anabranch.launch.ssh.plan.requirements import Requirements, table_of, text_of
-from anabranch.launch.ssh.plan.uv_lock import Lock
+from anabranch.launch.ssh.plan.uv_lock import UvLock
 from anabranch.launch.ssh.remote.install import name_of
 
 INSTALLED = "installed"
@@ -74,7 +74,7 @@ class Packages(BaseModel):
 
 
 @dataclass(frozen=True)
-class Wishes:
+class PackageOptions:
     """The options that concern packages."""
 
     file: str = ""  # or `INSTALLED`, or "" for the project's usual files
@@ -83,56 +83,67 @@ class Wishes:
 
 
 def choose(
-    root: Path, here: PythonEnvironment, wishes: Wishes, say: Callable[[str], None], *, installs: bool
+    root: Path,
+    local_env: PythonEnvironment,
+    package_options: PackageOptions,
+    notify: Callable[[str], None],
+    *,
+    installs: bool,
 ) -> Packages:
-    packages = Packages(local_python=here.python, own=release.requirements())
-    packages.local_version = "{}.{}".format(*here.version)
-    packages.version = "{}.{}".format(*max(here.version, OLDEST_PYTHON))
-    packages.paths = _import_paths(root, here)
-    packages.distributions = _distributions(root, here)
+    """Describe the local environment, and with `installs` also decide what the machines install."""
+    packages = Packages(local_python=local_env.python, own=release.requirements())
+    packages.local_version = "{}.{}".format(*local_env.version)
+    packages.version = "{}.{}".format(*max(local_env.version, OLDEST_PYTHON))
+    packages.paths = _import_paths(root, local_env)
+    packages.distributions = _distributions(root, local_env)
     if installs:
-        _Choice(root, here, wishes, packages, say).make()
+        _Choice(root, local_env, package_options, packages, notify).make()
     return packages
 
 
-def check_local_only(packages: Packages, here: PythonEnvironment, is_imported: Callable[[str], bool]) -> None:
+def check_local_only(packages: Packages, local_env: PythonEnvironment, is_imported: Callable[[str], bool]) -> None:
     """Stop if the project imports a package that exists only in another folder of this machine."""
-    for written_name in here.packages:
+    for written_name in local_env.packages:
         name = canonicalize_name(written_name)
-        if name in packages.local_only and any(map(is_imported, _modules_of(here, written_name))):
+        if name in packages.local_only and any(map(is_imported, _modules_of(local_env, written_name))):
             raise UsageError(
                 f"the machines cannot install {name}, which the project imports from "
-                f"{here.source_folder(written_name)}. Launch from a folder that contains it, list its published "
+                f"{local_env.source_folder(written_name)}. Launch from a folder that contains it, list its published "
                 "version in a file for --packages, or name the machines' own environment with --python"
             )
 
 
 class _Choice:
-    """Fills in `packages`."""
+    """Fills in `packages`. `make` picks one source: the lock, a list of requirements, or the local versions."""
 
     def __init__(
-        self, root: Path, here: PythonEnvironment, wishes: Wishes, packages: Packages, say: Callable[[str], None]
+        self,
+        root: Path,
+        local_env: PythonEnvironment,
+        package_options: PackageOptions,
+        packages: Packages,
+        notify: Callable[[str], None],
     ) -> None:
         self._root = root
-        self._here = here
-        self._wishes = wishes
+        self._local_env = local_env
+        self._options = package_options
         self._packages = packages
-        self._say = say
-        self._versions = here.versions()
-        self._pins, packages.local_only = _pins(root, here)
+        self._notify = notify
+        self._versions = local_env.versions()
+        self._pins, packages.local_only = _pins(root, local_env)
         self._pyproject = root / "pyproject.toml"
 
     def make(self) -> None:
-        named = self._wishes.file
+        named = self._options.file
         lock = None
         if named in ("", "uv.lock") and (self._root / "uv.lock").is_file():
-            lock = Lock(self._root / "uv.lock")
+            lock = UvLock(self._root / "uv.lock")
         usual = self._root / "requirements.txt"
         if lock is not None and lock.is_portable and (named or lock.has_torch):
             self._from_lock(lock)
         elif named not in ("", INSTALLED):
             self._from_named_file(self._root / named)
-        elif self._wishes.extras or self._wishes.groups:
+        elif self._options.extras or self._options.groups:
             self._from_list(self._of_pyproject(self._pyproject), self._pyproject.name)
         elif usual.is_file():
             self._from_usual_file(usual)
@@ -144,7 +155,7 @@ class _Choice:
     def _from_named_file(self, file: Path) -> None:
         if file.suffix in (".yml", ".yaml", ".lock"):
             raise UsageError(
-                f"--packages {self._wishes.file}: expected a requirements file or pyproject.toml. Activate the "
+                f"--packages {self._options.file}: expected a requirements file or pyproject.toml. Activate the "
                 "environment that it describes and leave the option out, or name the machines' own with --conda"
             )
         if file.suffix == ".toml":
@@ -152,17 +163,18 @@ class _Choice:
         else:
             listed = requirements.read(file)
         self._packages.local_only = []
-        self._from_list(self._without_local(listed, file), self._wishes.file)
+        self._from_list(self._without_local(listed, file), self._options.file)
 
     def _from_usual_file(self, file: Path) -> None:
         listed = requirements.read(file)
         has_torch = "torch" in self._pins
-        if self._wishes.file == INSTALLED or (has_torch and (listed.local or self._has_all(listed))):
+        if self._options.file == INSTALLED or (has_torch and (listed.local or self._has_all(listed))):
             self._from_local(listed)
         else:
             self._from_list(self._without_local(listed, file), file.name)
 
     def _has_all(self, listed: Requirements) -> bool:
+        """Whether the local environment has every listed package, in whatever version."""
         for line in listed.packages:
             name = name_of(line)
             if not name:  # The pin of a repository has its commit instead of its branch.
@@ -174,9 +186,10 @@ class _Choice:
         return True
 
     def _applies(self, line: str) -> bool:
+        """Whether a requirement is meant for the local platform."""
         with suppress(InvalidRequirement):
             marker = Requirement(line.partition(" --")[0]).marker
-            return marker is None or marker.evaluate(self._here.markers)
+            return marker is None or marker.evaluate(self._local_env.markers)
         return True
 
     def _without_local(self, listed: Requirements, file: Path) -> Requirements:
@@ -195,7 +208,7 @@ class _Choice:
         if not file.is_file():
             raise UsageError(f"{file} does not exist, but --packages, --extra or --dependency-group needs it")
         self._declare_project()
-        return requirements.of_pyproject(file, [*extras, *self._wishes.extras], self._wishes.groups)
+        return requirements.of_pyproject(file, [*extras, *self._options.extras], self._options.groups)
 
     def _declare_project(self) -> None:
         """Install the project as `uv sync` or `pip install -e .` would, unless the local environment shows how."""
@@ -211,22 +224,23 @@ class _Choice:
 
     def _from_local(self, listed: Requirements) -> None:
         if "torch" not in self._pins:
-            raise UsageError(f"{self._here.python} has no torch, and the project lists no packages. {_REMEDY}")
+            raise UsageError(f"{self._local_env.python} has no torch, and the project lists no packages. {_REMEDY}")
         # The file may list packages for other platforms only, such as bitsandbytes for Linux.
         for_others = [line for line in listed.packages if not self._applies(line)]
         for_others = [line for line in for_others if name_of(line) not in self._pins]
         overruled = [line for line in listed.packages if self._is_overruled(line)]
         if overruled:
-            self._say(
-                f"the machines get your installed versions, although requirements.txt asks for {some(overruled)}. "
-                "--packages requirements.txt follows the file"
+            self._notify(
+                f"the machines get your installed versions, although requirements.txt asks for "
+                f"{list_some(overruled)}. --packages requirements.txt follows the file"
             )
         self._packages.follows_local = True
-        self._store(self._here.prefix, Requirements([*self._pins.values(), *for_others], options=listed.options))
+        self._store(self._local_env.prefix, Requirements([*self._pins.values(), *for_others], options=listed.options))
 
     def _is_overruled(self, line: str) -> bool:
+        """Whether the local version of a package differs from the listed one."""
         with suppress(InvalidRequirement):
-            return name_of(line) in self._pins and self._here.lacks([line.partition(" --")[0]])
+            return name_of(line) in self._pins and self._local_env.lacks([line.partition(" --")[0]])
         return False
 
     def _from_list(self, listed: Requirements, source: str) -> None:
@@ -239,14 +253,16 @@ class _Choice:
             self._packages.expected.setdefault(name_of(line), "")
         self._packages.expected.pop("", None)
 
-    def _from_lock(self, lock: Lock) -> None:
+    def _from_lock(self, lock: UvLock) -> None:
         packages = self._packages
-        extras = lock.check("--extra", self._wishes.extras, lock.extras)
-        groups = lock.check("--dependency-group", self._wishes.groups, lock.groups)
-        packages.follows_local = "torch" in self._pins and lock.is_installed_in(self._here) and not self._wishes.file
+        extras = lock.check("--extra", self._options.extras, lock.extras)
+        groups = lock.check("--dependency-group", self._options.groups, lock.groups)
+        packages.follows_local = (
+            "torch" in self._pins and lock.is_installed_in(self._local_env) and not self._options.file
+        )
         if packages.follows_local:
-            extras = lock.installed(lock.extras, self._here, extras)
-            groups = lock.installed(lock.groups, self._here, groups)
+            extras = lock.installed(lock.extras, self._local_env, extras)
+            groups = lock.installed(lock.groups, self._local_env, groups)
             packages.lock_options.append("--no-default-groups")
         else:
             self._check_torch(lock, extras, groups)
@@ -258,7 +274,7 @@ class _Choice:
         self._store("uv.lock", Requirements(wanted, options=requirements.indexes_in(table_of(self._pyproject))))
         packages.files |= {name: text_of(self._root / name) for name in ("uv.lock", "pyproject.toml")}
 
-    def _check_torch(self, lock: Lock, extras: list[str], groups: list[str]) -> None:
+    def _check_torch(self, lock: UvLock, extras: list[str], groups: list[str]) -> None:
         default_groups = table_of(self._pyproject).get("tool", {}).get("uv", {}).get("default-groups", ["dev"])
         if default_groups == "all":
             default_groups = list(lock.groups)
@@ -281,19 +297,20 @@ class _Choice:
         self._packages.expected = {name: self._versions[name] for name in self._pins}
 
 
-def _pins(root: Path, here: PythonEnvironment) -> tuple[dict[str, str], list[str]]:
+def _pins(root: Path, local_env: PythonEnvironment) -> tuple[dict[str, str], list[str]]:
     """Return the installed versions as requirements, and the packages that exist only in a folder of this machine."""
     pins: dict[str, str] = {}
     local_only: list[str] = []
-    for written_name in sorted(here.packages, key=canonicalize_name):
+    for written_name in sorted(local_env.packages, key=canonicalize_name):
         name = canonicalize_name(written_name)
-        version, origin = here.packages[written_name]
-        folder = here.source_folder(written_name)
+        version, origin = local_env.packages[written_name]
+        folder = local_env.source_folder(written_name)
         if _NOT_PORTABLE.fullmatch(name) or (folder is not None and folder.is_relative_to(root)):
             continue
         if folder is not None:
             local_only.append(name)
-        elif vcs := origin.get("vcs_info"):
+        elif origin.get("vcs_info"):
+            vcs = origin["vcs_info"]
             if "subdirectory" in origin:
                 within = f"#subdirectory={origin['subdirectory']}"
             else:
@@ -306,32 +323,32 @@ def _pins(root: Path, here: PythonEnvironment) -> tuple[dict[str, str], list[str
     return pins, local_only
 
 
-def _import_paths(root: Path, here: PythonEnvironment) -> list[str]:
-    folders = [Path(entry).resolve() for entry in here.path if entry]
-    for folder in filter(None, map(here.source_folder, here.packages)):
-        folders.append(folder / "src" if (folder / "src").is_dir() else folder)
-        if (folder / "src" / "__init__.py").exists():  # The package itself is called `src`.
-            folders[-1] = folder
-    prefix = Path(here.prefix).resolve()
-    ours = (one for one in folders if one.is_relative_to(root) and not one.is_relative_to(prefix))
-    return list(dict.fromkeys(str(one.relative_to(root)) for one in ours))
+def _import_paths(root: Path, local_env: PythonEnvironment) -> list[str]:
+    folders = [Path(entry).resolve() for entry in local_env.path if entry]
+    for folder in filter(None, map(local_env.source_folder, local_env.packages)):
+        src = folder / "src"
+        has_src_layout = src.is_dir() and not (src / "__init__.py").exists()  # A package may be called `src` too.
+        folders.append(src if has_src_layout else folder)
+    prefix = Path(local_env.prefix).resolve()
+    ours = (path for path in folders if path.is_relative_to(root) and not path.is_relative_to(prefix))
+    return list(dict.fromkeys(str(path.relative_to(root)) for path in ours))
 
 
-def _distributions(root: Path, here: PythonEnvironment) -> list[Distribution]:
+def _distributions(root: Path, local_env: PythonEnvironment) -> list[Distribution]:
     found = []
-    for name, metadata_folder in here.metadata_folders.items():
-        folder = here.source_folder(name)
+    for name, metadata_folder in local_env.metadata_folders.items():
+        folder = local_env.source_folder(name)
         if folder is None or not folder.is_relative_to(root) or name == "anabranch":
             continue
         installed = metadata.PathDistribution(root / metadata_folder)
-        distribution = Distribution(name=name, version=here.packages[name][0] or installed.version or "0")
+        distribution = Distribution(name=name, version=local_env.packages[name][0] or installed.version or "0")
         for entry in installed.entry_points:
             distribution.entry_points.setdefault(entry.group, {})[entry.name] = entry.value
         found.append(distribution)
     return found
 
 
-def _modules_of(here: PythonEnvironment, name: str) -> list[str]:
+def _modules_of(local_env: PythonEnvironment, name: str) -> list[str]:
     with suppress(OSError, KeyError):
-        return [name, *Path(here.metadata_folders[name], "top_level.txt").read_text(encoding="utf-8").split()]
+        return [name, *Path(local_env.metadata_folders[name], "top_level.txt").read_text(encoding="utf-8").split()]
     return [name]

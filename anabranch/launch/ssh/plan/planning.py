@@ -1,9 +1,8 @@
-"""Turns the user's command into a launch's record, or finds the interrupted launch that it continues."""
+"""Turns the user's command into a launch's folder, or finds the interrupted launch that it continues."""
 
 from __future__ import annotations
 
 import hashlib
-import itertools
 import os
 import re
 import secrets
@@ -16,7 +15,8 @@ from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.hook.file_stamps import stamp
 from anabranch.launch.ssh import release
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
-from anabranch.launch.ssh.machines.machine import LOCAL, Address
+from anabranch.launch.ssh.machines.address import LOCAL, Address
+from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.plan import command, git_files, local_environment, packages, project, variables
 from anabranch.launch.ssh.plan.local_environment import PythonEnvironment
 
@@ -27,63 +27,77 @@ _DEFINING = ("command", "options", "python", "conda", "setup", "remote_dir")
 def machines_in(texts: Iterable[str], known: Mapping[str, str] | None = None) -> dict[str, str]:
     """Name the machines of comma-separated lists, after those that are `known`."""
     machines = dict(known or {})
-    for text in (one.strip() for listed in texts for one in listed.split(",")):
-        host = Address.parse(text).host
-        if text in machines.values():
-            raise UsageError(f"{text} is named twice: --per-gpu starts several workers on one machine")
-        stem = (
-            re.sub(r"[^A-Za-z0-9_.-]", "-", host if host[0].isdecimal() else host.partition(".")[0])[:40].lstrip("-")
-            or "host"
-        )
-        names = (f"{stem}-{number}" if number > 1 else stem for number in itertools.count(1))
-        machines[next(name for name in names if name not in machines)] = text
+    for listed in texts:
+        for entry in listed.split(","):
+            address = entry.strip()
+            host = Address.parse(address).host
+            if address in machines.values():
+                raise UsageError(f"{address} is named twice: --per-gpu starts several workers on one machine")
+            machines[_free_name(host, machines)] = address
     return machines
+
+
+def _free_name(host: str, taken: Collection[str]) -> str:
+    """Name a machine after its host, without the domain. Workers and folders get that name."""
+    is_ip_address = host[0].isdecimal()
+    stem = host if is_ip_address else host.partition(".")[0]
+    stem = re.sub(r"[^A-Za-z0-9_.-]", "-", stem)[:40].lstrip("-") or "host"
+    name = stem
+    number = 1
+    while name in taken:
+        number += 1
+        name = f"{stem}-{number}"
+    return name
 
 
 def begin(
     root: Path,
     plan: LaunchPlan,
-    say: Callable[[str], None],
+    notify: Callable[[str], None],
     *,
     sent: Sequence[str] = (),
-    wishes: packages.Wishes | None = None,
+    package_options: packages.PackageOptions | None = None,
     ignored: Collection[str] = (),
     sends_logins: bool = False,
 ) -> LaunchFolder:
-    """Return the record, locked."""
+    """Complete the plan, store it in a launch's folder, and return that folder, locked.
+
+    This chooses the variables, the packages and the files, and tells the user what stays behind. It contacts no
+    machine. `sent` and `ignored` are the values of --send and --ignore.
+    """
     assigned, plan.command = command.split_variables(plan.command)
     plan.variables |= variables.assigned(assigned)
     is_remote = set(plan.machines.values()) != {LOCAL}
     if is_remote:
         _add_services(root, plan, sends_logins=sends_logins)
-    here = local_environment.find(root, plan.command, assigned)
-    plan.command[0] = local_environment.portable_program(plan.command[0], here.python)
+    local_env = local_environment.find(root, plan.command, assigned)
+    plan.command[0] = local_environment.portable_program(plan.command[0], local_env.python)
     installs = is_remote and not (plan.python or plan.conda)
-    plan.packages = packages.choose(root, here, wishes or packages.Wishes(), say, installs=installs)
-    files = project.choose(root, [*plan.command, *(f"{name}={value}" for name, value in _paths(assigned))], sent)
+    plan.packages = packages.choose(
+        root, local_env, package_options or packages.PackageOptions(), notify, installs=installs
+    )
+    path_variables = [f"{name}={value}" for name, value in _paths(assigned)]
+    files = project.choose(root, [*plan.command, *path_variables], sent)
     with locks.held(RunDirectory(root / project.OURS).path / "lock"):  # Two launches must not choose one place.
-        earlier = [(record, record.plan()) for record in LaunchFolder.all_in(root)]
+        earlier = [(launch_folder, launch_folder.plan()) for launch_folder in LaunchFolder.all_in(root)]
         if earlier and _continues(plan, files, *earlier[0]):
-            record, before = earlier[0]
-            for name in ("id", "key", "place", "state", "sends_outputs"):
-                setattr(plan, name, getattr(before, name))
-            if plan.chooses_host:
-                plan.host_on = before.host_on
-            say(f"continuing the interrupted launch in {record}. --again starts anew")
+            launch_folder, before = earlier[0]
+            _inherit(plan, before)
+            notify(f"continuing the interrupted launch in {launch_folder}. --again starts anew")
         else:
-            record = _create(root, plan, earlier)
-            _fill(record, plan, files, here, sent, ignored)
-        plan.release = release.pack(record.archive)  # It may be newer than the interrupted launch's.
-        record.remove("requests")
-        (record.path / "began").write_text(plan.id)
-        plan.began_ns = stamp((record.path / "began").stat())[-1]
-        record.store(plan)
+            launch_folder = _create(root, plan, earlier)
+            _fill(launch_folder, plan, files, local_env, sent, ignored)
+        plan.release = release.pack(launch_folder.archive)  # It may be newer than the interrupted launch's.
+        launch_folder.remove("requests")
+        (launch_folder.path / "began").write_text(plan.id)
+        plan.began_ns = stamp((launch_folder.path / "began").stat())[-1]
+        launch_folder.store(plan)
     for line in files.summary():
-        say(line)
+        notify(line)
     if is_remote:
-        for line in _notes(record, plan):
-            say(line)
-    return record
+        for line in _notes(launch_folder, plan):
+            notify(line)
+    return launch_folder
 
 
 def _paths(assigned: Mapping[str, str]) -> list[tuple[str, str]]:
@@ -92,6 +106,7 @@ def _paths(assigned: Mapping[str, str]) -> list[tuple[str, str]]:
 
 
 def _add_services(root: Path, plan: LaunchPlan, *, sends_logins: bool) -> None:
+    """Pass on the settings of Hugging Face and the trackers, and their logins only on request."""
     plan.settings = {
         name: value for name, value in variables.service_settings(root).items() if name not in plan.variables
     }
@@ -102,26 +117,26 @@ def _add_services(root: Path, plan: LaunchPlan, *, sends_logins: bool) -> None:
         plan.withheld_logins = logins
 
 
-def _notes(record: LaunchFolder, plan: LaunchPlan) -> list[str]:
+def _notes(launch_folder: LaunchFolder, plan: LaunchPlan) -> list[str]:
     """Say what the script has here but not on the machines."""
-    files = record.project()
+    files = launch_folder.project()
     notes = []
     if plan.settings:
-        notes.append(f"passing on {project.some(sorted(plan.settings), 8)}")
+        notes.append(f"passing on {list_some(sorted(plan.settings), 8)}")
     if plan.withheld_logins:
-        notes.append(f"your logins stay here ({project.some(plan.withheld_logins)}). --send-logins passes them on")
+        notes.append(f"your logins stay here ({list_some(plan.withheld_logins)}). --send-logins passes them on")
     if plan.packages.local_only:
-        notes.append(f"left out because only this machine has them: {project.some(plan.packages.local_only)}")
-    texts = files.texts(record.snapshot, ".py", ".sh", ".yaml", ".yml", ".toml", "Makefile")
+        notes.append(f"left out because only this machine has them: {list_some(plan.packages.local_only)}")
+    texts = files.texts(launch_folder.snapshot, ".py", ".sh", ".yaml", ".yml", ".toml", "Makefile")
     naming = [name for name, text in texts if command.mapped(text, files.root_names, "") != text]
     if naming:
         notes.append(
-            f"the absolute path of the project in {project.some(naming, 3)} leads nowhere on the machines. If the "
+            f"the absolute path of the project in {list_some(naming, 3)} leads nowhere on the machines. If the "
             "script uses it, make it relative"
         )
-    wrapper = local_environment.wrapper_text(record.root, plan.command)
-    environments = local_environment.environments_in(record.root, wrapper)
-    outside = [folder for folder in environments if not folder.is_relative_to(record.root)]
+    wrapper = local_environment.wrapper_text(launch_folder.root, plan.command)
+    environments = local_environment.environments_in(launch_folder.root, wrapper)
+    outside = [folder for folder in environments if not folder.is_relative_to(launch_folder.root)]
     if outside:
         notes.append(
             f"the command uses the environment {outside[0]}, which the machines may lack. There, plain `python` has "
@@ -132,13 +147,14 @@ def _notes(record: LaunchFolder, plan: LaunchPlan) -> list[str]:
         notes.append(f"{configuration} stays here. If you need it, copy it into the project, and pass --config_file")
     if files.outside_outputs:
         notes.append(
-            f"what the script writes to {project.some(files.outside_outputs)} stays on the machines. Only files in "
+            f"what the script writes to {list_some(files.outside_outputs)} stays on the machines. Only files in "
             "the project come back"
         )
     return notes
 
 
-def _continues(plan: LaunchPlan, files: project.Project, record: LaunchFolder, before: LaunchPlan) -> bool:
+def _continues(plan: LaunchPlan, files: project.Project, launch_folder: LaunchFolder, before: LaunchPlan) -> bool:
+    """Whether the new command continues the interrupted launch, whose folder is then locked."""
     if plan.again or plan.url or before.url or before.state != "training":
         return False
     if any(getattr(plan, name) != getattr(before, name) for name in _DEFINING):
@@ -150,7 +166,22 @@ def _continues(plan: LaunchPlan, files: project.Project, record: LaunchFolder, b
         return False
     if _without_secrets(plan.variables) != _without_secrets(before.variables):
         return False
-    return files.digest() == record.project().digest() and not record.is_active(before) and record.lock()
+    return (
+        files.digest() == launch_folder.project().digest()
+        and not launch_folder.is_active(before)
+        and launch_folder.lock()
+    )
+
+
+def _inherit(plan: LaunchPlan, before: LaunchPlan) -> None:
+    """Take over what identifies an interrupted launch on the machines, and how far it had come."""
+    plan.id = before.id
+    plan.key = before.key
+    plan.place = before.place
+    plan.state = before.state
+    plan.sends_outputs = before.sends_outputs
+    if plan.chooses_host:
+        plan.host_on = before.host_on
 
 
 def _without_secrets(values: Mapping[str, str | None]) -> dict[str, str]:
@@ -158,21 +189,26 @@ def _without_secrets(values: Mapping[str, str | None]) -> dict[str, str]:
 
 
 def _create(root: Path, plan: LaunchPlan, earlier: list[tuple[LaunchFolder, LaunchPlan]]) -> LaunchFolder:
+    """Make the folder of a new launch, and choose its identity and its folder on the machines."""
     # A copy of the project, with this folder in it, must not get the original's folders on the machines.
     salt = RunDirectory(root / project.OURS).secret("salt")
     digest = hashlib.sha256(ascii([salt, root]).encode()).hexdigest()[:8]
     stem = f"{re.sub(r'[^A-Za-z0-9_-]+', '-', root.name)[:30]}-{digest}"
-    taken = {before.place for record, before in earlier if record.is_active(before)}
-    plan.place = next(place for number in itertools.count(1) if (place := f"{stem}/{number}") not in taken)
-    plan.id, plan.key = secrets.token_hex(8), secrets.token_urlsafe(24)
+    taken = {before.place for launch_folder, before in earlier if launch_folder.is_active(before)}
+    number = 1
+    while f"{stem}/{number}" in taken:
+        number += 1
+    plan.place = f"{stem}/{number}"
+    plan.id = secrets.token_hex(8)
+    plan.key = secrets.token_urlsafe(24)
     return LaunchFolder.create(root)
 
 
 def _fill(
-    record: LaunchFolder,
+    launch_folder: LaunchFolder,
     plan: LaunchPlan,
     files: project.Project,
-    here: PythonEnvironment,
+    local_env: PythonEnvironment,
     sent: Sequence[str],
     ignored: Collection[str],
 ) -> None:
@@ -180,22 +216,22 @@ def _fill(
 
     def is_imported(module: str) -> bool:
         statement = re.compile(rf"^(import|from) {re.escape(module)}\b", re.MULTILINE)
-        return any(statement.search(text) for _, text in files.texts(record.snapshot, ".py"))
+        return any(statement.search(text) for _, text in files.texts(launch_folder.snapshot, ".py"))
 
     try:
-        record.snapshot.mkdir(parents=True)
-        files.take_snapshot(record.root, record.snapshot)
+        launch_folder.snapshot.mkdir(parents=True)
+        files.take_snapshot(launch_folder.root, launch_folder.snapshot)
         if set(plan.machines.values()) != {LOCAL}:
             decided = {*plan.variables, *plan.settings, *plan.withheld_logins, *ignored}
-            _check_variables(files.variables_read(record.snapshot, os.environ), decided)
+            _check_variables(files.variables_read(launch_folder.snapshot, os.environ), decided)
             if not plan.setup:
-                packages.check_local_only(plan.packages, here, is_imported)
+                packages.check_local_only(plan.packages, local_env, is_imported)
         has_history = git_files.FOLDER in map(os.path.normpath, sent)
-        files.add_repository(record.root, record.snapshot, has_history=has_history)
-        record.store(files)
+        files.add_repository(launch_folder.root, launch_folder.snapshot, has_history=has_history)
+        launch_folder.store(files)
     except BaseException:
-        record.unlock()
-        record.remove(".")
+        launch_folder.unlock()
+        launch_folder.remove(".")
         raise
 
 
@@ -204,7 +240,9 @@ def _check_variables(read: Mapping[str, str], decided: Collection[str]) -> None:
     undecided = sorted(read.keys() - set(decided))
     if undecided:
         first = undecided[0]
-        others = f" The same holds for {project.some(undecided[1:])}." * (len(undecided) > 1)
+        others = ""
+        if len(undecided) > 1:
+            others = f" The same holds for {list_some(undecided[1:])}."
         raise UsageError(
             f"{read[first]} reads the variable {first}, which is set here but would not be on the machines.{others} "
             f"Pass it on with --env {first}, or leave it out with --ignore {first}"

@@ -23,13 +23,14 @@ from anabranch.launch.hook.file_stamps import is_environment, stamp
 from anabranch.launch.hook.startup.sitecustomize import SETTINGS
 from anabranch.launch.ssh.outputs import returned
 from anabranch.launch.ssh.outputs.returned import OURS as OURS
+from anabranch.launch.ssh.phrases import counted, list_some
 from anabranch.launch.ssh.plan import command as commands
 from anabranch.launch.ssh.plan import git_files
 from anabranch.launch.ssh.remote.folder import ancestry
 
-COPIED_FILE_BYTES = 1 << 20
-COPIED_BYTES = 64 << 20
-COPIED_FILES = 4000
+MAX_COPIED_FILE_BYTES = 1 << 20
+MAX_COPIED_BYTES = 64 << 20
+MAX_COPIED_FILES = 4000
 
 _CODE = (*SETTINGS, ".sh")
 _NEVER = {OURS, ".git", ".hg", "__pycache__", "node_modules", ".ipynb_checkpoints", ".DS_Store"}
@@ -49,7 +50,7 @@ _Rules = list[tuple[Path, GitIgnoreSpec]]
 
 
 class Project(BaseModel):
-    """Names are relative to the project folder."""
+    """The files of the project as they were when the launch began. Names are relative to the project folder."""
 
     files: dict[str, list[int]] = {}  # with their stamps
     folders: list[str] = []
@@ -68,8 +69,11 @@ class Project(BaseModel):
     unsent: dict[str, str] = {}  # see `returned.unsent_digests`
 
     def digest(self) -> str:
-        """Neither a commit nor a log of the launcher's own output makes the project another one."""
-        names = (name for name in self.files if not name.endswith((".log", ".out")) and not _is_gits(name))
+        """Identify the files' state.
+
+        Neither a commit nor a log of the launcher's own output makes the project another one.
+        """
+        names = (name for name in self.files if not name.endswith((".log", ".out")) and not _belongs_to_git(name))
         stamps = sorted((name, self.files[name]) for name in names)
         return hashlib.sha256(ascii(stamps).encode()).hexdigest()
 
@@ -77,22 +81,24 @@ class Project(BaseModel):
         return sum(self.files[name][0] for name in names)
 
     def summary(self) -> list[str]:
-        names = [name for name in self.files.keys() - self.placeholders if not _is_gits(name)]
+        """Return the lines that tell the user what is sent, and what is not."""
+        names = [name for name in self.files.keys() - self.placeholders if not _belongs_to_git(name)]
         lines = [f"the project has {counted(len(names), 'file')} ({size_text(self.size(names))})"]
         if self.named:
-            lines.append(f"sent despite .gitignore, because the command names it: {some(self.named)}")
+            lines.append(f"sent despite .gitignore, because the command names it: {list_some(self.named)}")
         if self.keys:
-            lines.append(f"left out as keys: {some(self.keys)}")
+            lines.append(f"left out as keys: {list_some(self.keys)}")
         if self.ignored:
-            lines.append(f"left out by .gitignore: {some(self.ignored)}. --send PATH adds one")
+            lines.append(f"left out by .gitignore: {list_some(self.ignored)}. --send PATH adds one")
         if self.placeholders:
             lines.append(
                 f"earlier outputs ({size_text(self.size(self.placeholders))}) are uploaded only if the script reads "
-                f"them: {some(self.placeholders, 2)}"
+                f"them: {list_some(self.placeholders, 2)}"
             )
         return lines
 
     def changed(self, root: Path, names: Collection[str]) -> list[str]:
+        """Return those of the named files that have changed since the launch began."""
         return [
             name for name in names if not (root / name).exists() or stamp((root / name).stat()) != self.files[name]
         ]
@@ -102,20 +108,27 @@ class Project(BaseModel):
         total = 0
         for name in sorted(self.files, key=lambda name: (name not in self.links, not name.endswith(_CODE), name)):
             size = self.files[name][0]
-            is_link = name in self.links
-            is_small = size <= COPIED_FILE_BYTES and total + size <= COPIED_BYTES and len(self.copied) < COPIED_FILES
-            if is_link or is_small:
-                (to / name).parent.mkdir(parents=True, exist_ok=True)
-                (to / name).symlink_to(self.links[name]) if is_link else shutil.copy2(root / name, to / name)
-                self.copied.add(name)
-                total += size
+            has_room = total + size <= MAX_COPIED_BYTES and len(self.copied) < MAX_COPIED_FILES
+            if name not in self.links and not (size <= MAX_COPIED_FILE_BYTES and has_room):
+                continue
+            (to / name).parent.mkdir(parents=True, exist_ok=True)
+            if name in self.links:
+                (to / name).symlink_to(self.links[name])
+            else:
+                shutil.copy2(root / name, to / name)
+            self.copied.add(name)
+            total += size
 
     def add_repository(self, root: Path, snapshot: Path, *, has_history: bool) -> None:
-        """The stamps depend on the content, so that a second launch does not send these files again."""
+        """Add a small `.git` to the snapshot.
+
+        The stamps depend on the content, so that a second launch does not send these files again.
+        """
         for name in git_files.write_repository(root, snapshot, has_history=has_history):
             file = snapshot / name
             is_named_by_content = "/objects/" in name
-            self.files[name] = [file.stat().st_size, 0, 0 if is_named_by_content else zlib.crc32(file.read_bytes())]
+            checksum = 0 if is_named_by_content else zlib.crc32(file.read_bytes())
+            self.files[name] = [file.stat().st_size, 0, checksum]
             self.copied.add(name)
             self.folders += [folder for folder in ancestry(name)[:-1] if folder not in self.folders]
 
@@ -136,20 +149,12 @@ class Project(BaseModel):
         return found
 
 
-def counted(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'s' * (number != 1)}"
-
-
-def some(names: Sequence[str], most: int = 5) -> str:
-    return ", ".join(names[:most]) + f" and {len(names) - most:,} more" * (len(names) > most)
-
-
-def _is_gits(name: str) -> bool:
+def _belongs_to_git(name: str) -> bool:
     return name.startswith(f"{git_files.FOLDER}/")
 
 
 def choose(root: Path, command: Sequence[str], sent: Sequence[str] = ()) -> Project:
-    """`sent` are the paths that the user wants whatever the rules say."""
+    """List the files that travel. `sent` are the paths that the user wants whatever the rules say."""
     if root == Path.home() or root in Path.home().parents:
         raise UsageError(
             f"the current folder, {root}, would be copied to the machines: launch from the project's folder"
@@ -209,10 +214,13 @@ def _outside_outputs(root: Path, outputs: list[str], other_paths: list[str]) -> 
 
 
 def _placeholders(root: Path, project: Project, earlier: Mapping[str, list[int]], needed: set[Path]) -> list[str]:
-    """`needed` are the paths that the user has sent, or that the command names as something else than an output."""
+    """Return the large files that earlier runs have written.
+
+    `needed` are the paths that the user has sent, or that the command names as something else than an output.
+    """
     found = []
     for name, its_stamp in project.files.items():
-        if its_stamp[0] <= COPIED_FILE_BYTES:
+        if its_stamp[0] <= MAX_COPIED_FILE_BYTES:
             continue
         paths = ancestry(name)
         is_output = earlier.get(name) == its_stamp or not set(paths).isdisjoint(project.outputs)
@@ -237,23 +245,36 @@ def _rules_in(folder: Path, file: Path) -> _Rules:
     return []
 
 
+def _top_of_repository(root: Path) -> Path | None:
+    for folder in (root, *root.parents):
+        if (folder / ".git").exists():
+            return folder
+    return None
+
+
 def _outer_rules(root: Path) -> _Rules:
     """Return the rules of the user and of the enclosing repository, apart from any that ignores the whole project."""
-    top = next((folder for folder in (root, *root.parents) if (folder / ".git").exists()), None)
+    top = _top_of_repository(root)
     if top is None:
         return []
     users = str(Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config", "git", "ignore"))
     with suppress(OSError, subprocess.CalledProcessError):
         users = subprocess.check_output(["git", "config", "--path", "core.excludesFile"], cwd=root, text=True).strip()
     rules = _rules_in(top, Path(users)) + _rules_in(top, top / ".git/info/exclude")
-    for folder in (one for one in reversed(root.parents) if one.is_relative_to(top)):
-        rules += _rules_in(folder, folder / ".gitignore")
+    for folder in reversed(root.parents):
+        if folder.is_relative_to(top):
+            rules += _rules_in(folder, folder / ".gitignore")
     return [rule for rule in rules if rule[0] == root or not _is_ignored([rule], root, is_folder=True)]
 
 
 def _is_ignored(rules: _Rules, path: Path, *, is_folder: bool) -> bool:
-    verdicts = (spec.check_file(f"{path.relative_to(at)}{'/' * is_folder}").include for at, spec in reversed(rules))
-    return next((verdict for verdict in verdicts if verdict is not None), False)
+    """The innermost file of rules that mentions the path decides."""
+    suffix = "/" if is_folder else ""
+    for folder, spec in reversed(rules):
+        verdict = spec.check_file(f"{path.relative_to(folder)}{suffix}").include
+        if verdict is not None:
+            return verdict
+    return False
 
 
 def _holds_a_key(path: Path) -> bool:
@@ -267,12 +288,19 @@ def _holds_a_key(path: Path) -> bool:
 
 
 def _own_output() -> Iterator[tuple[int, int]]:
+    """Identify the files to which the launcher's output is redirected. They keep changing, and are not sent."""
     for descriptor in (1, 2):
         with suppress(OSError):
-            yield (status := os.fstat(descriptor)).st_dev, status.st_ino
+            status = os.fstat(descriptor)
+            yield status.st_dev, status.st_ino
 
 
 class _Walk:
+    """Walks the project's tree, and fills in `project`.
+
+    A path is *named* if the command mentions it or a folder above it, and *sent* if --send does.
+    """
+
     def __init__(self, root: Path, named: set[Path], sent: set[Path]) -> None:
         self.project = Project()
         self.sent = sent
@@ -299,7 +327,7 @@ class _Walk:
         if is_folder and is_environment(path):
             project.environments.append(name)
             return
-        leads_to_sent = is_folder and any(path in one.parents for one in self.sent)
+        leads_to_sent = is_folder and any(path in sent.parents for sent in self.sent)
         is_ignored = rules is None or _is_ignored(rules, path, is_folder=is_folder)
         is_tracked = name in self._tracked  # It is in every clone, whatever the rules say.
         if is_ignored and not is_tracked and path in self._named and not _holds_a_key(path):
@@ -309,13 +337,16 @@ class _Walk:
         elif path.is_symlink() and not self._is_followed(path, is_sent=is_sent or leads_to_sent):
             self._link(path, name, is_named=is_named or path in self._on_the_way)
         elif is_ignored and not (is_tracked or is_named or is_sent or path in self._on_the_way):
-            project.ignored += [name + "/" * is_folder]
-            project.folders += [name] * is_folder  # The script may write there without creating it.
+            project.ignored.append(f"{name}/" if is_folder else name)
+            if is_folder:  # The script may write there without creating it.
+                project.folders.append(name)
         elif is_folder:
             project.folders.append(name)
             self.visit(path, None if is_ignored else rules, is_named=is_named, is_sent=is_sent)
-        elif path.is_file() and ((status := path.stat()).st_dev, status.st_ino) not in self._output:
-            project.files[name] = stamp(status)
+        elif path.is_file():
+            status = path.stat()
+            if (status.st_dev, status.st_ino) not in self._output:
+                project.files[name] = stamp(status)
 
     def _is_followed(self, link: Path, *, is_sent: bool) -> bool:
         """A link that the command names within the project stands for its target, which may be ignored."""
@@ -332,6 +363,11 @@ class _Walk:
         project.files[name] = stamp(path.lstat())
         if target.is_relative_to(self._root):
             project.links[name] = os.path.relpath(target, path.parent)
+            return
+        project.links[name] = str(target)
+        if not target.exists():
+            return
+        if is_named:
+            project.required.append(str(target))
         else:
-            project.links[name] = str(target)
-            (project.required if is_named else project.linked).extend([str(target)] * target.exists())
+            project.linked.append(str(target))

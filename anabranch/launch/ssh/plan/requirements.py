@@ -23,6 +23,8 @@ _THE_PROJECT = re.compile(r"(-e\s*|--editable[ =]*)?\./?(\[(?P<extras>[\w, -]*)\
 
 @dataclass
 class Requirements:
+    """The lines of a requirements file, by their kind."""
+
     packages: list[str] = field(default_factory=list)
     limits: list[str] = field(default_factory=list)  # from constraints files
     options: list[str] = field(default_factory=list)  # such as indexes
@@ -30,6 +32,7 @@ class Requirements:
 
 
 def text_of(file: Path) -> str:
+    """Read a file of packages. Raises `UsageError` unless it is text."""
     try:
         data = file.read_bytes()
         text = data.decode(json.detect_encoding(data))  # PowerShell writes the output of `pip freeze` as UTF-16.
@@ -51,11 +54,13 @@ def table_of(file: Path) -> dict[str, Any]:
 
 
 def read(file: Path) -> Requirements:
+    """Read a requirements file, with the files that it includes."""
     found = Requirements()
     for line, is_limit in _lines(file, (), is_limit=False):
+        editable = _EDITABLE.match(line)
         if _LOCAL.match(line) or _LOCAL_LINKS.match(line):
             found.local.append(line)
-        elif editable := _EDITABLE.match(line):  # A repository's URL works as well without that flag.
+        elif editable:  # A repository's URL works as well without that flag.
             found.packages.append(line[editable.end() :])
         elif is_limit:
             found.limits.append(line)
@@ -67,6 +72,7 @@ def read(file: Path) -> Requirements:
 
 
 def _lines(file: Path, above: tuple[Path, ...], *, is_limit: bool) -> Iterator[tuple[str, bool]]:
+    """Yield each line, and whether it is a constraint. `above` has the including files, which ends a circle."""
     joined = re.sub(r"\\\r?\n", " ", text_of(file))
     for written in joined.splitlines():
         line = re.sub(r"(^|\s)#.*", "", written).strip()
@@ -74,8 +80,11 @@ def _lines(file: Path, above: tuple[Path, ...], *, is_limit: bool) -> Iterator[t
         if included is None or "://" in line:
             if line:
                 yield line, is_limit
-        elif (other := (file.parent / included[2]).resolve()) not in above:
-            yield from _lines(other, (*above, other), is_limit=is_limit or "c" in included[1])
+            continue
+        option, path = included.groups()
+        other = (file.parent / path).resolve()
+        if other not in above:
+            yield from _lines(other, (*above, other), is_limit=is_limit or option in ("-c", "--constraint"))
 
 
 def extras_of_the_project(line: str) -> list[str] | None:
@@ -87,6 +96,7 @@ def extras_of_the_project(line: str) -> list[str] | None:
 
 
 def of_pyproject(file: Path, extras: Sequence[str], groups: Sequence[str]) -> Requirements:
+    """Return a project's dependencies, with those of the chosen extras and groups."""
     table = table_of(file)
     project = table.get("project", {})
     found = Requirements(packages=list(project.get("dependencies", ())), options=indexes_in(table))

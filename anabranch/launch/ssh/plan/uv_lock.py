@@ -17,14 +17,17 @@ from anabranch.launch.ssh.plan.requirements import table_of
 _Dependency = Mapping[str, Any]
 
 
-class Lock:
+class UvLock:
+    """A project's `uv.lock`."""
+
     def __init__(self, file: Path) -> None:
         self._file = file
         self._table = table_of(file)
         self._packages: list[dict[str, Any]] = self._table.get("package", [])
-        if not isinstance(self._packages, list) or not all(isinstance(one, dict) for one in self._packages):
+        if not isinstance(self._packages, list) or not all(isinstance(package, dict) for package in self._packages):
             raise UsageError(f"{file} is not a lock file: `uv lock` writes it again")
-        self._project = next((one for one in self._packages if "." in one.get("source", {}).values()), {})
+        projects = [package for package in self._packages if "." in package.get("source", {}).values()]
+        self._project = projects[0] if projects else {}
         self.extras: dict[str, list[_Dependency]] = self._project.get("optional-dependencies", {})
         self.groups: dict[str, list[_Dependency]] = self._project.get("dev-dependencies", {})
         self.requires_python: str = self._table.get("requires-python", "")
@@ -32,18 +35,20 @@ class Lock:
     @property
     def is_portable(self) -> bool:
         """Whether it needs no folder but the project itself."""
-        sources = [one.get("source", {}) for one in self._packages]
+        sources = [package.get("source", {}) for package in self._packages]
         return all(source.get(kind, ".") == "." for source in sources for kind in ("editable", "directory", "path"))
 
     @property
     def has_torch(self) -> bool:
         """A lock without torch describes only the project's tools or tests."""
-        return any(one.get("name") == "torch" for one in self._packages)
+        return any(package.get("name") == "torch" for package in self._packages)
 
-    def is_installed_in(self, here: PythonEnvironment) -> bool:
-        return _are_installed(self._project.get("dependencies", ()), here)
+    def is_installed_in(self, local_env: PythonEnvironment) -> bool:
+        """Whether the environment has the project's direct dependencies."""
+        return _are_installed(self._project.get("dependencies", ()), local_env)
 
     def check(self, option: str, names: Sequence[str], available: Mapping[str, Any]) -> list[str]:
+        """Return the normalized names of extras or groups. Raises `UsageError` for one that the lock lacks."""
         for name in names:
             if canonicalize_name(name) not in available:
                 choices = ", ".join(available) or "none"
@@ -51,26 +56,27 @@ class Lock:
         return [canonicalize_name(name) for name in names]
 
     def installed(
-        self, lists: Mapping[str, list[_Dependency]], here: PythonEnvironment, chosen: list[str]
+        self, lists: Mapping[str, list[_Dependency]], local_env: PythonEnvironment, chosen: list[str]
     ) -> list[str]:
         """Add to the `chosen` extras or groups those that are installed here, and conflict with none before them."""
         names = list(chosen)
         # On a Mac, the extras for the CPU and for CUDA may have the same torch.
         for name in sorted(lists, key=lambda name: "cpu" in name):
-            if name in names or not _applicable(lists[name], here) or self._conflicts(name, names):
+            if name in names or not _applicable(lists[name], local_env) or self._conflicts(name, names):
                 continue
-            if _are_installed(lists[name], here) and _have_their_builds(lists[name], here):
+            if _are_installed(lists[name], local_env) and _have_their_builds(lists[name], local_env):
                 names.append(name)
         return names
 
     def _conflicts(self, name: str, others: Sequence[str]) -> bool:
         for conflict in self._table.get("conflicts", ()):
-            names = {one.get("extra") or one.get("group") for one in conflict}
+            names = {entry.get("extra") or entry.get("group") for entry in conflict}
             if name in names and not names.isdisjoint(others):
                 return True
         return False
 
     def includes_torch(self, extras: Iterable[str], groups: Iterable[str]) -> bool:
+        """Whether installing these extras and groups brings torch along."""
         waiting = list(self._project.get("dependencies", ()))
         for name in extras:
             waiting += self.extras.get(name, [])
@@ -82,31 +88,37 @@ class Lock:
             if key in seen:
                 continue
             seen.add(key)
-            for package in (one for one in self._packages if one.get("name") == dependency["name"]):
+            for package in self._packages:
+                if package.get("name") != dependency["name"]:
+                    continue
                 waiting += package.get("dependencies", [])
                 for extra in dependency.get("extra", ()):
                     waiting += package.get("optional-dependencies", {}).get(extra, [])
         return any(key[0] == "torch" for key in seen)
 
 
-def _applicable(dependencies: Iterable[_Dependency], here: PythonEnvironment) -> list[_Dependency]:
+def _applicable(dependencies: Iterable[_Dependency], local_env: PythonEnvironment) -> list[_Dependency]:
     found = []
     for dependency in dependencies:
         with suppress(ValueError):  # uv's own markers for conflicts are not standard.
-            if "marker" in dependency and not Marker(dependency["marker"]).evaluate(here.markers):
+            if "marker" in dependency and not Marker(dependency["marker"]).evaluate(local_env.markers):
                 continue
         found.append(dependency)
     return found
 
 
-def _are_installed(dependencies: Iterable[_Dependency], here: PythonEnvironment) -> bool:
-    versions = here.versions()
-    return all(one["name"] in versions for one in _applicable(dependencies, here))
+def _are_installed(dependencies: Iterable[_Dependency], local_env: PythonEnvironment) -> bool:
+    versions = local_env.versions()
+    return all(dependency["name"] in versions for dependency in _applicable(dependencies, local_env))
 
 
-def _have_their_builds(dependencies: Iterable[_Dependency], here: PythonEnvironment) -> bool:
+def _have_their_builds(dependencies: Iterable[_Dependency], local_env: PythonEnvironment) -> bool:
     """A dependency has a version only if the lock has several, such as 2.9.0+cpu and 2.9.0+cu128."""
-    versions = here.versions()
-    applicable = _applicable(dependencies, here)
-    matching = {one["name"] for one in applicable if one.get("version") in (None, versions[one["name"]])}
-    return matching == {one["name"] for one in applicable}
+    versions = local_env.versions()
+    applicable = _applicable(dependencies, local_env)
+    matching = {
+        dependency["name"]
+        for dependency in applicable
+        if dependency.get("version") in (None, versions[dependency["name"]])
+    }
+    return matching == {dependency["name"] for dependency in applicable}

@@ -29,6 +29,7 @@ _WANDB_SETTINGS = ("mode", "entity", "project", "base_url", "disabled")
 
 
 def is_secret(name: str, value: str) -> bool:
+    """Whether a variable looks like a login, or like a URL with a password."""
     return "@" in value or (_SECRET.search(name) is not None and _SWITCH.fullmatch(value) is None)
 
 
@@ -57,7 +58,11 @@ def named(names: Iterable[str]) -> dict[str, str | None]:
     for name, value in os.environ.items():
         if name.startswith("ANABRANCH_") and name not in (URL_VARIABLE, VARIABLE):
             values[name] = value
-    return {name: None if _SECRET.search(name) or "@" in value else value for name, value in values.items()}
+    stored: dict[str, str | None] = {}
+    for name, value in values.items():
+        may_be_secret = _SECRET.search(name) is not None or "@" in value
+        stored[name] = None if may_be_secret else value
+    return stored
 
 
 def assigned(values: Mapping[str, str]) -> dict[str, str | None]:
@@ -91,6 +96,7 @@ def _of_services() -> dict[str, str]:
 
 
 def hub_folder() -> Path:
+    """Return the folder in which Hugging Face keeps its token and its settings."""
     cache = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
     return Path(os.environ.get("HF_HOME") or Path(cache, "huggingface")).expanduser()
 

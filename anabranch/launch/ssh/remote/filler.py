@@ -19,8 +19,8 @@ from typing import Any
 
 LAUNCHER = "-"  # the name of a client that only checks its forwarded port. No machine has it.
 LIFE_S = 20
-MOST_BYTES = 4_000_000  # for each client
-MOST_S = 0.5
+MAX_BYTES = 4_000_000  # for each client
+MAX_S = 0.5
 
 _CHUNK_BYTES = 1 << 16
 _ANSWER_S = 2.0
@@ -33,8 +33,11 @@ def echo_rate(connection: socket.socket) -> float:
     received = 0
     connection.setblocking(False)
     began = time.monotonic()
-    while received < MOST_BYTES and (left_s := began + MOST_S - time.monotonic()) > 0:
-        senders = [connection] if sent < MOST_BYTES else []
+    while received < MAX_BYTES:
+        left_s = began + MAX_S - time.monotonic()
+        if left_s <= 0:
+            break
+        senders = [connection] if sent < MAX_BYTES else []
         readable, writable, _ = select.select([connection], senders, [], left_s)
         if writable:
             sent += connection.send(filler)
@@ -58,21 +61,22 @@ def _serve(connection: socket.socket, token: str, turn: threading.Lock, seen: se
         with turn:  # Two measurements at once would share this machine's link.
             if name not in seen:  # A machine tries all addresses at once.
                 seen.add(name)
-                _tell(name=name, rate=echo_rate(connection))
+                _report(name=name, rate=echo_rate(connection))
 
 
-def _tell(**news: Any) -> None:
-    sys.stdout.write(f"\n{json.dumps(news)}\n")
+def _report(**fields: Any) -> None:
+    sys.stdout.write(f"\n{json.dumps(fields)}\n")
     sys.stdout.flush()
 
 
 def main() -> None:
+    """Report the port, and then the rate of each client."""
     signal.alarm(LIFE_S)
     token = json.loads(sys.stdin.readline())["token"]
     turn = threading.Lock()
     seen: set[str] = set()
     with socket.create_server(("0.0.0.0", 0)) as listener:  # as the host would listen
-        _tell(port=listener.getsockname()[1])
+        _report(port=listener.getsockname()[1])
         sources: list[Any] = [0, listener]
         while 0 not in select.select(sources, [], [])[0]:
             arguments = (listener.accept()[0], token, turn, seen)

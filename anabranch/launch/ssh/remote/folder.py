@@ -8,6 +8,8 @@ job it calls `written`. `sent.json` holds the state between these calls:
 - `files`: each sent file's stamp on the launching machine, and its stamp here when it had arrived.
 - `baseline`: the stamps of all files before the script started.
 - `unsent`: the launching machine's digests of the files and folders that it has not sent.
+
+In each request, `place` is the worker's own folder.
 """
 
 from __future__ import annotations
@@ -49,16 +51,18 @@ def by_top(names: Iterable[str], sent: Iterable[str]) -> dict[str, list[str]]:
     sent_folders = {folder for name in sent for folder in ancestry(name)[:-1]}
     groups = defaultdict(list)
     for name in names:
-        top = next((path for path in ancestry(name) if path not in sent_folders), name)
+        new_paths = [path for path in ancestry(name) if path not in sent_folders]
+        top = new_paths[0] if new_paths else name
         groups[top].append(name)
     return groups
 
 
 def overlaps(path: str, other: str) -> bool:
+    """Whether the paths are equal, or one lies within the other."""
     return f"{path}/".startswith(f"{other}/") or other.startswith(f"{path}/")
 
 
-def _record(folder: Path) -> dict[str, Any]:
+def _read_state(folder: Path) -> dict[str, Any]:
     empty: dict[str, Any] = {"launch": "", "files": {}, "baseline": {}, "unsent": None}
     with suppress(OSError, ValueError):
         stored = json.loads((folder / SENT).read_bytes())
@@ -75,28 +79,18 @@ def prepare(place: str, launch: str, project: dict[str, Any], *, keeps_downloads
     folder = Path(place)
     root = folder / PROJECT
     root.mkdir(parents=True, exist_ok=True)
-    record = _record(folder)
-    is_new = record["launch"] != launch
+    state = _read_state(folder)
+    is_new = state["launch"] != launch
     real_files = project["files"].keys() - set(project["placeholders"])
     kept: dict[str, int] = {}
     if is_new:
-        end_previous(place)
-        marks.clear(place)
-        shutil.rmtree(folder / overlay.ENVIRONMENT, ignore_errors=True)
-        present = dict(files_in(root))
-        if keeps_downloads:
-            downloads = _downloads(folder, record, present, project)
-        else:
-            downloads = {}
-        _clean(root, present, project, {name for names in downloads.values() for name in names})
-        kept = {top: sum(present[name].st_size for name in names) for top, names in downloads.items()}
-        (folder / marks.FIRST_JOIN).unlink(missing_ok=True)
-        needed = {name for name in real_files if not _is_intact(root, record, name, project["files"][name])}
+        kept = _remove_earlier_launch(place, state, project, keeps_downloads)
+        needed = {name for name in real_files if not _is_intact(root, state, name, project["files"][name])}
         # After an interruption, half of a sent file must not count as a download.
-        files = record["files"] | dict.fromkeys(needed, (None, None))
-        _store(folder, record | {"launch": "", "files": files, "unsent": project["unsent"]})
+        files = state["files"] | dict.fromkeys(needed, (None, None))
+        _store_state(folder, state | {"launch": "", "files": files, "unsent": project["unsent"]})
     else:  # A restarted worker keeps what it has written.
-        withheld = (name for name, (sent, _) in record["files"].items() if sent is None)
+        withheld = (name for name, (sent, _) in state["files"].items() if sent is None)
         needed = {name for name in withheld if name in real_files and marks.is_placeholder(root / name)}
     copied = _copy_from_neighbors(folder, needed, project["files"])
     needed -= copied
@@ -112,31 +106,52 @@ def prepare(place: str, launch: str, project: dict[str, Any], *, keeps_downloads
     }
 
 
-def _is_intact(root: Path, record: dict[str, Any], name: str, sent: list[int]) -> bool:
+def _remove_earlier_launch(
+    place: str, state: dict[str, Any], project: dict[str, Any], keeps_downloads: bool
+) -> dict[str, int]:
+    """End its script and delete its files. Return the sizes of the downloads that stay."""
+    folder = Path(place)
+    end_previous(place)
+    marks.clear(place)
+    shutil.rmtree(folder / overlay.ENVIRONMENT, ignore_errors=True)
+    present = dict(files_in(folder / PROJECT))
+    downloads = _downloads(folder, state, present, project) if keeps_downloads else {}
+    kept_files = set()
+    kept_bytes = {}
+    for top, names in downloads.items():
+        kept_files.update(names)
+        kept_bytes[top] = sum(present[name].st_size for name in names)
+    _clean(folder / PROJECT, present, project, kept_files)
+    (folder / marks.FIRST_JOIN).unlink(missing_ok=True)
+    return kept_bytes
+
+
+def _is_intact(root: Path, state: dict[str, Any], name: str, sent: list[int]) -> bool:
+    """Whether the file here is still the one that was sent, and the launcher's has not changed since."""
     with suppress(OSError):
-        return bool(record["files"].get(name) == [sent, stamp((root / name).lstat())])
+        return bool(state["files"].get(name) == [sent, stamp((root / name).lstat())])
     return False
 
 
 def _downloads(
-    folder: Path, record: dict[str, Any], present: dict[str, os.stat_result], project: dict[str, Any]
+    folder: Path, state: dict[str, Any], present: dict[str, os.stat_result], project: dict[str, Any]
 ) -> dict[str, list[str]]:
     """Return what an earlier script has written before its training, unless the user has changed its counterpart.
 
     A cache that the user has deleted at home must not live on here. Something small stays only if the launching
     machine has it too, because the user cannot see what a failed script has left here.
     """
-    if record["unsent"] is None:
+    if state["unsent"] is None:
         return {}
     early = marks.stamps_at_first_join(str(folder))
-    leftovers = present.keys() - record["files"].keys() - project["files"].keys()
+    leftovers = present.keys() - state["files"].keys() - project["files"].keys()
     downloads = {}
     for top, names in by_top(leftovers, project["files"]).items():
         if early is not None and any(early.get(name) != stamp(present[name]) for name in names):
             continue
         if top == ".git" or any(overlaps(top, output) for output in project["outputs"]):
             continue
-        if _digests(record["unsent"], top) != _digests(project["unsent"], top):
+        if _digests(state["unsent"], top) != _digests(project["unsent"], top):
             continue
         is_large = sum(present[name].st_size for name in names) >= LARGE_DOWNLOAD_BYTES
         if is_large or any(path in project["unsent"] for path in ancestry(top)):
@@ -149,7 +164,10 @@ def _digests(unsent: dict[str, str], top: str) -> dict[str, str]:
 
 
 def _clean(root: Path, present: Collection[str], project: dict[str, Any], kept: set[str]) -> None:
-    """An older version of a project's file stays, since rsync can use it."""
+    """Delete what is neither in the project nor `kept`.
+
+    An older version of a project's file stays, since rsync can use it.
+    """
     for name in present:
         is_projects = name in project["files"] and (name in project["links"] or not (root / name).is_symlink())
         if name not in kept and not is_projects:
@@ -171,13 +189,13 @@ def _copy_from_neighbors(folder: Path, needed: set[str], files: dict[str, list[i
     """Take files from the machine's other workers, so that they cross the link once."""
     copied: set[str] = set()
     for neighbor in sorted(set(folder.parent.iterdir()) - {folder}):
-        record = _record(neighbor)
+        state = _read_state(neighbor)
         for name in sorted(needed - copied):
-            if _is_intact(neighbor / PROJECT, record, name, files[name]):
+            if _is_intact(neighbor / PROJECT, state, name, files[name]):
                 with suppress(OSError):  # The launcher then sends it, or finds that the disk is full.
                     (folder / PROJECT / name).unlink(missing_ok=True)
                     shutil.copy2(neighbor / PROJECT / name, folder / PROJECT / name, follow_symlinks=False)
-                    if _is_intact(neighbor / PROJECT, record, name, files[name]):  # Its script may be running.
+                    if _is_intact(neighbor / PROJECT, state, name, files[name]):  # Its script may be running.
                         copied.add(name)
     return copied
 
@@ -188,7 +206,7 @@ def _exists(root: Path, path: str) -> bool:
 
 def _is_writable(root: Path, path: str) -> bool:
     target = Path(os.path.normpath(root / os.path.expanduser(path)))
-    nearest = next(one for one in (target, *target.parents) if os.path.exists(one))
+    nearest = next(folder for folder in (target, *target.parents) if os.path.exists(folder))
     return os.access(nearest, os.W_OK)
 
 
@@ -201,31 +219,31 @@ def receive(place: str, project: dict[str, Any], environment: dict[str, Any]) ->
         (root / name).write_bytes(marks.PLACEHOLDER)
     sent = project["files"] | dict.fromkeys(project["placeholders"])
     files = {name: [sent[name], stamp(status)] for name, status in files_in(root) if name in sent}
-    _store(folder, _record(folder) | {"files": files})
+    _store_state(folder, _read_state(folder) | {"files": files})
     overlay.create(place, str(root), environment)
 
 
 def seal(place: str, launch: str) -> None:
-    """Whatever changes from now on counts as written by the script."""
+    """Mark the folder as complete. Whatever changes from now on counts as written by the script."""
     folder = Path(place)
     baseline = {name: stamp(status) for name, status in files_in(folder / PROJECT)}
-    _store(folder, _record(folder) | {"launch": launch, "baseline": baseline})
+    _store_state(folder, _read_state(folder) | {"launch": launch, "baseline": baseline})
 
 
 def amend(place: str, files: dict[str, list[int]], environment: dict[str, Any]) -> None:
     """Record the files that have replaced their placeholders. A continued launch may have a newer Anabranch."""
     folder = Path(place)
     overlay.create(place, str(folder / PROJECT), environment)
-    record = _record(folder)
+    state = _read_state(folder)
     for name, sent in files.items():
-        record["baseline"][name] = stamp((folder / PROJECT / name).lstat())
-        record["files"][name] = [sent, record["baseline"][name]]
-    _store(folder, record)
+        state["baseline"][name] = stamp((folder / PROJECT / name).lstat())
+        state["files"][name] = [sent, state["baseline"][name]]
+    _store_state(folder, state)
 
 
-def _store(folder: Path, record: dict[str, Any]) -> None:
+def _store_state(folder: Path, state: dict[str, Any]) -> None:
     partial = folder / f"{SENT}.new"
-    partial.write_text(json.dumps(record))
+    partial.write_text(json.dumps(state))
     partial.replace(folder / SENT)
 
 
@@ -235,7 +253,7 @@ def _store(folder: Path, record: dict[str, Any]) -> None:
 def written(place: str) -> dict[str, tuple[int, bool]]:
     """Return the size of each new or changed file, and whether the script wrote it before its training."""
     folder = Path(place)
-    baseline = _record(folder)["baseline"]
+    baseline = _read_state(folder)["baseline"]
     early = marks.stamps_at_first_join(place) or {}
     found = {}
     for name, status in files_in(folder / PROJECT):
@@ -260,7 +278,10 @@ def reach(hosts: list[str], port: int, certificate: str) -> str:
         return False
 
     with ThreadPoolExecutor() as pool:
-        return next((host for host, is_ours in zip(hosts, pool.map(answers, hosts), strict=True) if is_ours), "")
+        for host, is_ours in zip(hosts, pool.map(answers, hosts), strict=True):
+            if is_ours:
+                return host
+    return ""
 
 
 def main() -> None:

@@ -29,7 +29,8 @@ def _try_a_kernel() -> str:
             torch = importlib.import_module("torch")
             torch.ones(2, device="cuda").sum().item()
     except Exception as error:
-        return next(iter(str(error).splitlines()), type(error).__name__)[:200].rstrip(".")
+        lines = str(error).splitlines() or [type(error).__name__]
+        return lines[0][:200].rstrip(".")
     return ""
 
 

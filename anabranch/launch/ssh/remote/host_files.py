@@ -44,8 +44,13 @@ def _checkpoints(folder: Path) -> list[Path]:
 
 
 def needed(run: Path) -> list[Path]:
-    """Return no files while the current job is ending or giving way to the next, when they may disagree."""
-    jobs = sorted((one for one in run.glob("jobs/*") if one.name.isdecimal()), key=lambda one: int(one.name))
+    """Return the files with which another machine can continue the run's jobs.
+
+    There are none while the current job is ending or giving way to the next, when they may disagree.
+    """
+    jobs = sorted(
+        (folder for folder in run.glob("jobs/*") if folder.name.isdecimal()), key=lambda folder: int(folder.name)
+    )
     if jobs:
         current = _read(jobs[-1] / "summary.json")
     else:
@@ -73,7 +78,7 @@ def send(run: str) -> None:
             status = os.fstat(file.fileno())
             listed.append([os.path.relpath(file.name, run), status.st_size, status.st_mtime_ns])
         _answer(f"\n{json.dumps({'files': listed})}\n".encode())
-        while line := sys.stdin.readline():
+        for line in sys.stdin:
             number, offset = map(int, line.split())
             data = os.pread(files[number].fileno(), PIECE_BYTES, offset)
             # Weights hardly shrink, so only a piece without any is worth the time. Unused momentum is all zeros.

@@ -18,7 +18,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from anabranch.launch.ssh.remote import pip_settings
+from anabranch.launch.ssh.remote import foreign_output, pip_settings
 
 #: Packages such as flash-attn import these in `setup.py`, without declaring them.
 BUILD_TOOLS = ("setuptools", "wheel", "packaging", "psutil", "ninja")
@@ -33,8 +33,8 @@ _COMPILE = ["--compile-bytecode"] if (os.cpu_count() or 1) >= 8 else []
 _MAIN_INDEX = ("-i", "--index-url")
 
 
-class Failure(Exception):
-    """Has uv's errors."""
+class UvFailed(Exception):
+    """The installation cannot go on. The message has uv's errors."""
 
 
 def name_of(line: str) -> str:
@@ -60,6 +60,8 @@ def _installed() -> dict[str, str]:
 
 
 class Uv:
+    """Runs uv with the indexes that have been chosen so far."""
+
     def __init__(self, program: str) -> None:
         self.errors = ""  # of the last command
         self.index_options: list[str] = []  # lines of a requirements file
@@ -85,8 +87,8 @@ class Uv:
         if process.returncode and shows:
             with open("install.log", "a", encoding="utf-8") as log:
                 log.write(self.errors)
-        if "(os error 28)" in self.errors or "(os error 122)" in self.errors:  # The disk or its quota is full.
-            raise Failure(self.errors)
+        if foreign_output.is_uv_out_of_space(self.errors):
+            raise UvFailed(self.errors)
         return process.returncode == 0
 
     def _main_index(self) -> str:
@@ -94,12 +96,16 @@ class Uv:
         return os.path.expandvars(re.sub(r"^(-i|--index-url)[ =]*", "", line).strip("\"'"))
 
     def file(self, lines: Sequence[str]) -> str:
+        """Write a requirements file, and return its name."""
         name = f"{next(self._numbers)}.txt"
         Path(name).write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
         return name
 
     def pip(self, action: str, lines: Sequence[str], *words: str, shows: bool = True, **variables: str) -> bool:
-        """pip takes the best version from all indexes, whereas uv would stop at the first one that has the name."""
+        """Run `uv pip`.
+
+        pip takes the best version from all indexes, whereas uv would stop at the first one that has the name.
+        """
         requirements = [self.file([*self.index_options, *lines])]
         if action == "install":
             requirements.insert(0, "-r")
@@ -107,6 +113,7 @@ class Uv:
         return self.run("pip", action, *options, *requirements, *words, shows=shows, **variables)
 
     def has_wheels(self, lines: Sequence[str]) -> bool:
+        """Whether all of these packages can be installed without building them."""
         return self.pip("install", lines, "--dry-run", "--no-deps", "--only-binary", ":all:", shows=False)
 
 
@@ -119,6 +126,7 @@ class EnvironmentBuilder:
         self._lists: dict[str, list[str]] = {name: text.splitlines() for name, text in request["files"].items()}
 
     def build(self) -> None:
+        """Install the lock, if there is one, and then the listed packages. Raises `UvFailed`."""
         wanted = self._lists.get("requirements.txt", [])
         if "uv.lock" in self._request["files"]:
             wanted = self._use_lock(wanted)
@@ -142,13 +150,13 @@ class EnvironmentBuilder:
             return pins
         export = ["--no-emit-workspace", "--no-hashes", "--no-annotate", "--no-header", "-o", "exported.txt"]
         if not self._uv.run("export", *options, *export):
-            raise Failure(self._uv.errors)
+            raise UvFailed(self._uv.errors)
         return Path("exported.txt").read_text(encoding="utf-8").splitlines()
 
     def _beyond_lock(self, pins: list[str]) -> list[str]:
         """A version that the lock has for another platform is not forced on this one."""
         packages = tomllib.loads(self._request["files"]["uv.lock"]).get("package", [])
-        locked = {f"{one['name']}=={one.get('version', '').partition('+')[0]}" for one in packages}
+        locked = {f"{package['name']}=={package.get('version', '').partition('+')[0]}" for package in packages}
         installed = _installed()
         acceptable = locked | {f"{name}=={version}" for name, version in installed.items()}
         remaining = []
@@ -169,12 +177,13 @@ class EnvironmentBuilder:
                 uv.torch_options = torch_options
                 if not lines or uv.has_wheels(lines):
                     return self._with_torch(wanted, torch, lines)
-        raise Failure(uv.errors)
+        raise UvFailed(uv.errors)
 
     def _sources(self) -> Iterator[tuple[list[str], list[str]]]:
         named = self._lists.get("options.txt", [])
         names_a_build = any("torch" in line for line in named)
-        for index_options in [named, []] if named else [[]]:
+        choices: list[list[str]] = [named, []] if named else [[]]
+        for index_options in choices:
             if self._request["has_driver"] and not (index_options and names_a_build):
                 yield index_options, ["--torch-backend", "auto"]  # the build that suits the driver
             yield index_options, []
@@ -214,14 +223,14 @@ class EnvironmentBuilder:
         with_wheels = [line for line in wanted if line not in others]
         pending = [name_of(line) for line in others]
         if with_wheels and not self._install(with_wheels, without=pending):
-            raise Failure(self._uv.errors)
+            raise UvFailed(self._uv.errors)
         # Without pins for everything, a later package must not replace the versions that the earlier ones need.
         beside = [] if self._request["follows_local"] else with_wheels
         for line in others:
             if self._build(line, beside, pending):
                 pending.remove(name_of(line))
             elif not self._request["tolerates_failures"]:
-                raise Failure(self._uv.errors)
+                raise UvFailed(self._uv.errors)
 
     def _without_wheels(self, lines: list[str]) -> list[str]:
         if self._uv.has_wheels(lines):
@@ -248,14 +257,15 @@ class EnvironmentBuilder:
 def add_beside(uv: Uv, requirements: list[str]) -> None:
     """Install into `site-packages` what uv would add to the environment, and list the replaced ones in `replaced`."""
     if not uv.pip("install", requirements, "--dry-run", "--break-system-packages", shows=False):
-        raise Failure(uv.errors)
-    Path("replaced").write_text("\n".join(re.findall(r"^ - (\S+)", uv.errors, re.MULTILINE)))
-    new = re.findall(r"^ \+ (.+)", uv.errors, re.MULTILINE)
+        raise UvFailed(uv.errors)
+    replaced, new = foreign_output.uv_changes(uv.errors)
+    Path("replaced").write_text("\n".join(replaced))
     if not uv.pip("install", new, *_COMPILE, "--no-deps", "--target", "site-packages"):
-        raise Failure(uv.errors)
+        raise UvFailed(uv.errors)
 
 
 def main() -> None:
+    """Carry out `request.json`, and exit with uv's errors if that fails."""
     request = json.loads(Path("request.json").read_bytes())
     os.environ.update(pip_settings.for_uv(os.environ))
     uv = Uv(request["uv"])
@@ -264,7 +274,7 @@ def main() -> None:
             add_beside(uv, request["beside"])
         else:
             EnvironmentBuilder(uv, request).build()
-    except Failure as failure:
+    except UvFailed as failure:
         sys.exit(str(failure))
 
 

@@ -38,20 +38,20 @@ unset PYTHONHOME
 deactivate() {{ :; }}
 """
 _ENTRY_POINT = "import sys\nfrom pkgutil import resolve_name\n\nif __name__ == '__main__':\n    sys.exit({call})\n"
-_MOST_SCRIPT_BYTES = 1 << 20
+_MAX_SCRIPT_BYTES = 1 << 20
 
 
-def create(place: str, project: str, description: dict[str, Any]) -> None:
+def create(worker_folder: str, project: str, description: dict[str, Any]) -> None:
     """Make the worker's overlay, and one more wherever the launcher's project has an environment, such as `.venv`.
 
     `description` has the `paths` of Anabranch, the project's `import_paths`, `environments` and `distributions`, and
     the `uv` that has built the real environment, or "".
     """
-    paths = [*description["paths"], *(os.path.normpath(Path(project, one)) for one in description["import_paths"])]
+    paths = [*description["paths"], *(os.path.normpath(Path(project, path)) for path in description["import_paths"])]
     sites = site.getsitepackages()
     if site.ENABLE_USER_SITE:
         sites.insert(0, site.getusersitepackages())
-    main = Path(place, ENVIRONMENT)
+    main = Path(worker_folder, ENVIRONMENT)
     _create(main, paths, sites, description)
     for name in description["environments"]:  # They also see what a setup command installs into the first.
         _create(Path(project, name), paths, [str(_site_packages(main)), *sites], description)
@@ -90,9 +90,11 @@ def _copy_scripts(programs: Path) -> None:
     folder = Path(sysconfig.get_path("scripts"))
     interpreter = os.fsencode(os.path.join(os.path.dirname(sys.executable), "python"))
     resolved = os.fsencode(os.path.join(os.path.realpath(os.path.dirname(sys.executable)), "python"))
-    for script in folder.iterdir() if folder.is_dir() else ():
+    if not folder.is_dir():
+        return
+    for script in folder.iterdir():
         with suppress(OSError):
-            if script.stat().st_size > _MOST_SCRIPT_BYTES:
+            if script.stat().st_size > _MAX_SCRIPT_BYTES:
                 continue
             first, _, body = script.read_bytes().partition(b"\n")
             if first == b"#!/bin/sh" and body.startswith(b"'''exec'"):  # Installers write this for an odd path.

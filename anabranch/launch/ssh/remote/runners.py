@@ -35,7 +35,7 @@ _PREPARING = {"sync", "lock", "venv", "install", "activate", "deactivate", "init
 
 
 @dataclass(frozen=True)
-class Run:
+class ToolRun:
     """A command such as `uv run --extra gpu train.py --lr 1`."""
 
     tool: list[str]  # the words before the program
@@ -56,39 +56,40 @@ class Run:
         names = ["--directory", "--cwd"]
         if os.path.basename(self.tool[0]) == "poetry":
             names.append("-C")
-        return next(iter(self.option(*names)), ".")
+        folders = self.option(*names)
+        return folders[0] if folders else "."
 
 
-def split(command: list[str]) -> Run | None:
-    """Return None unless the command is a known tool's `run`."""
+def split(command: list[str]) -> ToolRun | None:
+    """Separate a known tool's `run` from its program. Return None for any other command."""
     name = os.path.basename(command[0])
     if name not in TOOLS:
         return None
-    at = _skip_options(name, command, 1)
-    if command[at : at + 1] != ["run"]:
+    index = _skip_options(name, command, 1)
+    if command[index : index + 1] != ["run"]:
         return None
-    at = _skip_options(name, command, at + 1)
-    tool = [word for word in command[:at] if word != "--"]
-    program = command[at:]
+    index = _skip_options(name, command, index + 1)
+    tool = [word for word in command[:index] if word != "--"]
+    program = command[index:]
     if not program:
         return None
     if name == "uv" and {"-m", "--module"} & set(tool):
-        return Run([word for word in tool if word not in ("-m", "--module")], ["python", "-m", *program])
+        return ToolRun([word for word in tool if word not in ("-m", "--module")], ["python", "-m", *program])
     if name in ("uv", "pdm") and (program[0].endswith(".py") or {"-s", "--script"} & set(tool)):
-        return Run([word for word in tool if word not in ("-s", "--script")], ["python", *program])
-    return Run(tool, program)
+        return ToolRun([word for word in tool if word not in ("-s", "--script")], ["python", *program])
+    return ToolRun(tool, program)
 
 
-def _skip_options(tool: str, command: list[str], at: int) -> int:
+def _skip_options(tool: str, command: list[str], index: int) -> int:
     with_value = _OPTIONS_WITH_VALUE[tool].split()
-    while at < len(command) and command[at].startswith("-"):
-        at += 2 if command[at] in with_value else 1
-    return at
+    while index < len(command) and command[index].startswith("-"):
+        index += 2 if command[index] in with_value else 1
+    return index
 
 
 def _real(tool: str) -> str | None:
     """Find the machine's own tool. Each folder with stand-ins has our marker."""
-    folders = [one for one in os.get_exec_path() if not os.path.exists(os.path.join(one, ".stand-ins"))]
+    folders = [folder for folder in os.get_exec_path() if not os.path.exists(os.path.join(folder, ".stand-ins"))]
     return shutil.which(tool, path=os.pathsep.join(folders))
 
 
@@ -100,11 +101,15 @@ def _start(command: list[str]) -> NoReturn:
 
 
 def main(built_python: str, own_uv: str, command: list[str]) -> None:
-    """`built_python` and `own_uv` are "" if the environment is the user's."""
+    """Do what the tool's `command` means here.
+
+    `built_python` and `own_uv` are "" if the environment is the user's.
+    """
     tool = command[0]
     real = _real(tool)
     run = split(command)
-    subcommand = next(iter(command[_skip_options(tool, command, 1) :]), "")
+    words = command[_skip_options(tool, command, 1) :]
+    subcommand = words[0] if words else ""
     if real and tool in CONDAS and (run is None or not built_python):
         _start([real, *command[1:]])  # The machine may have the environment that the command names.
     if run is not None:

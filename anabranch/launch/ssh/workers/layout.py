@@ -10,55 +10,65 @@ from collections.abc import Mapping, Sequence
 
 from anabranch.launch.ssh.launch_folder import LaunchPlan
 from anabranch.launch.ssh.machines import gpus
-from anabranch.launch.ssh.machines.machine_setup import MachineSetup
+from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.plan.command import starts_its_own_ranks
-from anabranch.launch.ssh.workers.worker import RemoteWorker, Seat
+from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState
+from anabranch.launch.ssh.workers.worker_command import WorkerSlot
 from anabranch.queue.client.url import RunUrl
 
 
-def choose(plan: LaunchPlan, site: MachineSetup) -> list[Seat]:
-    free = site.survey.free_gpus
-    for gpu, load in site.survey.busy_gpus.items():
-        site.say(f"GPU {gpu} is left alone, because it is busy ({load})")
+def choose(plan: LaunchPlan, machine: Machine) -> list[WorkerSlot]:
+    """Divide a machine's free GPUs among its workers, and tell the user about any that are left out."""
+    free = machine.facts.free_gpus
+    for gpu, load in machine.facts.busy_gpus.items():
+        machine.notify(f"GPU {gpu} is left alone, because it is busy ({load})")
     is_invited = bool(plan.url) and RunUrl.parse(plan.url).invitation is not None  # That admits one worker.
     stays_whole = plan.per_machine or is_invited or starts_its_own_ranks(plan.command)
     per_gpu = plan.per_gpu or (len(free) > 1 and not stays_whole)
     if per_gpu and len(free) > 1:
-        site.say(f"starting a worker on each of its {len(free)} free GPUs")
-    return _seats(plan, gpus.divide(site.name, site.survey.gpus, free, per_gpu=per_gpu))
+        machine.notify(f"starting a worker on each of its {len(free)} free GPUs")
+    return _slots(plan, gpus.divide(machine.name, machine.facts.gpus, free, per_gpu=per_gpu))
 
 
-def recorded(plan: LaunchPlan, site: MachineSetup) -> list[Seat]:
-    return _seats(plan, plan.workers[site.name])
+def recorded(plan: LaunchPlan, machine: Machine) -> list[WorkerSlot]:
+    """Return the slots that an earlier launcher has chosen. Its scripts now keep those GPUs busy."""
+    return _slots(plan, plan.workers[machine.name])
 
 
-def _seats(plan: LaunchPlan, workers: Mapping[str, str | None]) -> list[Seat]:
+def _slots(plan: LaunchPlan, workers: Mapping[str, str | None]) -> list[WorkerSlot]:
     names = list(workers)
     is_tentative = len(names) > 1 and not plan.per_gpu
-    return [Seat(name, workers[name], names[:index], is_tentative) for index, name in enumerate(names)]
+    return [WorkerSlot(name, workers[name], names[:index], is_tentative) for index, name in enumerate(names)]
 
 
-def all_are_busy(site: MachineSetup) -> str:
-    loads = "; ".join(f"GPU {gpu} has {load}" for gpu, load in site.survey.busy_gpus.items())
+def all_are_busy(machine: Machine) -> str:
+    """Explain why a machine without a free GPU gets no worker."""
+    loads = "; ".join(f"GPU {gpu} has {load}" for gpu, load in machine.facts.busy_gpus.items())
     return (
-        f"all its GPUs are busy ({loads}). To use one anyway, write CUDA_VISIBLE_DEVICES={site.survey.gpus[0]} "
+        f"all its GPUs are busy ({loads}). To use one anyway, write CUDA_VISIBLE_DEVICES={machine.facts.gpus[0]} "
         "before your program"
     )
 
 
-def needs_all_gpus(group: Sequence[RemoteWorker], work: Mapping[str, float]) -> bool:
-    """`group` has all workers of a machine, and `work` their merged tokens."""
-    has_trained = any(worker.has_trained or work.get(worker.name) for worker in group)
-    return not has_trained and all(worker.state in ("cramped", "failed") for worker in group)
+def needs_all_gpus(group: Sequence[RemoteWorker], merged_tokens: Mapping[str, float]) -> bool:
+    """Whether the workers of a machine, which are the `group`, have all ended before any has trained."""
+    has_trained = any(worker.has_trained or merged_tokens.get(worker.name) for worker in group)
+    return not has_trained and all(
+        worker.state in (WorkerState.NEEDS_ALL_GPUS, WorkerState.FAILED) for worker in group
+    )
 
 
-def together(site: MachineSetup, group: Sequence[RemoteWorker]) -> list[Seat]:
-    free = [worker.seat.gpus for worker in group if worker.seat.gpus is not None]
-    return [Seat(site.name, gpus.divide(site.name, site.survey.gpus, free, per_gpu=False)[site.name])]
+def together(machine: Machine, group: Sequence[RemoteWorker]) -> list[WorkerSlot]:
+    """Return the one slot that replaces those of a machine's workers."""
+    free = [worker.slot.gpus for worker in group if worker.slot.gpus is not None]
+    return [
+        WorkerSlot(machine.name, gpus.divide(machine.name, machine.facts.gpus, free, per_gpu=False)[machine.name])
+    ]
 
 
 def retry_message(group: Sequence[RemoteWorker]) -> str:
-    if any(worker.state == "cramped" for worker in group):
+    """Explain why the workers of a machine are replaced by one."""
+    if any(worker.state == WorkerState.NEEDS_ALL_GPUS for worker in group):
         return (
             f"the script needs all {len(group)} GPUs, so it starts again as one worker. --per-machine does so at once"
         )

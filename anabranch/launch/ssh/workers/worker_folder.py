@@ -8,31 +8,41 @@ from typing import Any
 from anabranch._util.values import size_text
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.launch.hook.file_stamps import PROJECT
+from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines import probe
-from anabranch.launch.ssh.machines.machine_setup import Launch, MachineSetup
+from anabranch.launch.ssh.machines.machine import Machine
+from anabranch.launch.ssh.phrases import counted, list_some
 from anabranch.launch.ssh.plan import command, variables
-from anabranch.launch.ssh.plan.project import counted, some
 from anabranch.launch.ssh.remote.overlay import ENVIRONMENT
 
-_KNOWN_THERE = {"files", "folders", "links", "required", "linked", "outputs", "outside_outputs", "unsent"}
+#: The fields of `Project` that `remote/folder.py` needs.
+_SENT_FIELDS = {"files", "folders", "links", "required", "linked", "outputs", "outside_outputs", "unsent"}
 
 
 class WorkerFolder:
-    def __init__(self, launch: Launch, site: MachineSetup, worker: str) -> None:
+    """One worker's folder on its machine. `RemoteWorker` calls `prepare` before each start of the script.
+
+    The work there is done by `remote/folder.py`, which describes the order of its actions.
+    """
+
+    def __init__(self, launch: LaunchContext, machine: Machine, worker: str) -> None:
         self.has_placeholders = False
         self._launch = launch
-        self._site = site
+        self._machine = machine
         self._worker = worker
 
     @property
-    def place(self) -> str:
-        return self._site.place(self._worker)
+    def path(self) -> str:
+        """The worker's own folder, which holds the project, the overlay environment and the keeper's files."""
+        return self._machine.worker_path(self._worker)
 
     @property
     def project(self) -> str:
-        return f"{self.place}/{PROJECT}"
+        """The copy of the project, in which the script runs."""
+        return f"{self.path}/{PROJECT}"
 
     def mapped(self, text: str) -> str:
+        """Replace the project's absolute path on the launching machine by that of the copy."""
         return command.mapped(text, self._launch.project.root_names, self.project)
 
     def variables(self) -> dict[str, str]:
@@ -43,7 +53,7 @@ class WorkerFolder:
 
     def activation(self) -> str:
         """Return the shell code that precedes the script and the setup command."""
-        lines = [f"cd {quote(self.project)} || exit 2", f". {quote(f'{self.place}/{ENVIRONMENT}')}/bin/activate"]
+        lines = [f"cd {quote(self.project)} || exit 2", f". {quote(f'{self.path}/{ENVIRONMENT}')}/bin/activate"]
         for name, value in self._launch.plan.settings.items():
             if name in variables.MACHINES_CHOICE:
                 lines.append(f'[ -n "${name}" ] || export {name}={quote(value)}')
@@ -56,108 +66,114 @@ class WorkerFolder:
     async def prepare(self) -> None:
         """Give the worker the project as it was when the launch began. A restarted worker keeps its own files."""
         plan = self._launch.plan
-        site = self._site
-        async with site.folders_lock:
-            project = self._launch.project.model_dump(include=_KNOWN_THERE)
+        machine = self._machine
+        async with machine.folders_lock:
+            project = self._launch.project.model_dump(include=_SENT_FIELDS)
             if plan.sends_outputs:
                 project["placeholders"] = []
             else:
                 project["placeholders"] = self._launch.project.placeholders
             self.has_placeholders = bool(project["placeholders"])
-            found = await site.ask(
-                "prepare", place=self.place, launch=plan.id, project=project, keeps_downloads=plan.keeps_downloads
+            inventory = await machine.call_remote(
+                "prepare", place=self.path, launch=plan.id, project=project, keeps_downloads=plan.keeps_downloads
             )
-            self._check_paths(found)
-            await self._send(found)
-            if not found["is_new"]:
-                arrived = {name: project["files"][name] for name in (*found["needed"], *found["copied"])}
-                await site.ask("amend", place=self.place, files=arrived, environment=self._environment())
+            self._check_paths(inventory)
+            await self._send(inventory)
+            if not inventory["is_new"]:
+                arrived = {name: project["files"][name] for name in (*inventory["needed"], *inventory["copied"])}
+                await machine.call_remote("amend", place=self.path, files=arrived, environment=self._environment())
                 return
-            if found["kept"]:
-                kept = some([f"{name} ({size_text(size)})" for name, size in sorted(found["kept"].items())])
-                self._say(f"it still has {kept} from an earlier launch. --fresh deletes such files")
-            await site.ask("receive", place=self.place, project=project, environment=self._environment())
+            if inventory["kept"]:
+                kept = list_some([f"{name} ({size_text(size)})" for name, size in sorted(inventory["kept"].items())])
+                self._notify(f"it still has {kept} from an earlier launch. --fresh deletes such files")
+            await machine.call_remote("receive", place=self.path, project=project, environment=self._environment())
             if plan.setup:
                 await self._run_setup(plan.setup)
-            await site.ask("seal", place=self.place, launch=plan.id)
+            await machine.call_remote("seal", place=self.path, launch=plan.id)
 
-    def _say(self, text: str) -> None:
-        self._launch.screen.say(f"{self._worker}: {text}")
+    def _notify(self, text: str) -> None:
+        self._launch.screen.notify(f"{self._worker}: {text}")
 
     def _environment(self) -> dict[str, Any]:
         """Return the description for `remote/overlay.py`."""
         packages = self._launch.plan.packages
         return {
-            "paths": self._site.installation.paths,
-            "uv": self._site.installation.uv,
+            "paths": self._machine.installation.paths,
+            "uv": self._machine.installation.uv,
             "import_paths": packages.paths,
-            "distributions": [one.model_dump() for one in packages.distributions],
+            "distributions": [distribution.model_dump() for distribution in packages.distributions],
             "environments": self._launch.project.environments,
         }
 
-    def _check_paths(self, found: dict[str, Any]) -> None:
-        missing = found["missing"]
+    def _check_paths(self, inventory: dict[str, Any]) -> None:
+        """Fail early if the machine lacks a path outside the project that the script needs."""
+        missing = inventory["missing"]
         required = [path for path in missing if path in self._launch.project.required]
         if required:
             raise MachineFailed(
-                f"it lacks {some(required)}, which the command uses. Only paths within the project are sent, and "
-                "--send LINK sends a link's target"
+                f"it lacks {list_some(required)}, which the command uses. Only paths within the project are sent, "
+                "and --send LINK sends a link's target"
             )
-        if found["unwritable"]:
+        if inventory["unwritable"]:
             raise MachineFailed(
-                f"the script cannot write to {some(found['unwritable'])} there. Choose a folder within the project, "
-                "whose files then come back"
+                f"the script cannot write to {list_some(inventory['unwritable'])} there. Choose a folder within "
+                "the project, whose files then come back"
             )
         if missing:
-            self._say(f"it lacks {some(missing)}, to which the project has links. --send LINK sends a link's target")
+            self._notify(
+                f"it lacks {list_some(missing)}, to which the project has links. --send LINK sends a link's target"
+            )
 
-    async def _send(self, found: dict[str, Any]) -> None:
-        record = self._launch.record
+    async def _send(self, inventory: dict[str, Any]) -> None:
+        """Upload the needed files: small ones from the launch's snapshot, and large ones from the project."""
+        launch_folder = self._launch.folder
         project = self._launch.project
-        machine = self._site.machine
-        names = found["needed"]
+        shell = self._machine.shell
+        names = inventory["needed"]
         size = project.size(names)
-        if size - found["present"] > found["free"]:
-            raise probe.no_room(self._site.survey.folder, found["free"], size - found["present"])
+        if size - inventory["present"] > inventory["free"]:
+            raise probe.no_room(self._machine.facts.folder, inventory["free"], size - inventory["present"])
         if not names:
             return
-        count = sum(not name.startswith(".git/") for name in names)
+        count = len([name for name in names if not name.startswith(".git/")])
         subject = counted(count, "file") if count else "the git commit"
-        self._say(f"sending {subject} ({size_text(size)})")
+        self._notify(f"sending {subject} ({size_text(size)})")
 
         async def arrived_bytes() -> int:
-            free_kib = await machine.run(f"df -Pk {quote(self.project)} | awk 'NR == 2 {{ print $4 }}'")
-            return int(found["free"]) - 1024 * int(free_kib.split()[-1])
+            free_kib = await shell.run(f"df -Pk {quote(self.project)} | awk 'NR == 2 {{ print $4 }}'")
+            return int(inventory["free"]) - 1024 * int(free_kib.split()[-1])
 
-        async with self._site.activity.transferring("sending", subject, size, arrived_bytes):
+        async with self._machine.activity.transferring("sending", subject, size, arrived_bytes):
             copied = [name for name in names if name in project.copied]
             if copied:
-                await machine.send(record.snapshot, self.project, copied, follows_links=False)
+                await shell.send(launch_folder.snapshot, self.project, copied, follows_links=False)
             others = [name for name in names if name not in project.copied]
             if others:
                 self._check_unchanged(others)
-                await machine.send(record.root, self.project, others, follows_links=True)
+                await shell.send(launch_folder.root, self.project, others, follows_links=True)
                 self._check_unchanged(others)
 
     def _check_unchanged(self, names: list[str]) -> None:
-        changed = self._launch.project.changed(self._launch.record.root, names)
+        changed = self._launch.project.changed(self._launch.folder.root, names)
         if changed:
-            raise MachineFailed(f"{some(changed)} changed after the launch began, so it would train on other data")
+            raise MachineFailed(
+                f"{list_some(changed)} changed after the launch began, so it would train on other data"
+            )
 
     async def _run_setup(self, setup: str) -> None:
-        site = self._site
+        machine = self._machine
         lines = [f"export {name}={quote(value)}" for name, value in self.variables().items()]
         lines += [
             self.activation(),
             f"shell=$(command -v bash || echo sh); $shell -ec {quote(self.mapped(setup))} >&2",
         ]
-        self._say("running the setup command")
+        self._notify("running the setup command")
         try:
-            with site.activity.doing("installing", "by the setup command"):
-                await site.machine.run("\n".join(lines), on_error_line=site.activity.note)
+            with machine.activity.doing("installing", "by the setup command"):
+                await machine.shell.run("\n".join(lines), on_error_line=machine.activity.note)
         except ConnectionLost:
             raise
         except MachineFailed as error:
-            log = site.store_log(error.details, "setup")
+            log = machine.store_log(error.details, "setup")
             reason = self._launch.hide_secrets(str(error)).rstrip(".")
             raise MachineFailed(f"the setup command has failed: {reason}. {log} has the details") from None

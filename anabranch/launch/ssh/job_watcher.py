@@ -1,0 +1,65 @@
+"""Follows the job's progress by polling the host's status."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from anabranch.errors import AnabranchError
+from anabranch.launch.ssh.context import LaunchContext
+from anabranch.launch.ssh.host.host_process import import_operate
+from anabranch.launch.ssh.host.hosting import Hosting
+from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState
+
+POLL_INTERVAL_S = 1.0
+STATUS_TIMEOUT_S = 10.0
+
+
+class JobWatcher:
+    """Knows what the host has last said about the job. It also updates the progress bar.
+
+    The controller runs `watch` in a task. The controller and the pool read the attributes.
+    """
+
+    def __init__(self, launch: LaunchContext, hosting: Hosting) -> None:
+        self.merged_tokens: dict[str, float] = {}  # of each of this launch's workers that has joined
+        self.live_workers: set[str] = set()  # those that are in the run now
+        self.is_trained = False
+        self._launch = launch
+        self._hosting = hosting
+
+    async def watch(self, current_workers: Callable[[], list[RemoteWorker]]) -> None:
+        """Run until cancelled. The first poll comes once a script runs, and a host that is absent is no error."""
+        while not any(worker.state == WorkerState.RUNNING for worker in current_workers()):  # noqa: ASYNC110
+            await asyncio.sleep(POLL_INTERVAL_S)
+        operate = await import_operate()
+        while True:
+            with suppress(AnabranchError, *operate.STALL):
+                async with asyncio.timeout(STATUS_TIMEOUT_S):
+                    url = await self._hosting.current_url()
+                    if url is not None:
+                        status = await operate.status(url)
+                        self._update(status, {worker.name for worker in current_workers()})
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    def _update(self, status: dict[str, Any], our_workers: set[str]) -> None:
+        plan = self._launch.plan
+        live = {member["name"] for member in status.get("members", ()) if not member["gone"]}
+        if plan.url and live and len(our_workers) == 1:  # Our worker may have an invitation's name in the run.
+            self.live_workers = our_workers
+        elif plan.url and live.isdisjoint(our_workers):  # The user's host may still show an earlier job.
+            return
+        else:
+            self.live_workers = live
+        merged = {row["name"]: row["applied"] for row in status.get("ledger", ())}
+        for name in our_workers:
+            if name in live or name in merged:
+                self.merged_tokens[name] = merged.get(name, 0)
+        progress = status.get("progress")
+        if progress:
+            self.is_trained = progress >= 1
+            if plan.state == "starting":
+                self._launch.enter("training")
+            self._launch.screen.progress(None if self.is_trained else status)

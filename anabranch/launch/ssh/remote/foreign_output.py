@@ -1,0 +1,106 @@
+"""Reads what other people's programs print: ssh, rsync, uv, tqdm and Python's tracebacks.
+
+They offer nothing but text. This is the only module of the launcher that matches sentences, and it never matches one
+of Anabranch's own. It needs only the standard library, because `install.py` uses it on the machines.
+"""
+
+from __future__ import annotations
+
+import re
+
+# --- ssh, rsync and the shell -----------------------------------------------------------------------------
+
+_LOGIN_PROBLEMS = {
+    "IDENTIFICATION HAS CHANGED": "its host key has changed. Find out why, as `{ssh}` advises",
+    "Host key verification failed": "its host key is unknown. Run `{ssh}` once, and check the key that it shows",
+    "Permission denied": "the login was refused. `{ssh}` must work without a prompt, so add your key to ssh-agent",
+}
+_RSYNC_STREAM_ERRORS = (10, 12)  # exit statuses
+
+
+def login_problem(errors: str, ssh_command: str) -> str:
+    """Explain a failure of ssh that waiting cannot fix, or return ""."""
+    for sign, problem in _LOGIN_PROBLEMS.items():
+        if sign in errors:
+            return problem.format(ssh=ssh_command)
+    return ""
+
+
+def ssh_reason(errors: str) -> str:
+    """Return the first line in which ssh itself says why it has failed, or ""."""
+    for line in errors.splitlines():
+        if line.startswith(("ssh:", "channel")):
+            return line.strip()
+    return ""
+
+
+def is_control_socket_gone(errors: str) -> bool:
+    return "ontrol socket" in errors  # Its first letter may be a capital.
+
+
+def is_disk_full(errors: str) -> bool:
+    return "No space left on device" in errors or "quota exceeded" in errors
+
+
+def is_rsync_cut_off(status: int, errors: str) -> bool:
+    """Whether rsync has lost its connection. A full disk on the other side closes it too."""
+    return status in _RSYNC_STREAM_ERRORS and "No space" not in errors and "unexpectedly closed" in errors
+
+
+def without_rsync_summary(errors: str) -> str:
+    """The last line of rsync only repeats its exit status."""
+    return errors.partition("rsync error:")[0] or errors
+
+
+# --- uv ---------------------------------------------------------------------------------------------------
+
+
+def is_uv_out_of_space(errors: str) -> bool:
+    """Whether the disk or its quota is full."""
+    return "(os error 28)" in errors or "(os error 122)" in errors
+
+
+def uv_changes(dry_run: str) -> tuple[list[str], list[str]]:
+    """Return the packages that `uv pip install --dry-run` would remove, and those that it would add."""
+    removed = re.findall(r"^ - (\S+)", dry_run, re.MULTILINE)
+    added = re.findall(r"^ \+ (.+)", dry_run, re.MULTILINE)
+    return removed, added
+
+
+def last_uv_error(errors: str) -> str | None:
+    """Return the last error as one line. uv prints one for each attempt, with its causes on the following lines."""
+    *earlier, last = re.split(r"^\s*(?:error:|×)", errors, flags=re.MULTILINE)
+    if not earlier:
+        return None
+    without_advice = re.split("hint:|warning:", last)[0]
+    without_tree = re.sub("[├╰─▶│]", "", without_advice)
+    return " ".join(without_tree.split())[:400]
+
+
+# --- the user's script ------------------------------------------------------------------------------------
+
+_TRACEBACK = "Traceback (most recent call last)"
+_PROGRESS_BAR = re.compile(r"\d%\|.*?\|[^]]*\](.*)|\[.*(?:it/s|s/it)[^]]*\](.*)")
+
+
+def after_progress_bar(line: str) -> str:
+    """Return what follows a bar of tqdm, or the whole line if it has none."""
+    found = _PROGRESS_BAR.search(line)
+    if found is None:
+        return line
+    return found[1] or found[2] or ""
+
+
+def traceback_starts(lines: list[str]) -> list[int]:
+    """Return the indexes of the lines with which a traceback begins."""
+    return [index for index, line in enumerate(lines) if _TRACEBACK in line]
+
+
+def exception_line(lines: list[str]) -> str:
+    """Return the first line after the last traceback's frames, or else the last line."""
+    starts = traceback_starts(lines)
+    if starts:
+        for line in lines[starts[-1] + 1 :]:
+            if not line.startswith(" "):
+                return line
+    return lines[-1] if lines else ""

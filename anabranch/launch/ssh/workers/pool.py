@@ -1,0 +1,240 @@
+"""Checks the machines of a launch, and runs their workers."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Any
+
+from anabranch._util.loops import end_tasks
+from anabranch.errors import MachineFailed
+from anabranch.launch.ssh.context import LaunchContext
+from anabranch.launch.ssh.display.machine_states import MachineStates
+from anabranch.launch.ssh.display.worker_output import WorkerOutput
+from anabranch.launch.ssh.host.hosting import Hosting
+from anabranch.launch.ssh.job_watcher import JobWatcher
+from anabranch.launch.ssh.machines.machine import Machine
+from anabranch.launch.ssh.plan.planning import machines_in
+from anabranch.launch.ssh.workers import layout
+from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState
+from anabranch.launch.ssh.workers.worker_command import LEAVE_S, WorkerSlot
+
+STOP_TIMEOUT_S = LEAVE_S + 10  # The keeper kills a script after `LEAVE_S`, and then has to report that.
+GPU_CHECKS_S = 60.0  # for the other machines to find out whether their GPUs work
+POLL_INTERVAL_S = 0.05
+
+
+class WorkerPool:
+    """All workers of a launch.
+
+    The controller calls `begin` once, `add_machine` for each request, and `stop_workers` at least once at the end.
+    It then cancels the `tasks`. Meanwhile, each machine goes through these steps in tasks of its own:
+
+    1. `_check` connects to it and reads its facts.
+    2. `_start_workers` chooses its workers, unless it gets none.
+    3. `_run_worker` runs each of them to its end. Before each start of its script, a worker asks `_should_train`.
+    """
+
+    def __init__(
+        self,
+        launch: LaunchContext,
+        machines: dict[str, Machine],
+        hosting: Hosting,
+        job: JobWatcher,
+        output: WorkerOutput,
+        states: MachineStates,
+    ) -> None:
+        self.is_stop_requested = False  # by `attach --stop`. A worker that is found after that is stopped at once.
+        self._launch = launch
+        self._plan = launch.plan
+        self._notify = launch.screen.notify
+        self._machines = machines  # The controller and the hosting see the additions.
+        self._hosting = hosting
+        self._job = job
+        self._output = output
+        self._states = states
+        self._checks: dict[str, asyncio.Task[bool]] = {}  # by machine
+        self._starts: list[asyncio.Task[None]] = []  # Each ends when it has started a machine's workers.
+        self._runs: dict[RemoteWorker, asyncio.Task[None]] = {}
+
+    # --- questions of the controller ----------------------------------------------------------------------
+
+    @property
+    def workers(self) -> list[RemoteWorker]:
+        return list(self._runs)
+
+    def in_state(self, *states: WorkerState) -> list[RemoteWorker]:
+        return [worker for worker in self._runs if worker.state in states]
+
+    def running_tasks(self) -> list[asyncio.Task[None]]:
+        """Return the tasks that start and run workers. They raise only unexpected errors."""
+        return [*self._starts, *self._runs.values()]
+
+    def tasks(self) -> list[asyncio.Task[Any]]:
+        """Return all of the pool's tasks."""
+        return [*self._starts, *self._checks.values(), *self._runs.values()]
+
+    def is_busy(self) -> bool:
+        """Whether any worker is active, or may yet be started."""
+        return not all(task.done() for task in self.running_tasks())
+
+    def has_started_everything(self) -> bool:
+        """Whether every script that is going to run does so."""
+        if not all(task.done() for task in self._starts):
+            return False
+        return all(worker.process.running.is_set() for worker in self._runs if worker.is_active)
+
+    def unreached(self) -> list[str]:
+        """Name the machines and workers whose script was started, and whose end this launcher has not seen."""
+        names = []
+        for name, check in self._checks.items():
+            has_answered = check.done() and check.result()
+            if not has_answered and name in self._plan.started:
+                names.append(name)
+        return names + [worker.name for worker in self._runs if worker.may_be_running]
+
+    def workers_with_results(self) -> list[RemoteWorker]:
+        """Return the workers whose files may stand for the job, the best first."""
+        workers = self.in_state(WorkerState.FINISHED)
+        if not workers and not self.in_state(WorkerState.FAILED, WorkerState.LOST, WorkerState.STOPPED):
+            # All workers have given up alike, as at a search's pruned last trial. The script alone would end so too.
+            workers = self.in_state(WorkerState.UNFINISHED)
+        # A worker writes no checkpoint of the time for which it was absent, so the steadiest one comes first.
+        return sorted(workers, key=lambda worker: (worker.restarts, -self._job.merged_tokens.get(worker.name, 0)))
+
+    # --- commands of the controller -----------------------------------------------------------------------
+
+    def begin(self, *, attaches: bool) -> None:
+        """Start on all machines. With `attaches`, follow the workers that an earlier launcher has started."""
+        for machine in self._machines.values():
+            self._begin_machine(machine, attaches=attaches)
+
+    def add_machine(self, address: str) -> None:
+        """Start on a further machine, or again on one that has dropped out."""
+        names = {known: name for name, known in self._plan.machines.items()}
+        if address in names:
+            name = names[address]
+            former_workers = [worker for worker in self._runs if worker.machine.name == name]
+            if any(worker.is_active for worker in former_workers) or not self._checks[name].done():
+                self._notify(f"{name} is in use already")
+                return
+            self._forget(former_workers)
+        else:
+            self._plan.machines = machines_in([address], self._plan.machines)
+            name = list(self._plan.machines)[-1]
+            self._launch.store_plan()
+        if name not in self._machines:
+            self._machines[name] = Machine(self._launch, name, address)
+        self._machines[name].reset_failure()
+        self._begin_machine(self._machines[name], attaches=False)
+
+    async def wait_for_machines(self) -> None:
+        """Wait until each machine has its workers, or has dropped out."""
+        await asyncio.wait(self._starts)
+
+    async def stop_workers(self) -> None:
+        """Start no more workers, and give the scripts that can be reached time to send their work."""
+        await end_tasks(*self._starts)
+        leaving = []
+        others = []
+        for worker, task in self._runs.items():
+            if worker.may_be_running and worker.machine.shell.is_connected:
+                leaving.append(task)
+            else:
+                others.append(task)
+            worker.stop()
+        await end_tasks(*others)
+        if leaving:
+            await asyncio.wait(leaving, timeout=STOP_TIMEOUT_S)
+        await end_tasks(*leaving)
+
+    # --- the steps of a machine ---------------------------------------------------------------------------
+
+    def _begin_machine(self, machine: Machine, *, attaches: bool) -> None:
+        self._checks[machine.name] = asyncio.create_task(self._check(machine), name=f"check {machine.name}")
+        self._starts.append(asyncio.create_task(self._start_workers(machine, attaches), name=f"start {machine.name}"))
+
+    async def _check(self, machine: Machine) -> bool:
+        """Return whether the machine can be used."""
+        try:
+            await machine.ensure_ready(installs=False)
+        except MachineFailed as error:
+            self._notify(f"{machine.name} cannot be used: {error}")
+            self._states.set_idle(machine.name, "failed", str(error))
+            return False
+        return True
+
+    async def _start_workers(self, machine: Machine, attaches: bool) -> None:
+        if not await asyncio.shield(self._checks[machine.name]):
+            return
+        await self._hosting.links_measured()  # Uploads would share the link with that measurement.
+        if attaches and machine.name in self._plan.workers:
+            self._fill_slots(machine, layout.recorded(self._plan, machine), may_be_running=True)
+            return
+        reason = await self._reason_to_skip(machine)
+        if reason:
+            self._notify(f"{machine.name} gets no worker: {reason}")
+            self._states.set_idle(machine.name, "unused", reason)
+        else:
+            self._fill_slots(machine, layout.choose(self._plan, machine), may_be_running=False)
+
+    def _fill_slots(self, machine: Machine, slots: list[WorkerSlot], *, may_be_running: bool) -> None:
+        self._plan.workers[machine.name] = {slot.name: slot.gpus for slot in slots}
+        self._launch.store_plan()
+        for slot in slots:
+            worker = RemoteWorker(self._launch, machine, self._hosting, slot, self._output.line, self._should_train)
+            worker.may_be_running = may_be_running
+            if self.is_stop_requested:
+                worker.stop()
+            self._runs[worker] = asyncio.create_task(self._run_worker(worker), name=f"run {worker.name}")
+
+    async def _run_worker(self, worker: RemoteWorker) -> None:
+        await worker.run()
+        machine = worker.machine
+        group = [other for other in self._runs if other.machine is machine]
+        may_retry = worker.slot.is_tentative and not self.is_stop_requested
+        if may_retry and layout.needs_all_gpus(group, self._job.merged_tokens):
+            machine.notify(layout.retry_message(group))
+            self._forget(group)
+            self._fill_slots(machine, layout.together(machine, group), may_be_running=False)
+        else:
+            self._output.ended(worker)
+
+    def _forget(self, workers: list[RemoteWorker]) -> None:
+        for worker in workers:
+            del self._runs[worker]
+
+    # --- machines without a working GPU -------------------------------------------------------------------
+
+    async def _reason_to_skip(self, machine: Machine) -> str:
+        """Say why a machine gets no worker, or return "". One without a GPU trains only if no other has one."""
+        if machine.facts.gpus and not machine.facts.free_gpus:
+            return layout.all_are_busy(machine)
+        if not machine.facts.has_gpu:
+            await asyncio.wait(self._checks.values())
+            if any(other.connection_count and other.facts.has_gpu for other in self._machines.values()):
+                return "it has no GPU, or nvidia-smi fails there"
+            machine.notify("it has no GPU, or nvidia-smi fails there, so it trains on its CPU")
+        return ""
+
+    async def _should_train(self, machine: Machine) -> bool:
+        """A machine whose GPU torch cannot use trains only if no other GPU works, so it waits for their checks."""
+        await machine.check_gpu()
+        if not machine.gpu_problem:
+            return True
+        give_up_at = time.monotonic() + GPU_CHECKS_S
+        with machine.activity.doing("waiting", "for the other machines, because torch cannot use its GPU"):
+            while not self._has_working_gpu() and self._has_open_checks() and time.monotonic() < give_up_at:  # noqa: ASYNC110
+                await asyncio.sleep(POLL_INTERVAL_S)
+        trains = not self._has_working_gpu()
+        self._output.unusable_gpu(machine, trains=trains)
+        return trains
+
+    def _has_working_gpu(self) -> bool:
+        machines = [worker.machine for worker in self._runs if worker.is_active or worker.has_trained]
+        return any(machine.gpu_problem == "" and machine.facts.has_gpu for machine in machines)
+
+    def _has_open_checks(self) -> bool:
+        if not all(task.done() for task in self._starts):
+            return True
+        return any(worker.machine.gpu_problem is None for worker in self.in_state(WorkerState.PREPARING))

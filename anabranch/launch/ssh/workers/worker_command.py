@@ -1,0 +1,77 @@
+"""Builds the command with which a machine runs the user's script: a plain `anabranch launch` (`launch/local/`)."""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import dataclass, field
+
+from anabranch.launch.ssh.context import LaunchContext
+from anabranch.launch.ssh.machines.machine import Machine
+from anabranch.launch.ssh.machines.remote_process import StartRequest
+from anabranch.launch.ssh.workers.worker_folder import WorkerFolder
+from anabranch.queue.client.url import URL_VARIABLE, RunUrl
+
+LEAVE_S = 30.0  # for a stopped worker to send its work
+KEY_VARIABLE = "ANABRANCH_KEY"
+
+_FIRST_RANK_PORT = 29500  # torchrun's default
+
+
+@dataclass(frozen=True)
+class WorkerSlot:
+    """A worker's share of its machine."""
+
+    name: str
+    gpus: str | None = None  # its CUDA_VISIBLE_DEVICES, unless that stays as it is
+    earlier_workers: list[str] = field(default_factory=list)  # the machine's workers that come first
+    is_tentative: bool = False  # The launcher has given it one GPU, although the script may need them all.
+
+
+@dataclass(frozen=True)
+class WorkerCommand:
+    """The command of one worker. Its `folder` must be prepared before each call of `build`."""
+
+    launch: LaunchContext
+    machine: Machine
+    slot: WorkerSlot
+    folder: WorkerFolder
+
+    def build(self, url: RunUrl, *, is_tunneled: bool, is_restart: bool) -> StartRequest:
+        """Return the request for the keeper. `url` is the one at which this machine reaches the host."""
+        plan = self.launch.plan
+        program = [self.folder.mapped(word) for word in plan.command]
+        arguments = shlex.join([*self._options(url, is_restart), "--", *program])
+        script = f"{self.folder.activation()}\n{self.machine.installation.command('anabranch')} launch {arguments}"
+        is_detached = plan.is_detached and not is_tunneled  # A tunnel ends with the launcher.
+        return StartRequest(script, self._variables(url), is_detached, LEAVE_S)
+
+    def _variables(self, url: RunUrl) -> dict[str, str]:
+        plan = self.launch.plan
+        variables = {"PYTHONUNBUFFERED": "1"}
+        if not plan.url:
+            variables[KEY_VARIABLE] = plan.key
+        if self.slot.earlier_workers:  # Each worker's torchrun needs a port of its own.
+            variables["PET_MASTER_PORT"] = str(_FIRST_RANK_PORT + len(self.slot.earlier_workers))
+        variables |= self.folder.variables()
+        variables[URL_VARIABLE] = str(url)
+        if self.slot.gpus is not None:
+            variables["CUDA_VISIBLE_DEVICES"] = self.slot.gpus
+            variables["CUDA_DEVICE_ORDER"] = "PCI_BUS_ID"
+        return variables
+
+    def _options(self, url: RunUrl, is_restart: bool) -> list[str]:
+        plan = self.launch.plan
+        options = ["--own-folder", self.folder.path, "--group", plan.id]
+        if not url.invitation:
+            options += ["--name", self.slot.name]
+        if not plan.url and plan.packages.is_exact and self.machine.installation.is_as_asked:
+            options.append("--alike")
+        if plan.again and not is_restart:
+            options.append("--again")
+        if self.slot.is_tentative:
+            options.append(f"--own-gpu={self.slot.gpus}")
+        if self.folder.has_placeholders:
+            options.append("--placeholders")
+        for name in self.slot.earlier_workers:
+            options.append(f"--writer-before={self.machine.worker_path(name)}")
+        return [*options, *plan.options]
