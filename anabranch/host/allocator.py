@@ -7,9 +7,10 @@ import gc
 import os
 import platform
 
+# These are options of `mallopt`, from glibc's malloc.h.
 _TRIM_THRESHOLD = -1
 _MMAP_MAX = -4
-_ARENA_MAX = -8  # from glibc's malloc.h
+_ARENA_MAX = -8
 
 
 def keep_freed_memory() -> None:

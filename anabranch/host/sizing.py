@@ -15,7 +15,10 @@ LOG_SHARE = 0.1  # of the write budget, reserved for the journal and the event l
 
 def version_bytes(spec: RunSpec, size: int) -> int:
     """Return the bytes that the server receives for one version of the whole model."""
-    return checkpoint_bytes(spec, size) + encoded_bytes("int4", size) * (spec.workers.broadcast == "int4")
+    total = checkpoint_bytes(spec, size)
+    if spec.workers.broadcast == "int4":
+        total += encoded_bytes("int4", size)
+    return total
 
 
 def memory_needed(spec: RunSpec, size: int, workers: int, step_s: float | None = None) -> int:
@@ -41,7 +44,11 @@ def memory_needed(spec: RunSpec, size: int, workers: int, step_s: float | None =
 def merging_needed(spec: RunSpec, size: int, workers: int, mergers: int = 1) -> int:
     """Bound each merging process's memory in bytes: Θ, momentum and the worker-side weights, plus the
     pseudo-gradients and temporaries for the fragments in flight, which may all be on one process."""
-    held = 4 + 4 * (spec.merge.outer_momentum > 0) + 2 * (spec.workers.broadcast == "int4")
+    held = 4  # bytes per parameter, for Θ
+    if spec.merge.outer_momentum > 0:
+        held += 4
+    if spec.workers.broadcast == "int4":
+        held += 2
     in_flight = min((1 + spec.rounds.in_flight) / spec.rounds.fragments, 1 / mergers)
     update = encoded_bytes("int4" if spec.workers.codec == "int4" else "fp32", size)  # Other codecs are decoded.
     return round(size * held / mergers + in_flight * (workers * update + MERGE_BYTES * size))
@@ -53,12 +60,14 @@ def folder_needed(
     """Bound the size of a run directory in bytes, by content."""
     options = options or LeadOptions()
     held = memory_needed(spec, size, 0, step_s)  # contributions use the diskless server
-    return {
+    needed = {
         "checkpoints": checkpoint_bytes(spec, size) * (spec.checkpoint.keep + 2),  # the best, and a new one
         "the server's file": max(rewritten_from(size), 2 * held) + held,  # a rewrite briefly keeps both files
         "journal and event log": (options.journal_mb + options.tape_mb) * MB,
-        **({"merge archive": options.archive_mb * MB} if options.archive_mb else {}),
     }
+    if options.archive_mb:
+        needed["merge archive"] = options.archive_mb * MB
+    return needed
 
 
 def checkpoint_writes(spec: RunSpec, size: int, every_s: float | None) -> float:

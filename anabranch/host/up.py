@@ -37,7 +37,7 @@ from anabranch.terminal.wording import report
 LEAVE_S = 15.0  # for members to hear that the run has stopped, and to leave
 FIRST_WRITE_S = 10.0  # After this time, the user needs the page's address to see what holds up the start.
 
-_LOOK_S = 0.05
+_POLL_INTERVAL_S = 0.05
 _SAVE_USERS_S = 2.0
 
 ServePage = Callable[[Synchronizer, PageOptions], AbstractAsyncContextManager[str]]
@@ -81,32 +81,30 @@ async def bring_up(
     directory = RunDirectory(path)
     directory.lock()
     try:
-        before = Remembered(directory.path)
+        remembered = Remembered(directory.path)
         requested_host = host
-        host = before.address("host", host, "remote workers cannot join")
+        host = remembered.address("host", host, "remote workers cannot join")
         is_mapped = options.page is not None and is_mapped_port(options.page.public_url)
-        encrypted = before.encrypts("0.0.0.0" if is_mapped else host, tls)  # Others reach a mapped port too.
-        budget_gb = before.write_budget_gb(options.write_budget_gb)
-        if spec is None or spec.only_adjusts:
-            pinned = before.pinned()
-        else:
-            pinned = spec.pinned()
-        options = replace(options, write_budget_gb=budget_gb, pinned=pinned)
-        before.store("write-budget-gb", budget_gb)
-        before.store("pinned", " ".join(sorted(pinned)))
+        encrypted = remembered.encrypts("0.0.0.0" if is_mapped else host, tls)  # Others reach a mapped port too.
+        budget_gb = remembered.write_budget_gb(options.write_budget_gb)
+        options = replace(options, write_budget_gb=budget_gb, pinned=_pinned_settings(spec, remembered))
+        remembered.store("write-budget-gb", budget_gb)
+        remembered.store("pinned", " ".join(sorted(options.pinned)))
         await wait_until_saved(directory.path / "data")
         async with AsyncExitStack() as stack:
-            server, options, front = await _servers(stack, directory, options, host, port, encrypted=encrypted)
-            url = joining = RunUrl.parse(f"{server.url}?run={run}")
-            if front is not None:
-                joining = _through(front, url, host)
-            if requested_host:  # store the host only after listening on it has succeeded
-                before.store("host", requested_host)
-            directory.write("url", reachable_url(joining, host))
+            server, options, front = await _start_servers(stack, directory, options, host, port, encrypted=encrypted)
+            url = RunUrl.parse(f"{server.url}?run={run}")
+            join_url = url if front is None else _url_through_proxy(front, url, host)
+            if requested_host:  # It is stored only after listening on it has succeeded.
+                remembered.store("host", requested_host)
+            directory.write("url", reachable_url(join_url, host))
             directory.write("server-url", str(url))
-            options = options if prepare is None else await prepare(url, options)
-            own = await _synchronizers(url, options.payloads)
-            async with lead(own, spec, directory, options, _page_server(directory, url, joining, options)) as led:
+            if prepare is not None:
+                options = await prepare(url, options)
+            synchronizer_url = await _create_synchronizer_user(url, options.payloads)
+            async with lead(
+                synchronizer_url, spec, directory, options, _page_server(directory, url, join_url, options)
+            ) as led:
                 if front is not None:
                     front.on_error = partial(led.synchronizer.outages.note, "encryption")
                 supervising = supervise(server, led.synchronizer, budget_gb * GB)
@@ -114,9 +112,16 @@ async def bring_up(
                 saving = asyncio.create_task(_keep_users_saved(server), name="save the server's users")
                 stack.push_async_callback(asyncio.to_thread, server.save_users)
                 stack.push_async_callback(end_tasks, supervisor, saving)
-                yield Up(**{**vars(led), "url": joining}, server=server, supervisor=supervisor, front=front)
+                yield Up(**{**vars(led), "url": join_url}, server=server, supervisor=supervisor, front=front)
     finally:
         directory.unlock()
+
+
+def _pinned_settings(spec: RunSpec | None, remembered: Remembered) -> frozenset[str]:
+    """Return the settings that the user has fixed, in this start's definition or else in an earlier one."""
+    if spec is None or spec.only_adjusts:
+        return remembered.pinned()
+    return spec.pinned()
 
 
 async def _keep_users_saved(server: EmbeddedServer) -> None:
@@ -125,10 +130,10 @@ async def _keep_users_saved(server: EmbeddedServer) -> None:
         await asyncio.to_thread(server.save_users)
 
 
-def _page_server(directory: RunDirectory, url: RunUrl, joining: RunUrl, options: LeadOptions) -> ServePage:
+def _page_server(directory: RunDirectory, url: RunUrl, join_url: RunUrl, options: LeadOptions) -> ServePage:
     public_url = options.page.public_url if options.page is not None else ""
     if is_mapped_port(public_url):
-        directory.write("tunnel-url", str(mapped_url(joining, public_url)))
+        directory.write("tunnel-url", str(mapped_url(join_url, public_url)))
     elif public_url:
         return partial(publish, directory, url, options.payloads)
     else:
@@ -142,15 +147,15 @@ async def at_rest(path: Path, run: str) -> AsyncIterator[RunUrl]:
     directory = RunDirectory(path)
     directory.lock()
     try:
-        place = ServerOptions(directory.path / "data", password=directory.secret("password"))
-        await wait_until_saved(place.directory)
-        async with EmbeddedServer(place) as server:
+        server_options = ServerOptions(directory.path / "data", password=directory.secret("password"))
+        await wait_until_saved(server_options.directory)
+        async with EmbeddedServer(server_options) as server:
             yield RunUrl.parse(f"{server.url}?run={run}")
     finally:
         directory.unlock()
 
 
-async def _servers(
+async def _start_servers(
     stack: AsyncExitStack,
     directory: RunDirectory,
     options: LeadOptions,
@@ -161,7 +166,7 @@ async def _servers(
 ) -> tuple[EmbeddedServer, LeadOptions, Front | None]:
     """Start the main server, the optional payload server and the TLS proxy. With TLS, servers bind to loopback."""
     ports = [port or directory.stored_port()]
-    place = ServerOptions(directory.path / "data", host, ports[0], password=directory.secret("password"))
+    main_options = ServerOptions(directory.path / "data", host, ports[0], password=directory.secret("password"))
 
     async def start(options: ServerOptions) -> EmbeddedServer:
         if encrypted:
@@ -170,15 +175,15 @@ async def _servers(
             there = options
         return await stack.enter_async_context(EmbeddedServer(there))
 
-    servers = [await start(place)]
+    servers = [await start(main_options)]
     if options.payloads == MEMORY:
         ports.append(directory.stored_port("payloads-port"))
         folder = directory.path / "payloads"
         folder.mkdir(exist_ok=True)
-        users = place.directory / access.USERS_FILE
-        if users.exists():  # invitations apply to both servers
+        users = main_options.directory / access.USERS_FILE
+        if users.exists():  # Invitations apply to both servers.
             shutil.copy(users, folder)
-        servers.append(await start(replace(place, directory=folder, port=ports[1], appendfsync="off")))
+        servers.append(await start(replace(main_options, directory=folder, port=ports[1], appendfsync="off")))
         options = replace(options, payloads=str(servers[1].port))
     front = None
     if encrypted:
@@ -197,13 +202,16 @@ async def _servers(
     return servers[0], options, front
 
 
-async def _synchronizers(url: RunUrl, payloads: str) -> RunUrl:
+async def _create_synchronizer_user(url: RunUrl, payloads: str) -> RunUrl:
     """Create a least-privilege user for the synchronizer, and return its URL."""
     user = access.role_user(url.run, "up")
     password = access.new_password()
     rules = access.role_rules(Keys(url.run))["synchronizer"]
-    for place in (url, *([url.beside(payloads)] if payloads.isdecimal() else [])):
-        redis = connect(place, name="anabranch-start")
+    servers = [url]
+    if payloads.isdecimal():
+        servers.append(url.beside(payloads))
+    for server_url in servers:
+        redis = connect(server_url, name="anabranch-start")
         try:
             await access.set_user(redis, user, password, rules)
             await access.keep_users(redis)  # The server may be restarted.
@@ -212,12 +220,15 @@ async def _synchronizers(url: RunUrl, payloads: str) -> RunUrl:
     return url.with_user(user, password)
 
 
-def _through(front: Front, url: RunUrl, host: str) -> RunUrl:
+def _url_through_proxy(front: Front, url: RunUrl, host: str) -> RunUrl:
     """Rewrite the URL to go through the TLS proxy."""
     parts = urlsplit(url.server)
     address = address_of(host)
-    place = f"{parts.netloc.rpartition('@')[0]}@{f'[{address}]' if ':' in address else address}:{front.ports[0]}"
-    return replace(url, server=f"rediss://{place}{parts.path}", cert=front.certificate)
+    if ":" in address:
+        address = f"[{address}]"
+    credentials, _, _ = parts.netloc.rpartition("@")
+    netloc = f"{credentials}@{address}:{front.ports[0]}"
+    return replace(url, server=f"rediss://{netloc}{parts.path}", cert=front.certificate)
 
 
 @asynccontextmanager
@@ -241,18 +252,18 @@ async def lead(
             address = ""
             if options.page is not None:
                 page = options.page
-                if directory is not None:  # default to the previous port
+                if directory is not None:  # The previous port is the default.
                     port = page.port or directory.stored_port("page-port") or 0
                     page = replace(page, port=port, token=directory.secret("token"))
                 address = await stack.enter_async_context((serve or serve_page)(synchronizer, page))
                 if directory is not None:
                     directory.write("page-port", str(urlsplit(address).port))
-            shown = partial(current_status, synchronizer)
-            reporting = [asyncio.create_task(report(shown), name="report")]
+            read_status = partial(current_status, synchronizer)
+            reporting = [asyncio.create_task(report(read_status), name="report")]
             if options.alert_url is not None:
-                sending = send_alerts(options.alert_url, shown, partial(status, url))
+                sending = send_alerts(options.alert_url, read_status, partial(status, url))
                 reporting.append(asyncio.create_task(sending, name="alerts"))
-            reporting += [asyncio.create_task(fill(*sink, shown), name=f"sink {sink}") for sink in sinks]
+            reporting += [asyncio.create_task(fill(*sink, read_status), name=f"sink {sink}") for sink in sinks]
             stack.push_async_callback(end_tasks, *reporting)
             yield Led(url, address, synchronizer, task)
     finally:
@@ -263,13 +274,14 @@ async def lead(
 
 def reachable_url(url: RunUrl, host: str) -> str:
     """The URL another machine can use: with the machine's own address where the server listens on all."""
+    # These addresses are reserved for documentation, and stand for any other machine.
     families = {"0.0.0.0": (socket.AF_INET, "192.0.2.1"), "::": (socket.AF_INET6, "2001:db8::1")}
     host = "0.0.0.0" if host == "*" else host
     if host not in families:
         return str(url)
     for family, elsewhere in (families[host], families["0.0.0.0"]):  # `::` takes both
         with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((elsewhere, 9))  # a documentation address: only chooses a route, nothing is sent
+            probe.connect((elsewhere, 9))  # This only chooses a route, and sends nothing.
             address = probe.getsockname()[0]
             shown = f"[{address}]" if family == socket.AF_INET6 else address
             return re.sub(r"@(127\.0\.0\.1|0\.0\.0\.0|\[::1?\]):", f"@{shown}:", str(url))
@@ -282,12 +294,17 @@ async def run_stored(led: Led, ending: asyncio.Event) -> None:
     with suppress(TimeoutError):
         async with asyncio.timeout(FIRST_WRITE_S):
             while not (synchronizer.has_stored or synchronizer.standby_for or led.task.done() or ending.is_set()):  # noqa: ASYNC110
-                await asyncio.sleep(_LOOK_S)
+                await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 async def members_left(synchronizer: Synchronizer, within_s: float = LEAVE_S) -> None:
     """Wait for the members of a stopped run to leave. One that missed the stop would wait for the server forever."""
     with suppress(TimeoutError):
         async with asyncio.timeout(within_s):
-            while (core := synchronizer.core) is not None and any(m.live for m in core.state.members.values()):  # noqa: ASYNC110
-                await asyncio.sleep(_LOOK_S)
+            while _has_live_members(synchronizer):  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_INTERVAL_S)
+
+
+def _has_live_members(synchronizer: Synchronizer) -> bool:
+    core = synchronizer.core
+    return core is not None and any(member.live for member in core.state.members.values())

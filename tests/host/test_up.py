@@ -445,7 +445,7 @@ def test_the_address_for_others_is_not_the_loopback(monkeypatch: pytest.MonkeyPa
 
 
 async def test_members_of_a_stopped_run_are_waited_for_but_not_without_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leading, "_LOOK_S", 0.0)
+    monkeypatch.setattr(leading, "_POLL_INTERVAL_S", 0.0)
     looks = [[True, True], [False, True], [False, False]]
     members: Any = SimpleNamespace(values=lambda: [SimpleNamespace(live=live) for live in looks.pop(0)])
     synchronizer: Any = SimpleNamespace(core=SimpleNamespace(state=SimpleNamespace(members=members)))

@@ -43,7 +43,7 @@ REMARKS = {
     ("cli/operators.py", "_watch"),  # beside each line, for people
     ("cli/studies.py", "chaos"),  # the same
     ("cli/studies.py", "show"),  # an event's own time, as people read it
-    ("host/jobs/summary.py", "follow"),  # when a job began and how long it took, for people
+    ("host/jobs/summary.py", "_update_workers_and_time"),  # when a job began and how long it took, for people
     ("launch/hook/file_stamps.py", "stamp"),  # whether a file has changed; compared on its own machine only
     ("launch/ssh/host/host_copy.py", "_has"),  # likewise
     ("launch/ssh/remote/host_files.py", "send"),  # likewise

@@ -198,7 +198,7 @@ async def test_what_encrypts_is_started_until_it_starts(tmp_path, monkeypatch):
 
     (output := asyncio.StreamReader()).feed_eof()
     front.on_error, front._start, front._process = told.append, start, SimpleNamespace(wait=wait, stdout=output)
-    monkeypatch.setattr(encryption, "LONGEST_WAIT_S", 0.3)
+    monkeypatch.setattr(encryption, "MAX_WAIT_S", 0.3)
     monkeypatch.setattr(encryption, "asyncio", SimpleNamespace(sleep=sleep))
     with pytest.raises(Over):
         await front._keep()

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from anabranch.errors import AnabranchError
-from anabranch.host.jobs.visitors import VISIT_ID
+from anabranch.host.jobs.visitors import VISIT_ID, name_in
 from anabranch.queue.client.connection import OUTAGE
 from anabranch.queue.client.retries import STALL
 from anabranch.queue.protocol.host import REPEAT_S, SILENT_S, VISIT_BYTES, Announcement, MachineState
@@ -24,26 +24,28 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("anabranch.run")
 
-MOST = 64
-MOST_OF_A_NAME = 16  # announcements at a time
+MAX_ANNOUNCEMENTS = 64
+MAX_ANNOUNCEMENTS_PER_NAME = 16
 _RETRY_S = 0.2
 
 
 @dataclass(frozen=True)
-class _Heard:
+class _Received:
     machines: list[MachineState]
     at: float
 
 
 class Announcements:
+    """The latest announcement of each launcher. The host runs `listen` in a task, and the page calls `shown`."""
+
     def __init__(self, redis: Redis, keys: Keys) -> None:
         self._redis = redis
         self._keys = keys
-        self._heard: dict[str, _Heard] = {}
+        self._received: dict[str, _Received] = {}
         self.launch_folder = ""  # of the launch that has started this host, if one has
 
     async def listen(self) -> None:
-        """Run until cancelled."""
+        """Follow the announcements until cancelled."""
         while True:
             pubsub = self._redis.pubsub()
             try:
@@ -59,37 +61,33 @@ class Announcements:
                 with suppress(*OUTAGE):
                     await pubsub.aclose()  # type: ignore[no-untyped-call]
 
-    async def _read(self, id_: str) -> None:
+    async def _read(self, visit_id: str) -> None:
         self._forget_silent()
-        if not VISIT_ID.fullmatch(id_) or not self._has_room(id_):
+        if not VISIT_ID.fullmatch(visit_id) or not self._has_room(visit_id):
             return
-        data = await self._redis.getrange(self._keys.visit(id_), 0, VISIT_BYTES)
+        data = await self._redis.getrange(self._keys.visit(visit_id), 0, VISIT_BYTES)
         try:
             announcement = Announcement.model_validate_json(data)
         except ValueError:  # Its launcher has withdrawn it, or is of a later release.
-            self._heard.pop(id_, None)
+            self._received.pop(visit_id, None)
             return
-        self._heard[id_] = _Heard(announcement.machines, time.monotonic())
-        if announcement.launch_folder and _name_in(id_) == Announcement.OWNER:
+        self._received[visit_id] = _Received(announcement.machines, time.monotonic())
+        if announcement.launch_folder and name_in(visit_id) == Announcement.OWNER:
             self.launch_folder = announcement.launch_folder
 
-    def _has_room(self, id_: str) -> bool:
-        if id_ in self._heard:
+    def _has_room(self, visit_id: str) -> bool:
+        if visit_id in self._received:
             return True
-        of_name = [one for one in self._heard if _name_in(one) == _name_in(id_)]
-        return len(self._heard) < MOST and len(of_name) < MOST_OF_A_NAME
+        of_name = [other for other in self._received if name_in(other) == name_in(visit_id)]
+        return len(self._received) < MAX_ANNOUNCEMENTS and len(of_name) < MAX_ANNOUNCEMENTS_PER_NAME
 
     def _forget_silent(self) -> None:
         oldest = time.monotonic() - SILENT_S
-        self._heard = {id_: one for id_, one in self._heard.items() if one.at > oldest}
+        self._received = {visit_id: received for visit_id, received in self._received.items() if received.at > oldest}
 
-    def shown(self, most: int) -> list[dict[str, Any]]:
+    def shown(self, limit: int) -> list[dict[str, Any]]:
         """Describe the machines for the page. Those that train come last, since it also lists them as workers."""
         self._forget_silent()
-        machines = [machine for heard in self._heard.values() for machine in heard.machines]
+        machines = [machine for received in self._received.values() for machine in received.machines]
         machines.sort(key=lambda machine: machine.state == "training")
-        return [machine.model_dump() for machine in machines[:most]]
-
-
-def _name_in(id_: str) -> str:
-    return id_.partition(":")[0]
+        return [machine.model_dump() for machine in machines[:limit]]

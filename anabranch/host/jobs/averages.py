@@ -20,16 +20,21 @@ from anabranch.queue.protocol.messages import STATE_LIMIT, Claim, pack, read_cla
 
 FOLDER = "averages"  # with one file per blob, and one that lists the blobs of each average
 TTL_S = 3600.0
-MOST = 8  # averages of one job
-MOST_BYTES = 32  # of one average, per trained parameter
+MAX_AVERAGES = 8  # of one job
+MAX_BYTES_PER_PARAMETER = 32  # of one average
 _LISTING = ".claims"
 
 
 def _references(state: State) -> Iterator[Claim]:
-    for key, data in (item for page in (state.job.facts if state.job else ()) for item in page.items()):
-        if key.startswith("average"):
-            with suppress(MalformedMessage, ValueError, IndexError):
-                yield Claim.model_validate(value[0] if isinstance(value := unpack(data), list) else value)
+    """Yield the listing of each average that the job's facts name."""
+    if state.job is None:
+        return
+    for page in state.job.facts:
+        for key, data in page.items():
+            if key.startswith("average"):
+                with suppress(MalformedMessage, ValueError, IndexError):
+                    value = unpack(data)
+                    yield Claim.model_validate(value[0] if isinstance(value, list) else value)
 
 
 async def _parts(blobs: RedisBlobs, listing: Claim) -> list[Claim]:
@@ -38,18 +43,23 @@ async def _parts(blobs: RedisBlobs, listing: Claim) -> list[Claim]:
 
 async def save(blobs: RedisBlobs, state: State, folder: Path) -> None:
     """Copy the averages that the job's `folder` lacks. Raises `UsageError` on a full disk."""
-    for listing in list(_references(state))[:MOST]:
+    for listing in list(_references(state))[:MAX_AVERAGES]:
         if not (folder / FOLDER / (listing.id + _LISTING)).exists():
-            with suppress(BlobMissing, PayloadError, MalformedMessage):  # A script that needs it is told.
-                claims = await _parts(blobs, listing)
-                files = RunDirectory(folder / FOLDER)
-                is_too_large = sum(one.bytes for one in claims) > MOST_BYTES * sum(state.sizes) + STATE_LIMIT
-                if is_too_large or any(one.owner == SYNCHRONIZER for one in claims):
-                    continue  # `restore` must never give a TTL to the run's own model.
-                for claim in claims:
-                    data = await blobs.get(claim, max(4 * max(state.sizes), STATE_LIMIT))
-                    await asyncio.to_thread(files.write_bytes, claim.id, bytes(data))
-                files.write_bytes(listing.id + _LISTING, pack([claim.model_dump() for claim in claims]))
+            with suppress(BlobMissing, PayloadError, MalformedMessage):  # A script that needs it gets an error.
+                await _save_average(blobs, state, listing, folder / FOLDER)
+
+
+async def _save_average(blobs: RedisBlobs, state: State, listing: Claim, folder: Path) -> None:
+    claims = await _parts(blobs, listing)
+    files = RunDirectory(folder)
+    if sum(claim.bytes for claim in claims) > MAX_BYTES_PER_PARAMETER * sum(state.sizes) + STATE_LIMIT:
+        return
+    if any(claim.owner == SYNCHRONIZER for claim in claims):  # `restore` must never give the run's model a TTL.
+        return
+    for claim in claims:
+        data = await blobs.get(claim, max(4 * max(state.sizes), STATE_LIMIT))
+        await asyncio.to_thread(files.write_bytes, claim.id, bytes(data))
+    files.write_bytes(listing.id + _LISTING, pack([claim.model_dump() for claim in claims]))
 
 
 async def restore(blobs: RedisBlobs, folder: Path) -> None:

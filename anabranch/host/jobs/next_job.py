@@ -26,8 +26,10 @@ if TYPE_CHECKING:
 
 
 async def close(redis: Redis, directory: Path, job: JobRecord, synchronizer: Synchronizer) -> JobRecord:
-    """Store everything that the job needs without the server, and return its closed record. A failure changes
-    nothing."""
+    """Store everything that the job needs without the server, and return its closed record.
+
+    A failure changes nothing.
+    """
     term = synchronizer.term
     checkpoints = synchronizer.checkpoints
     assert checkpoints is not None
@@ -37,16 +39,22 @@ async def close(redis: Redis, directory: Path, job: JobRecord, synchronizer: Syn
     stored = b""
     if state.initialized:
         await term.checkpoint()
-        if checkpoints.failure is not None or (snapshot := term.snapshot()) is None:
+        snapshot = term.snapshot() if checkpoints.failure is None else None
+        if snapshot is None:
             raise CheckpointError(f"its final checkpoint cannot be written: {checkpoints.failure or 'it is merging'}")
         stored = snapshot.state
         await averages.save(RedisBlobs(redis, synchronizer.keys), state, records.folder_of(directory, job.number))
-    exported = job.exported or ("newest" if state.initialized else "")
-    ended = "finished" if job.state == "finished" else "stopped"
-    spec = _inherited(state.spec, parse_stored(job.spec) if job.spec else state.spec).model_dump(mode="json")
-    for_next: dict[str, Any] = {"spec": spec, "dropped": list(state.dropped), "closed": True}
-    for_next["interrupted"] = job.state == "training" and state.initialized and bool(job.outlines)
-    closed = job.model_copy(update={"state": ended, "exported": exported, **for_next})
+    first_spec = parse_stored(job.spec) if job.spec else state.spec
+    changes: dict[str, Any] = {
+        "state": "finished" if job.state == "finished" else "stopped",
+        "spec": _inherited(state.spec, first_spec).model_dump(mode="json"),
+        "dropped": list(state.dropped),
+        "closed": True,
+        "interrupted": job.state == "training" and state.initialized and bool(job.outlines),
+    }
+    if state.initialized and not job.exported:
+        changes["exported"] = "newest"
+    closed = job.model_copy(update=changes)
     await asyncio.to_thread(records.close, directory, closed, stored)
     return closed
 
@@ -55,7 +63,7 @@ def _inherited(last: RunSpec, first: RunSpec) -> RunSpec:
     """Keep what an operator has set, but not what the run has chosen for its model and workers."""
     if last.rounds.adaptive and first.rounds.adaptive:
         last = last.paced(first.rounds.inner_steps)
-    if first.merge.weighting == AUTO != last.merge.weighting:
+    if first.merge.weighting == AUTO and last.merge.weighting != AUTO:
         return last.changed("merge.weighting", AUTO)
     return last
 
@@ -79,8 +87,11 @@ def _bring_checkpoints(directory: Path, job: JobRecord) -> None:
     try:
         source = open_place(location_of(folder))
         kept = listing.listed(source)
-        for one in (one for one in kept if one.best or one is kept[-1]):
-            listing.copy(source, one, target, (folder / records.STATE).read_bytes() if one is kept[-1] else None)
+        for checkpoint in kept:
+            if checkpoint is kept[-1]:
+                listing.copy(source, checkpoint, target, (folder / records.STATE).read_bytes())
+            elif checkpoint.best:
+                listing.copy(source, checkpoint, target, None)
     except OSError as error:
         raise CheckpointError(
             f"the checkpoints of job {job.continues} could not be copied to {target.where}: {error}. Nothing is "
@@ -91,6 +102,7 @@ def _bring_checkpoints(directory: Path, job: JobRecord) -> None:
 
 
 def has_checkpoint(directory: Path, number: int) -> bool:
+    """Whether an earlier job has a checkpoint from which it can continue."""
     with suppress(OSError):
         return bool(listing.listed(open_place(location_of(records.folder_of(directory, number)))))
     return False
@@ -113,14 +125,19 @@ async def recover(redis: Redis, keys: Keys, directory: Path) -> list[JobRecord]:
         record = await read_run(redis, keys)
     except MalformedMessage:  # The synchronizer restores it.
         return jobs or [JobRecord(number=1)]
-    stored = 0 if record is None else record.job
-    if not jobs or stored > jobs[-1].number + jobs[-1].closed:  # The user has removed the current job's summary.
-        return [*jobs, JobRecord(number=max(1, stored))]
-    if jobs[-1].closed:
-        jobs.append(JobRecord(number=jobs[-1].number + 1))
-        if stored < jobs[-1].number:
-            await advance(redis, keys, directory, jobs[-2], jobs[-1])
-    elif stored < jobs[-1].number > 1:  # The server has lost its last writes. Checkpoints restore the rest.
-        await _begin_run(redis, keys, jobs[-1])
+    on_server = 0 if record is None else record.job
+    if not jobs:
+        return [JobRecord(number=max(1, on_server))]
+    last = jobs[-1]
+    current_number = last.number + 1 if last.closed else last.number
+    if on_server > current_number:  # The user has removed the current job's summary.
+        return [*jobs, JobRecord(number=on_server)]
+    if last.closed:
+        jobs.append(JobRecord(number=current_number))
+        if on_server < current_number:
+            await advance(redis, keys, directory, last, jobs[-1])
+    elif on_server < current_number and current_number > 1:
+        # The server has lost its last writes. Checkpoints restore the rest.
+        await _begin_run(redis, keys, last)
     await asyncio.to_thread(_bring_checkpoints, directory, jobs[-1])
     return jobs

@@ -29,17 +29,21 @@ from anabranch.queue.protocol.host import Outline
 JOBS = "jobs"
 SUMMARY = "summary.json"
 STATE = "state.msgpack"  # The last checkpoint may be older than the job's last evaluation and its end.
-MOST_OUTLINES = 32
+MAX_OUTLINES = 32
 
 _OF_A_JOB = (FOLDER, *tape.NAMES, journal.FOLDER, archive.FOLDER)
 
 
 class Metric(BaseModel):
+    """The one number by which the list of jobs shows a job's result."""
+
     name: str
     value: float
 
 
 class JobRecord(BaseModel):
+    """The content of a job's `summary.json`. It is stored, so its fields keep their names."""
+
     number: int
     state: Literal["training", "finished", "stopped"] = "training"
     began: float | None = None  # Unix time
@@ -68,10 +72,11 @@ class JobRecord(BaseModel):
             where = address
         else:
             where = shlex.quote(os.path.join(shlex.split(address)[0], JOBS, str(self.number)))
+        export = None
         if self.exported:
-            export = f"anabranch export {where} weights{' --best' * (self.exported == 'best')}"
-        else:
-            export = None
+            export = f"anabranch export {where} weights"
+            if self.exported == "best":
+                export += " --best"
         more = {"current": current, "settings": self._settings(), "export": export}
         return self.model_dump(mode="json", exclude=hidden) | more
 
@@ -87,6 +92,7 @@ class JobRecord(BaseModel):
 
 
 def folder_of(directory: Path, number: int) -> Path:
+    """Return the folder of a job within the run directory."""
     return directory / JOBS / str(number)
 
 
@@ -112,6 +118,7 @@ def _first_problem(error: ValidationError) -> str:
 
 
 def write(directory: Path, job: JobRecord) -> None:
+    """Store a job's summary. Raises `UsageError` on a full disk."""
     folder = RunDirectory(folder_of(directory, job.number))
     folder.write(SUMMARY, job.model_dump_json())
     if not job.closed:  # `export` then finds the current job by its number too.
@@ -131,7 +138,8 @@ def move_files(directory: Path, number: int) -> None:
     own = Remembered(folder)
     location = remembered.text("checkpoints")
     try:
-        if location and (place := open_place(location)).identity != open_place(directory / FOLDER).identity:
+        place = open_place(location) if location else None
+        if place is not None and place.identity != open_place(directory / FOLDER).identity:
             own.store("checkpoints", below(location, f"{JOBS}/{number}"))
             place.move_all(f"{JOBS}/{number}")
         else:

@@ -1,6 +1,7 @@
 """`anabranch scrub`: removes from a run directory what the workers of releases up to 0.8 have sent without need.
 
 Every step can be repeated, so an interrupted command is completed by the next. The jobs' models stay as they are.
+This is the only module of the host that matches sentences, since the records of those releases have nothing else.
 """
 
 from __future__ import annotations
@@ -42,11 +43,14 @@ if TYPE_CHECKING:
 _ERROR_TEXT = re.compile(r"( left: \w+): .*", re.DOTALL)
 _UNKEYED = re.compile(r"data( on \d+ ranks)?|outline( .*)?")
 _RECORD = re.compile(r"passed .*|resumed state")
-_POLL_S = 0.05
+_POLL_INTERVAL_S = 0.05
 
 
 async def scrub(directory: Path, run: str) -> int:
-    """Return the number of checkpoints that were rewritten. Raises `UsageError` while `up` uses the directory."""
+    """Scrub the server's data and all files.
+
+    Return the number of checkpoints that were rewritten. Raises `UsageError` while `up` uses the directory.
+    """
     async with at_rest(directory, run) as url, aclosing(connect(url, name="anabranch-scrub")) as redis:
         jobs = await asyncio.to_thread(records.read_all, directory)
         current = Scrubber(jobs[-1].outlines if jobs else [])
@@ -69,7 +73,7 @@ async def _scrub_server(redis: Redis, keys: Keys, scrubber: Scrubber) -> None:
     await redis.bgrewriteaof()  # The append-only file has every earlier value.
     info = await redis.info("persistence")
     while info["aof_rewrite_in_progress"] or info["aof_rewrite_scheduled"]:
-        await asyncio.sleep(_POLL_S)
+        await asyncio.sleep(_POLL_INTERVAL_S)
         info = await redis.info("persistence")
     if info["aof_last_bgrewrite_status"] != "ok":
         raise ServerError("the server could not rewrite its file, as on a full disk: make room, and scrub again")
@@ -80,11 +84,15 @@ def _scrub_files(directory: Path, jobs: list[records.JobRecord], current: Scrubb
     folders = {records.folder_of(directory, job.number): Scrubber(job.outlines) for job in jobs if job.closed}
     try:
         _remove_unused_server_files(directory / "data")
-        count = sum(_scrub_folder(folder, one) for folder, one in ({directory: current} | folders).items())
+        count = _scrub_folder(directory, current)
+        for folder, scrubber in folders.items():
+            count += _scrub_folder(folder, scrubber)
     except OSError as error:
         raise CheckpointError(f"{directory} is not scrubbed completely: {error}. Fix that, and scrub again") from None
-    for job in (job for job in jobs if not all(outline.key for outline in job.outlines)):
-        records.write(directory, job.model_copy(update={"outlines": list(map(sealed, job.outlines)), "change": ""}))
+    for job in jobs:
+        if not all(outline.key for outline in job.outlines):
+            outlines = [sealed(outline) for outline in job.outlines]
+            records.write(directory, job.model_copy(update={"outlines": outlines, "change": ""}))
     return count
 
 
@@ -99,14 +107,19 @@ def _remove_unused_server_files(data: Path) -> None:
 def _scrub_folder(folder: Path, scrubber: Scrubber) -> int:
     place = open_place(location_of(folder))
     checkpoints = [*left_behind(folder, place), *((place, name) for name in place.names())]
-    count = sum(_scrub_checkpoint(at, name, scrubber) for at, name in checkpoints)
+    count = 0
+    for its_place, name in checkpoints:
+        if _scrub_checkpoint(its_place, name, scrubber):
+            count += 1
     if (folder / journal.FOLDER).exists():
         shutil.rmtree(folder / journal.FOLDER)
     state = folder / records.STATE
     if state.exists():
         RunDirectory(folder).write_bytes(records.STATE, scrubber.state(state.read_bytes()))
-    for file in (folder / name for name in tape.NAMES if (folder / name).exists()):
-        RunDirectory(folder).write_bytes(file.name, b"".join(map(_scrubbed_event, file.read_bytes().splitlines())))
+    for name in tape.NAMES:
+        if (folder / name).exists():
+            lines = (folder / name).read_bytes().splitlines()
+            RunDirectory(folder).write_bytes(name, b"".join(map(_scrubbed_event, lines)))
     return count
 
 
@@ -131,7 +144,7 @@ def _scrubbed_event(line: bytes) -> bytes:
 
 def _without_error_texts(value: Any) -> Any:
     if isinstance(value, dict):
-        return {key: _without_error_texts(one) for key, one in value.items()}
+        return {key: _without_error_texts(item) for key, item in value.items()}
     if isinstance(value, list):
         return list(map(_without_error_texts, value))
     if isinstance(value, str):
@@ -143,36 +156,37 @@ class Scrubber:
     """Scrubs the stored state of the job that has these outlines."""
 
     def __init__(self, outlines: Sequence[Outline]) -> None:
-        self._is_sealed = bool(outlines) and all(one.key for one in outlines)
-        self._own_data = any(one.own_data for one in outlines)
+        self._is_sealed = bool(outlines) and all(outline.key for outline in outlines)
+        self._own_data = any(outline.own_data for outline in outlines)
         self._references = References(key_of(outlines[0].code.get(SCRIPT, "") if outlines else "", ""), set, list)
 
     def state(self, data: bytes) -> bytes:
-        """A job without a model has stored nothing."""
+        """Scrub a checkpoint's state. A job without a model has stored nothing."""
         if not data:
             return data
         stored = unpack(data)
         return pack(stored | {"core": self.core(stored["core"])})
 
     def core(self, data: bytes) -> bytes:
+        """Scrub the stored state of the decision core."""
         record = _without_error_texts(unpack(data))
         state = record["state"]
         job = state.get("job")
         if job and job["recipe"]["steps"] and not self._is_sealed:
             if job["dataset_items"] > 1:  # The fingerprint of a stream says nothing about its content.
                 state["data"]["fingerprint"] = ANY_DATASET
-            job["facts"] = [
-                {key: pack(self._fact(key, unpack(one))) for key, one in page.items() if not _UNKEYED.fullmatch(key)}
-                for page in job.get("facts", [])
-            ]
+            job["facts"] = [self._page_of_facts(page) for page in job.get("facts", [])]
         return pack(record)
+
+    def _page_of_facts(self, page: dict[str, bytes]) -> dict[str, bytes]:
+        return {key: pack(self._fact(key, unpack(data))) for key, data in page.items() if not _UNKEYED.fullmatch(key)}
 
     def _fact(self, key: str, value: Any) -> Any:
         """A worker that comes late passes through the epochs whose records have lost something."""
         if key.startswith("evaluation"):
             if isinstance(value, dict):
                 return _numbers(value)
-            return [[event, _numbers(one)] for event, one in value]
+            return [[event, _numbers(metrics)] for event, metrics in value]
         if not _RECORD.fullmatch(key) or len(value) < 3:
             return value
         effects = unpack(zlib.decompress(value[2]))
@@ -180,7 +194,8 @@ class Scrubber:
         if key != "resumed state" and (kept != effects.get("values") or "built" in effects):
             effects["built"] = "variables whose record was scrubbed"
         files = [
-            one if len(one) > 2 else [self._references.of(one[0]), one[1], ""] for one in effects.get("files", [])
+            file if len(file) > 2 else [self._references.of(file[0]), file[1], ""]
+            for file in effects.get("files", [])
         ]
         return [*value[:2], zlib.compress(pack(effects | {"values": kept, "files": files}))]
 
@@ -188,10 +203,12 @@ class Scrubber:
         """Below a variable, a record of 0.8 does not tell an attribute from the key of a dictionary."""
         path, _, *values = change
         is_setting = path[0] in ("optimizer", "scheduler", "ema")
-        texts = [*texts_in(values), *texts_in([] if is_setting or path[-1] == "training" else path[2:])]
+        texts = list(texts_in(values))
+        if not is_setting and path[-1] != "training":
+            texts += texts_in(path[2:])
         has_text = any(text not in ("list", "tuple", "dict", "tensor") and not is_reference(text) for text in texts)
         return not has_text and (is_setting or not self._own_data)
 
 
 def _numbers(metrics: dict[str, Any]) -> dict[str, Any]:
-    return {name: one for name, one in metrics.items() if not list(texts_in(one))}
+    return {name: value for name, value in metrics.items() if not list(texts_in(value))}

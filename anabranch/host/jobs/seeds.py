@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from anabranch.host.jobs.records import JobRecord
 from anabranch.queue.protocol.host import AssignmentRequest, Notice
 
-JOBS_SHOWN = 1000
+MAX_JOBS_IN_NOTICE = 1000
 
 
 @dataclass
@@ -22,11 +22,16 @@ class _Use:
 
 
 class Draws:
+    """Remembers the job of each draw. The dispatcher calls `note_join`, and the host's loop posts the `notice`."""
+
     def __init__(self) -> None:
         self._uses: dict[int, _Use] = {}  # by draw
 
     def note_join(self, draw: int, job: int, launch: str) -> None:
-        """A script may get a job that began with another draw, and the job's record does not show that."""
+        """Record that a script has got a job.
+
+        A script may get a job that began with another draw, and the job's record does not show that.
+        """
         use = self._use(draw, job)
         if use.job == job and launch:
             use.launches.add(launch)
@@ -37,28 +42,31 @@ class Draws:
         return self._uses[draw]
 
     def notice(self, jobs: Sequence[JobRecord], present: Collection[str], salt: str, *, has_workers: bool) -> Notice:
-        """`jobs` ends with the current one, and `present` has the launches that are running."""
+        """Return what a launcher needs to choose its seed.
+
+        `jobs` ends with the current one, and `present` has the launches that are running.
+        """
         current = jobs[-1]
-        shown = {job.number: job for job in jobs[-JOBS_SHOWN:]}
-        outlines = {number: job.outlines[0] for number, job in shown.items() if job.outlines}
+        recent = {job.number: job for job in jobs[-MAX_JOBS_IN_NOTICE:]}
+        outlines = {number: job.outlines[0] for number, job in recent.items() if job.outlines}
         for number, outline in outlines.items():
             self._use(outline.draw, number)
-        self._uses = {draw: use for draw, use in self._uses.items() if draw and use.job in shown}
+        self._uses = {draw: use for draw, use in self._uses.items() if draw and use.job in recent}
         spent = []
         for draw, use in self._uses.items():
-            if not _is_over(shown[use.job]):
+            if not _is_over(recent[use.job]):
                 use.launches.intersection_update(present)
             elif not use.launches or not use.launches.issubset(present):
                 spent.append(draw)
         draws = {number: outline.draw for number, outline in outlines.items()}
         is_training = current.state == "training"
         return Notice(
-            first_job=current.number + (not is_training),
+            first_job=current.number if is_training else current.number + 1,
             salt=salt,
             draws=draws,
             running_draw=draws.get(current.number, 0) if has_workers and is_training else 0,
             spent_draws=spent,
-            group_draws={one.draw_group: one.draw for one in outlines.values() if one.draw_group},
+            group_draws={first.draw_group: first.draw for first in outlines.values() if first.draw_group},
         )
 
 

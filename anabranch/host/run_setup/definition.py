@@ -38,13 +38,14 @@ async def unless_begun(url: RunUrl, settings: RunSpec) -> RunSpec | None:
     try:
         async with operator(url) as redis:
             exists = await read_run(redis, Keys(url.run)) is not None
-    except ServerError:  # the synchronizer will wait for the server and compare settings
+    except ServerError:  # The synchronizer will wait for the server, and then compare the settings.
         exists = False
-    except AnabranchError:  # damaged: it is there
+    except AnabranchError:  # The run is damaged, so it exists.
         exists = True
     if exists:
         warn_ignored(url.run)
-    return None if exists else settings
+        return None
+    return settings
 
 
 def warn_ignored(run: str) -> None:

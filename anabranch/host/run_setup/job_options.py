@@ -39,6 +39,8 @@ _KEYS = {
 
 @dataclass(frozen=True)
 class JobOptions:
+    """The options of `up` that describe a training without a script. None means that one was not given."""
+
     model: str | None = None
     data: str | None = None
     lora: int | None = None
@@ -77,11 +79,13 @@ class JobOptions:
             raise UsageError(f"--lora {self.lora} needs a pretrained model: name one with --model")
         if self.model:
             _check_exists("--model", self.model)
-            yield from {"task.name": task, "data.epochs": EPOCHS}.items()
+            yield "task.name", task
+            yield "data.epochs", EPOCHS
         if self.model and new:
             yield "job.global_batch", True
         if self.lora:
-            yield from {"task.options.lora": True, "task.options.lora_alpha": 2 * self.lora}.items()
+            yield "task.options.lora", True
+            yield "task.options.lora_alpha", 2 * self.lora
             yield "task.options.learning_rate", LORA_RATE
         if task in ("hf", "gpt") and (self.model or (self.epochs and new)):
             yield "task.options.total_tokens", 0
@@ -112,8 +116,17 @@ def _has_records(data: str) -> bool:
     path = folder(data)
     if not path.is_dir():
         return not path.exists() or path.suffix.lower() in RECORDS
-    files = (one for one in path.rglob("*") if one.is_file() and "/." not in f"/{one.relative_to(path).as_posix()}")
-    return sum(one.stat().st_size * (1 if one.suffix.lower() in {*RECORDS, ".arrow"} else -1) for one in files) > 0
+    record_bytes = 0
+    other_bytes = 0
+    for file in path.rglob("*"):
+        is_hidden = any(part.startswith(".") for part in file.relative_to(path).parts)
+        if not file.is_file() or is_hidden:
+            continue
+        if file.suffix.lower() in {*RECORDS, ".arrow"}:
+            record_bytes += file.stat().st_size
+        else:
+            other_bytes += file.stat().st_size
+    return record_bytes > other_bytes
 
 
 def changes(directory: Path, typed: RunSpec) -> dict[str, Any]:
@@ -153,9 +166,10 @@ def closing_lines(synchronizer: Synchronizer) -> Iterator[str]:
         checkpoints = synchronizer.checkpoints.listed
     else:
         checkpoints = []
-    best = next((one for one in checkpoints if one.best), None)
-    if best:
-        yield f"best checkpoint: {best.name}, {best.result} at {best.tokens:,} tokens"
+    for checkpoint in checkpoints:
+        if checkpoint.best:
+            yield f"best checkpoint: {checkpoint.name}, {checkpoint.result} at {checkpoint.tokens:,} tokens"
+            break
     if checkpoints:
         yield f"export with:   {export_command(synchronizer)}"
 

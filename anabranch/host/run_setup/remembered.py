@@ -28,18 +28,23 @@ N = TypeVar("N", int, float)
 _JOB = "job.json"  # the `JOB` settings that `up` was last given
 _AT_THE_TOP = frozenset({"host", "tls", "write-budget-gb", "pinned", _JOB})
 _FOLDER = "options"  # for all others: `checkpoints` and `payloads` are taken in the run directory itself
+# These two are not options, but records for commands that run without the server.
 _TRAINS = "trains"
-_RESULT = "result"  # no options, but records for commands that run without the server
+_RESULT = "result"
 _NONE = "none"  # resets an option
 
 
 class Remembered:
-    """Reading creates nothing. Most readers take the value of the command line, which wins unless it is None."""
+    """Reads and stores the options of one run directory. Reading creates nothing.
+
+    Most readers take the value of the command line as `explicit`, which wins unless it is None.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
     def text(self, flag: str, explicit: str | None = None, default: str = "") -> str:
+        """Return an option's text, or the default if it was never stored."""
         if explicit is not None:
             return explicit
         try:
@@ -59,6 +64,7 @@ class Remembered:
         return [value.strip() for value in values if value.strip() not in ("", _NONE)]
 
     def number(self, flag: str, explicit: N | None, default: N) -> N:
+        """Return a numeric option. Raises `UsageError` unless it is finite and at least 0."""
         value = self.text(flag, None if explicit is None else str(explicit), str(default))
         with suppress(ValueError):
             number = type(default)(value)
@@ -80,7 +86,7 @@ class Remembered:
         return host
 
     def write_budget_gb(self, explicit: float | None = None) -> float:
-        """Directories of earlier releases have no budget, which is 0."""
+        """Return the budget for disk writes. Directories of earlier releases have no budget, which is 0."""
         return self.number("write-budget-gb", explicit, 0.0 if has_begun(self._directory) else WRITE_BUDGET_GB)
 
     def size_limits(self) -> LeadOptions:
@@ -116,6 +122,7 @@ class Remembered:
         return [" ".join(line.split(maxsplit=2)) for line in self.several(_RESULT, None)]
 
     def store_result(self, lines: list[str]) -> None:
+        """Store the closing lines of a finished job, or with none forget the earlier ones."""
         if lines:
             with suppress(UsageError, OSError):  # A full disk must not turn a finished job into a failure.
                 self.store(_RESULT, "\n".join(lines))
@@ -126,18 +133,23 @@ class Remembered:
         """Decide and store whether to use TLS. A used directory keeps its choice, because its workers already have
         a URL. Call this before creating anything else there."""
         outside = not (host in ("localhost", "::1") or host.startswith("127."))
-        if wanted is None and outside and not has_begun(self._directory):  # ignore the choice of a failed first start
+        # The choice of a first start that has failed does not count.
+        if wanted is None and outside and not has_begun(self._directory):
             wanted = True
-        encrypted = self.text("tls") == "yes" if wanted is None else wanted
+        encrypted = wanted
+        if encrypted is None:
+            encrypted = self.text("tls") == "yes"
         self.store("tls", "yes" if encrypted else "no")
         if outside and not encrypted:
             log.warning("connections are not encrypted: --tls enables encryption and prints a new join command")
         return encrypted
 
     def store(self, flag: str, value: object) -> None:
+        """Store an option. Raises `UsageError` on a full disk."""
         RunDirectory(self._file(flag).parent).write(flag, str(value))
 
     def store_job(self, values: dict[str, Any]) -> None:
+        """Add to the job settings that `job` returns."""
         self.store(_JOB, json.dumps({**(self.job() or {}), **values}))
 
     def store_flags(self, options: LeadOptions) -> None:

@@ -4,7 +4,7 @@ It holds `data/` (the append-only file), `checkpoints/`, `tape.jsonl` (the event
 (for the control API), `url` (for joining), `server-url` (local access) and `certificate.pem` (with its key).
 `password`, `port`, `page-port` and `payloads-port` keep the addresses stable across restarts. `tunnel-url` is the
 join URL of a run with `--public-url`, and `salt` chooses the random draws of launched scripts. `remembered.py` owns
-the files that hold options, `local_socket.py` one more, and `host/records.py` the folder `jobs/`.
+the files that hold options, `local_socket.py` one more, and `jobs/records.py` the folder `jobs/`.
 """
 
 from __future__ import annotations
@@ -45,6 +45,7 @@ class RunDirectory:
         self._lock: int | None = None
 
     def lock(self) -> None:
+        """Take the directory for this process. Raises `UsageError` if another one has it."""
         descriptor = self._open("lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC)
         if not locks.take_if_there(descriptor, self.path):
             os.close(descriptor)
@@ -67,7 +68,7 @@ class RunDirectory:
             text = path.read_text(encoding="utf-8").strip()
         else:
             text = ""
-        if not text:  # an empty password would let everybody in
+        if not text:  # An empty password would let everybody in.
             text = make()
             self.write(name, text)
         return text
@@ -82,13 +83,14 @@ class RunDirectory:
             raise self._unusable(error) from None
 
     def write(self, name: str, text: str) -> None:
-        """Replace a file atomically, so that a full disk cannot truncate it."""
+        """Replace a file by one line of text, atomically, unless it has that content already."""
         with suppress(OSError, ValueError):
             if (self.path / name).read_text(encoding="utf-8") == text + "\n":
                 return
         self.write_bytes(name, f"{text}\n".encode())
 
     def write_bytes(self, name: str, data: bytes) -> None:
+        """Replace a file atomically, so that a full disk cannot truncate it."""
         new = f"{name}.new"
         descriptor = self._open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
         try:

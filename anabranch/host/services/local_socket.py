@@ -21,11 +21,11 @@ from anabranch.host.run_setup.run_directory import LOOPBACK, RunDirectory
 NAME = "local-socket"  # the port and the secret, while `up` runs
 WAIT_S = 5.0  # for a request, and for a reply that is under way when `up` exits
 
-Answer = Callable[[str], Awaitable[str]]
+Handler = Callable[[str], Awaitable[str]]
 
 
 @asynccontextmanager
-async def answering(directory: Path, answer: Answer) -> AsyncIterator[None]:
+async def answering(directory: Path, answer: Handler) -> AsyncIterator[None]:
     """Answer requests during the block. The directory must be locked."""
     serving = set[asyncio.Task[None]]()
     secret = secrets.token_hex(16)
@@ -65,15 +65,15 @@ async def ask(directory: Path, request: str) -> str:
     return str(text)
 
 
-async def _serve(answer: Answer, secret: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _serve(answer: Handler, secret: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     with closing(writer), suppress(OSError, ValueError):
         async with asyncio.timeout(WAIT_S):
             if not hmac.compare_digest((await reader.readline()).strip(), secret.encode()):
                 return
             request = str(json.loads(await reader.readline()))
         try:
-            reply = True, await answer(request)
+            reply = (True, await answer(request))
         except (AnabranchError, OSError) as error:
-            reply = False, str(error)
+            reply = (False, str(error))
         writer.write(json.dumps(reply).encode() + b"\n")
         await writer.drain()

@@ -42,12 +42,10 @@ def parse_public_url(text: str) -> str:
         return ""
     with suppress(ValueError):
         parts = urlsplit(text)
-        if (
-            (parts.scheme in ("http", "https") or (is_mapped_port(text) and parts.port and parts.path in ("", "/")))
-            and parts.hostname
-            and parts.port != 0
-            and not re.search(r"[\s@?#]", text)
-        ):
+        is_web_address = parts.scheme in ("http", "https")
+        is_bare_port = is_mapped_port(text) and bool(parts.port) and parts.path in ("", "/")
+        has_host = bool(parts.hostname) and parts.port != 0
+        if (is_web_address or is_bare_port) and has_host and not re.search(r"[\s@?#]", text):
             return parts.geturl().rstrip("/")
     raise UsageError(
         f"--public-url {without_passwords(text).partition('?')[0]!r}: expected http[s]://host[:port][/path] or "
@@ -61,6 +59,7 @@ def is_mapped_port(public_url: str) -> bool:
 
 
 def mapped_url(url: RunUrl, public_url: str) -> RunUrl:
+    """Return the run's URL with the host and port of a `tcp://` address."""
     parts = urlsplit(public_url)
     return url.at((parts.hostname or "", parts.port or 0))
 
@@ -76,12 +75,15 @@ async def publish(
 ) -> AsyncIterator[str]:
     """Like `serve_page`, but behind the gateway. `url` and `payloads` locate the servers on this machine."""
     assert page.token is not None
-    servers = [*url.hosts, *(url.beside(payloads).hosts if payloads.isdecimal() else ())]
+    servers = list(url.hosts)
+    if payloads.isdecimal():
+        servers += url.beside(payloads).hosts
     async with serve_page(synchronizer, replace(page, host=LOOPBACK, port=0)) as inner:
         gateway = Gateway(directory.path, (page.host, page.port), urlsplit(inner).port or 0, servers)
         gateway.on_error = partial(synchronizer.outages.note, "gateway")
         async with gateway.running():
             directory.write("tunnel-url", str(url.published(page.public_url, gateway.certificate)))
-            local = f"http://{f'[{page.host}]' if ':' in page.host else page.host}:{gateway.ports[0]}"
+            host = f"[{page.host}]" if ":" in page.host else page.host
+            local = f"http://{host}:{gateway.ports[0]}"
             log.info("your proxy or tunnel must forward %s to %s", page.public_url, local)
             yield f"{local}/?key={page_key(page.token)}"

@@ -24,7 +24,7 @@ log = logging.getLogger("anabranch.run")
 
 RETRY_S = 1.0
 LOG_AGAIN_S = 60.0
-_LOOK_S = 0.05
+_POLL_INTERVAL_S = 0.05
 
 
 def check_final_checkpoint(synchronizer: Synchronizer) -> None:
@@ -38,6 +38,8 @@ def check_final_checkpoint(synchronizer: Synchronizer) -> None:
 
 
 class Safekeeping:
+    """`up` serves `move` through its local socket at any time, and calls `finish` once before it exits."""
+
     def __init__(self, directory: Path, running: Up) -> None:
         assert running.synchronizer.checkpoints is not None
         self._directory = directory
@@ -52,13 +54,17 @@ class Safekeeping:
         synchronizer = self._running.synchronizer
         running.supervisor.cancel()  # A server that exits now is not restarted.
         synchronizer.end(drain_s)
-        while not (await asyncio.wait([running.task], timeout=_LOOK_S))[0]:
+        while True:
+            done, _ = await asyncio.wait([running.task], timeout=_POLL_INTERVAL_S)
+            if done:
+                break
             if not running.server.running:  # Without it, no merge can finish.
                 synchronizer.end()
         appended = await self._is_appended()
         if synchronizer.last_copy() is not None and (synchronizer.stopped.is_set() or not appended):
             await self._checkpoints.settle()
-            await self._insist(ending if appended else asyncio.Event(), appended=appended)
+            give_up = ending if appended else asyncio.Event()  # Nobody sets the latter.
+            await self._write_until_it_works(give_up, appended=appended)
             await asyncio.to_thread(running.server.allow_exit_without_saving)
         check_final_checkpoint(synchronizer)
 
@@ -92,7 +98,7 @@ class Safekeeping:
                     return True
         return False
 
-    async def _insist(self, give_up: asyncio.Event, *, appended: bool) -> None:
+    async def _write_until_it_works(self, give_up: asyncio.Event, *, appended: bool) -> None:
         logged_at = -LOG_AGAIN_S
         while True:
             began = time.monotonic()

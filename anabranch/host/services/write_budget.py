@@ -23,7 +23,7 @@ from anabranch.queue.server.embedded import EmbeddedServer
 
 log = logging.getLogger("anabranch.server")
 
-LOOK_S = 0.5
+POLL_INTERVAL_S = 0.5
 BURST_S = 120.0  # The run may be ahead of its budget by this time, or by one version of the model.
 
 
@@ -43,7 +43,7 @@ async def supervise(server: EmbeddedServer, synchronizer: Synchronizer, budget: 
                 await asyncio.to_thread(server.resume_appending)
         if not server.running and not (server.was_suspended and await _restart(server, synchronizer)):
             return
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
 def _needs_appending(synchronizer: Synchronizer) -> bool:
@@ -73,7 +73,7 @@ async def _exceeds(server: EmbeddedServer, synchronizer: Synchronizer, term: Ter
             since = now
             if level > burst and not _needs_appending(synchronizer):
                 return True
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
     return False
 
 

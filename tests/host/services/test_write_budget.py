@@ -88,7 +88,7 @@ async def training(folder, budget_gb, **sections):
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
-    monkeypatch.setattr(write_budget, "LOOK_S", 0.02)
+    monkeypatch.setattr(write_budget, "POLL_INTERVAL_S", 0.02)
 
 
 @pytest.mark.processes

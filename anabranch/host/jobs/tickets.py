@@ -1,0 +1,34 @@
+"""The scripts that were told to join a job. Such a job counts as busy, even before the script has arrived."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from anabranch.queue.protocol.host import Outline
+
+
+@dataclass
+class Ticket:
+    """A script that was told to join a job, until it has left that job."""
+
+    job: int
+    member: str
+    launch: str  # the id of its launcher, or "" if the host knows of none
+    expires_at: float  # by when it must have joined. This moves on while the script is in the run.
+    outline: Outline | None = None  # that describes the job if the script trains in it
+
+
+class Tickets:
+    """The dispatcher issues and removes the tickets, and the host's other parts only read them."""
+
+    def __init__(self) -> None:
+        self.all: list[Ticket] = []
+
+    def has_job(self, number: int) -> bool:
+        return any(ticket.job == number for ticket in self.all)
+
+    def remove_member(self, name: str) -> None:
+        self.all = [ticket for ticket in self.all if ticket.member != name]
+
+    def remove_job(self, number: int) -> None:
+        self.all = [ticket for ticket in self.all if ticket.job != number]
