@@ -18,7 +18,7 @@ from anabranch.cli.common import app, running_url
 from anabranch.errors import UsageError
 
 if TYPE_CHECKING:
-    from anabranch.launch.ssh.launch_folder import LaunchFolder
+    from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 
 ANSWER_S = 10.0  # for a running launcher to take a request
 
@@ -98,6 +98,8 @@ Detach = Annotated[
 
 @dataclass(frozen=True)
 class MachineOptions:
+    """The options for several machines, from the command line or from the project's settings."""
+
     on: list[str] = field(default_factory=list)
     per_gpu: bool = False
     per_machine: bool = False
@@ -119,9 +121,12 @@ class MachineOptions:
     @classmethod
     def given(cls, parameters: Mapping[str, Any]) -> MachineOptions:
         """Take these options from all of the command's."""
-        values = {one.name: parameters[one.name] for one in fields(cls) if parameters[one.name]}
-        lists: dict[str, Any] = {name: list(value) for name, value in values.items() if isinstance(value, tuple)}
-        return cls(**(values | lists))
+        values: dict[str, Any] = {}
+        for option in fields(cls):
+            value = parameters[option.name]
+            if value:
+                values[option.name] = list(value) if isinstance(value, tuple) else value
+        return cls(**values)
 
 
 #: Of each group, only one option may be given.
@@ -134,6 +139,7 @@ EXCLUSIVE = (
 
 
 def flag(name: str) -> str:
+    """Return the option that belongs to a field of `MachineOptions`."""
     return f"--{name.replace('_', '-')}"
 
 
@@ -141,51 +147,84 @@ def launch(
     options: MachineOptions,
     where: str,
     command: list[str],
-    alone: Mapping[str, object],
-    passed: Mapping[str, object],
+    for_one_worker: Mapping[str, object],
+    for_each_worker: Mapping[str, object],
     ignore: list[str],
     *,
     again: bool,
 ) -> int:
-    """`alone` has the options that suit only a single worker, and `passed` those that each worker gets."""
-    _check(options, where, alone, passed)
+    """Plan a launch on several machines, run it, and return its exit status.
+
+    `for_one_worker` has the options that suit only a single worker, and `for_each_worker` those that are passed on.
+    """
+    _check(options, where, for_one_worker, for_each_worker)
     from anabranch.launch.ssh import controller
     from anabranch.launch.ssh.display.screen import Screen
-    from anabranch.launch.ssh.launch_folder import LaunchPlan
-    from anabranch.launch.ssh.machines.address import LOCAL
-    from anabranch.launch.ssh.plan import planning, variables
+    from anabranch.launch.ssh.plan import planning
     from anabranch.launch.ssh.plan.packages import PackageOptions
 
-    words = [name if value is True else f"{name}={value}" for name, value in passed.items() if value]
-    plan = LaunchPlan(command=command, options=[*words, *(f"--ignore={name}" for name in ignore)], again=again)
-    plan.machines = planning.machines_in(options.on or [LOCAL])
-    plan.variables = variables.named(options.env)
-    for name in ("per_gpu", "per_machine", "python", "conda", "setup", "at_end"):
-        setattr(plan, name, getattr(options, name))
-    plan.is_detached = options.detach
-    plan.keeps_downloads = not options.fresh
-    plan.remote_dir = options.remote_dir or plan.remote_dir
-    plan.wait_s = float(str(passed["--wait-s"]))
-    plan.host_on = next((name for name, text in plan.machines.items() if options.host_on in (name, text)), "")
-    plan.chooses_host = not (options.host_on or where)
-    if options.host_on not in ("", LOCAL) and not plan.host_on:
-        names = ", ".join(plan.machines)
-        raise UsageError(f"--host-on {options.host_on}: expected one of the machines, {names}, or local")
+    plan = _plan_from(options, command, has_run=bool(where))
+    plan.options = _as_arguments(for_each_worker) + [f"--ignore={name}" for name in ignore]
+    plan.again = again
+    plan.wait_s = float(str(for_each_worker["--wait-s"]))
     if where:
         plan.url = _checked_url(where, plan.wait_s, several=len(plan.machines) > 1 or plan.per_gpu)
     _hide_outages()
     screen = Screen()
-    package_options = PackageOptions(options.packages, options.extra, options.dependency_group)
     launch_folder = planning.begin(
         Path.cwd(),
         plan,
         screen.notify,
         sent=options.send,
-        package_options=package_options,
+        package_options=PackageOptions(options.packages, options.extra, options.dependency_group),
         ignored=ignore,
         sends_logins=options.send_logins,
     )
     return asyncio.run(controller.run(launch_folder, screen))
+
+
+def _plan_from(options: MachineOptions, command: list[str], *, has_run: bool) -> LaunchPlan:
+    from anabranch.launch.ssh.launch_folder import DEFAULT_REMOTE_DIR, LaunchPlan
+    from anabranch.launch.ssh.machines.address import LOCAL
+    from anabranch.launch.ssh.plan import planning, variables
+
+    plan = LaunchPlan(command=command)
+    plan.machines = planning.machines_in(options.on or [LOCAL])
+    plan.variables = variables.named(options.env)
+    plan.per_gpu = options.per_gpu
+    plan.per_machine = options.per_machine
+    plan.python = options.python
+    plan.conda = options.conda
+    plan.setup = options.setup
+    plan.at_end = options.at_end
+    plan.is_detached = options.detach
+    plan.keeps_downloads = not options.fresh
+    plan.remote_dir = options.remote_dir or DEFAULT_REMOTE_DIR
+    plan.host_on = _machine_for_host(options.host_on, plan.machines)
+    plan.chooses_host = not (options.host_on or has_run)
+    return plan
+
+
+def _machine_for_host(host_on: str, machines: Mapping[str, str]) -> str:
+    """Return the name of the machine that --host-on means, or "" for the launching machine."""
+    from anabranch.launch.ssh.machines.address import LOCAL
+
+    for name, address in machines.items():
+        if host_on in (name, address):
+            return name
+    if host_on not in ("", LOCAL):
+        raise UsageError(f"--host-on {host_on}: expected one of the machines, {', '.join(machines)}, or local")
+    return ""
+
+
+def _as_arguments(options: Mapping[str, object]) -> list[str]:
+    arguments = []
+    for name, value in options.items():
+        if value is True:
+            arguments.append(name)
+        elif value:
+            arguments.append(f"{name}={value}")
+    return arguments
 
 
 def _hide_outages() -> None:
@@ -193,15 +232,17 @@ def _hide_outages() -> None:
     logging.getLogger("anabranch.server").setLevel(logging.WARNING)
 
 
-def _check(options: MachineOptions, where: str, alone: Mapping[str, object], passed: Mapping[str, object]) -> None:
+def _check(
+    options: MachineOptions, where: str, for_one_worker: Mapping[str, object], for_each_worker: Mapping[str, object]
+) -> None:
     if os.name != "posix":
         raise UsageError("--on needs Linux or macOS: run this command in WSL (`wsl --install`)")
     if not (options.on or options.per_gpu):
-        given = next(name for name, value in vars(options).items() if value)
-        raise UsageError(f"{flag(given)} needs --on, which names the machines")
-    name = next((name for name, value in alone.items() if value), "")
-    if name:
-        raise UsageError(f"{name} is for a single worker: leave it out with --on and --per-gpu")
+        given = [name for name, value in vars(options).items() if value]
+        raise UsageError(f"{flag(given[0])} needs --on, which names the machines")
+    for name, value in for_one_worker.items():
+        if value:
+            raise UsageError(f"{name} is for a single worker: leave it out with --on and --per-gpu")
     for group in EXCLUSIVE:
         flags = [flag(name) for name in group if getattr(options, name)]
         if len(flags) > 1:
@@ -210,13 +251,14 @@ def _check(options: MachineOptions, where: str, alone: Mapping[str, object], pas
         raise UsageError("`--packages installed` takes no extras or groups: install them here instead")
     if where and options.host_on:
         raise UsageError("--host-on starts a host, but a run is given too: leave out one, or unset ANABRANCH_URL")
-    if options.detach and not where and options.host_on in ("", "local") and options.host_on not in _names(options):
+    is_host_in_launcher = options.host_on in ("", "local") and options.host_on not in _addresses(options)
+    if options.detach and not where and is_host_in_launcher:
         raise UsageError("--detach needs a host that stays when this machine sleeps: choose one with --host-on")
-    if passed["--job"] and not where:
+    if for_each_worker["--job"] and not where:
         raise UsageError("--job chooses among the jobs of a run: give that run, or leave --job out")
 
 
-def _names(options: MachineOptions) -> list[str]:
+def _addresses(options: MachineOptions) -> list[str]:
     return [name.strip() for listed in options.on for name in listed.split(",") if name.strip()]
 
 
@@ -241,27 +283,22 @@ def attach(
     """Return to a job of `launch --on` from its project folder: show it, and fetch its files when it ends."""
     from anabranch.launch.ssh import controller, release
     from anabranch.launch.ssh.display.screen import Screen
-    from anabranch.launch.ssh.launch_folder import LaunchFolder
     from anabranch.launch.ssh.plan import planning
 
     if add and stop:
         raise UsageError("--add and --stop cannot be combined: choose one")
     if add:
-        planning.machines_in([add])
-    chosen = (one for one in LaunchFolder.all_in(Path.cwd()) if number is None or one.path.name == str(number))
-    launch_folder = next((one for one in chosen if one.is_active(one.plan())), None)
-    if launch_folder is None:
-        which = "no launch" if number is None else f"no launch {number}"
-        raise UsageError(
-            f"{Path.cwd()} has {which} that is running or has files to fetch: start one with `launch --on`"
-        )
+        planning.machines_in([add])  # A bad address is refused here, and not by the running launcher.
+    launch_folder = _active_launch(number)
     if launch_folder.plan().release != release.digest() and launch_folder.archive.exists():
         options = ["--stop"] if stop else [f"--add={add}"]
         release.hand_over(launch_folder.archive, ["attach", launch_folder.path.name, *options])
     if stop:
         request = controller.STOP
+    elif add:
+        request = f"{controller.ADD} {add}"
     else:
-        request = add and f"{controller.ADD} {add}"
+        request = ""
     if launch_folder.lock():
         _hide_outages()
         raise typer.Exit(asyncio.run(controller.run(launch_folder, Screen(), attaches=True, request=request)))
@@ -269,15 +306,29 @@ def attach(
         raise UsageError(
             f"another terminal shows {launch_folder}. `anabranch attach --add` and --stop work from here too"
         )
-    _ask(launch_folder, request)
-    while stop and launch_folder.has_launcher():
-        time.sleep(0.1)
-    typer.echo(
-        f"the launcher of {launch_folder} has ended" if stop else f"the launcher of {launch_folder} now checks {add}"
-    )
+    _send_request(launch_folder, request)
+    if stop:
+        while launch_folder.has_launcher():
+            time.sleep(0.1)
+        typer.echo(f"the launcher of {launch_folder} has ended")
+    else:
+        typer.echo(f"the launcher of {launch_folder} now checks {add}")
 
 
-def _ask(launch_folder: LaunchFolder, request: str) -> None:
+def _active_launch(number: int | None) -> LaunchFolder:
+    """Return the launch with this number, or else the newest, among those that are not over."""
+    from anabranch.launch.ssh.launch_folder import LaunchFolder
+
+    for launch_folder in LaunchFolder.all_in(Path.cwd()):
+        is_meant = number is None or launch_folder.path.name == str(number)
+        if is_meant and launch_folder.is_active(launch_folder.plan()):
+            return launch_folder
+    which = "no launch" if number is None else f"no launch {number}"
+    raise UsageError(f"{Path.cwd()} has {which} that is running or has files to fetch: start one with `launch --on`")
+
+
+def _send_request(launch_folder: LaunchFolder, request: str) -> None:
+    """Leave a request for the running launcher, and wait until it has taken it."""
     file = launch_folder.ask(request)
     give_up_at = time.monotonic() + ANSWER_S
     while file.exists():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -85,18 +86,49 @@ class _EndsAtTheProgram(GroupedCommand):
     """Leaves everything after the program's name to the program, also without `--`."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        with_value = {name for one in self.get_params(ctx) if not getattr(one, "is_flag", True) for name in one.opts}
-        at = 0
-        run_named = False
-        while at < len(args) and args[at] != "--":
-            if args[at].startswith("-"):
-                at += 2 if args[at] in with_value else 1
-            elif not run_named and _names_a_run(args[at]):
-                at = at + 1
-                run_named = True
-            else:
-                args = [*args[:at], "--", *args[at:]]
+        takes_value = set()
+        for parameter in self.get_params(ctx):
+            if not getattr(parameter, "is_flag", True):
+                takes_value.update(parameter.opts)
+        index = 0
+        has_run = False
+        while index < len(args) and args[index] != "--":
+            if args[index].startswith("-"):
+                index += 2 if args[index] in takes_value else 1
+            elif not has_run and _names_a_run(args[index]):
+                index += 1
+                has_run = True
+            else:  # The program begins here.
+                args = [*args[:index], "--", *args[index:]]
         return super().parse_args(ctx, args)
+
+
+@dataclass(frozen=True)
+class _WorkerOptions:
+    """The options of `launch` that concern a worker, and not the choice of machines."""
+
+    name: Name
+    label: Label
+    duty: Duty
+    own_data: OwnData
+    again: Again
+    job: Job
+    ignore: list[str]
+    group: Group
+    dry_run: DryRun
+    warm_start: WarmStart
+    wait_s: WaitS
+    offload_base: OffloadBase
+    max_upload: MaxUpload
+    max_download: MaxDownload
+    spot: Spot
+
+    # Only `launch --on` passes these, to its workers.
+    own_folder: OwnFolder
+    alike: Alike
+    own_gpu: OwnGpu
+    placeholders: Placeholders
+    writers_before: list[str]
 
 
 @app.command(cls=_EndsAtTheProgram)
@@ -147,67 +179,149 @@ def launch(
     files that the program writes. It starts its own host unless a run is given. The options for several machines may
     also be kept in anabranch.toml, or under [tool.anabranch] in pyproject.toml.
     """
-    if _names_a_run(words[0]):
-        where, command = (words[0], words[1:])
+    worker = _WorkerOptions(
+        name=name,
+        label=label,
+        duty=duty,
+        own_data=own_data,
+        again=again,
+        job=job,
+        ignore=ignore or [],
+        group=group,
+        dry_run=dry_run,
+        warm_start=warm_start,
+        wait_s=wait_s,
+        offload_base=offload_base,
+        max_upload=max_upload,
+        max_download=max_download,
+        spot=spot,
+        own_folder=own_folder,
+        alike=alike,
+        own_gpu=own_gpu,
+        placeholders=placeholders,
+        writers_before=writer_before or [],
+    )
+    where, command = _split_run_and_command(words)
+    _check(worker)
+    machines = fleet.MachineOptions.given(context.params)
+    is_single_worker = bool(own_folder or dry_run or name or group)
+    if not is_single_worker and (machines.on or machines.per_gpu or not where):
+        machines = with_saved_options(machines, Path.cwd(), has_run=bool(where))
+    if machines == fleet.MachineOptions():
+        _launch_one_worker(where, command, worker)
     else:
-        where, command = (os.environ.get(URL_VARIABLE, ""), words)
+        raise typer.Exit(_launch_on_machines(where, command, worker, machines))
+
+
+def _split_run_and_command(words: list[str]) -> tuple[str, list[str]]:
+    """Return the run's URL or directory, which may be "", and the program with its arguments."""
+    if _names_a_run(words[0]):
+        where = words[0]
+        command = words[1:]
+    else:
+        where = os.environ.get(URL_VARIABLE, "")
+        command = words
     if not command:
         raise UsageError("no program was given: write it after --, as in `anabranch launch -- python train.py`")
-    if not 0 < duty <= 1:
-        raise UsageError(f"--duty {duty}: expected a fraction above 0 and at most 1")
-    if again and job:
-        raise UsageError(f"--again starts a new job, and --job {job} chooses an existing one: pass only one of them")
-    machines = fleet.MachineOptions.given(context.params)
-    if not (own_folder or dry_run or name or group) and (machines.on or machines.per_gpu or not where):
-        machines = with_saved_options(machines, Path.cwd(), has_run=bool(where))
-    if machines != fleet.MachineOptions():
-        alone = {"--name": name, "--group": group, "--dry-run": dry_run}
-        passed = {
-            "--label": label,
-            "--duty": duty != 1 and duty,
-            "--job": job,
-            "--spot": spot,
-            "--own-data": own_data,
-        }
-        passed |= {"--warm-start": warm_start, "--offload-base": offload_base, "--wait-s": str(wait_s)}
-        passed |= {"--max-upload": max_upload, "--max-download": max_download}
-        raise typer.Exit(fleet.launch(machines, where, command, alone, passed, ignore or [], again=again))
-    from anabranch.launch.local import launch as program
+    return where, command
+
+
+def _names_a_run(word: str) -> bool:
+    if "://" in word:
+        return True
+    folder = folder_of(word) if word else None
+    return folder is not None and (folder / "url").is_file()
+
+
+def _check(worker: _WorkerOptions) -> None:
+    if not 0 < worker.duty <= 1:
+        raise UsageError(f"--duty {worker.duty}: expected a fraction above 0 and at most 1")
+    if worker.again and worker.job:
+        raise UsageError(
+            f"--again starts a new job, and --job {worker.job} chooses an existing one: pass only one of them"
+        )
+
+
+def _launch_on_machines(
+    where: str, command: list[str], worker: _WorkerOptions, machines: fleet.MachineOptions
+) -> int:
+    """Run `launch --on` (`launch/ssh/`), which starts `_launch_one_worker` on each machine. Return the status."""
+    for_one_worker = {"--name": worker.name, "--group": worker.group, "--dry-run": worker.dry_run}
+    for_each_worker = {
+        "--label": worker.label,
+        "--duty": None if worker.duty == 1 else worker.duty,
+        "--job": worker.job,
+        "--spot": worker.spot,
+        "--own-data": worker.own_data,
+        "--warm-start": worker.warm_start,
+        "--offload-base": worker.offload_base,
+        "--wait-s": str(worker.wait_s),  # As a text, 0 is passed on too.
+        "--max-upload": worker.max_upload,
+        "--max-download": worker.max_download,
+    }
+    return fleet.launch(machines, where, command, for_one_worker, for_each_worker, worker.ignore, again=worker.again)
+
+
+def _launch_one_worker(where: str, command: list[str], worker: _WorkerOptions) -> None:
+    """Run the program on this machine as one worker of a run (`launch/local/`), and exit as it does."""
+    from anabranch.launch.local import launch as local
     from anabranch.launch.local.presence import present
     from anabranch.launch.local.seeds import draw_for, scheduler_group
     from anabranch.queue.protocol.host import Notice
     from anabranch.workers.member.registration import Identity, default_name, name_for
     from anabranch.workers.spot import watch
 
-    if dry_run:
-        program.exit_like(program.launch("", command, own_data=own_data, ignore=ignore or [], dry_run=True))
-    url = running_url(where).limited(max_upload, max_download)
-    is_named = bool(name or url.invitation)
-    shown_as = name_for(url, name) if is_named else default_name(digits=4)
-    Identity(shown_as, label)  # A bad name is refused before the program loads its model.
-    if spot is not None:
-        watch(spot, program.leave)
-    notice = run_async(program.await_run(url, wait_s))
+    if worker.dry_run:
+        local.exit_like(local.launch("", command, own_data=worker.own_data, ignore=worker.ignore, dry_run=True))
+    url = running_url(where).limited(worker.max_upload, worker.max_download)
+    is_named = bool(worker.name or url.invitation)
+    shown_name = name_for(url, worker.name) if is_named else default_name(digits=4)
+    Identity(shown_name, worker.label)  # A bad name is refused before the program loads its model.
+    if worker.spot is not None:
+        watch(worker.spot, local.leave)
+    notice = run_async(local.await_run(url, worker.wait_s))
     launch_id = secrets.token_hex(8)
-    draws = notice or Notice(first_job=0, salt=url.run)
-    group = group or scheduler_group(os.environ)
-    draw = draw_for(command, draws, again=again, job=job or 0, ignore=ignore or [], name=shown_as, group=group)
-    options = {"own_data": own_data, "warm_start": warm_start, "offload_base": offload_base, "wait_s": wait_s}
-    for_host: dict[str, Any] = {
-        "again": again,
-        "id": launch_id,
-        "first_job": notice and notice.first_job,
-        "group": group,
-        "draw": draw.seed,
-        "draw_group": draw.group,
-        "prefix": "" if is_named else shown_as,
+    group = worker.group or scheduler_group(os.environ)
+    draw = draw_for(
+        command,
+        notice or Notice(first_job=0, salt=url.run),
+        again=worker.again,
+        job=worker.job or 0,
+        ignore=worker.ignore,
+        name=shown_name,
+        group=group,
+    )
+    with present(url, shown_name, worker.label, launch_id):
+        status = local.launch(
+            str(url),
+            command,
+            id=launch_id,
+            first_job=None if notice is None else notice.first_job,
+            group=group,
+            draw=draw.seed,
+            draw_group=draw.group,
+            prefix="" if is_named else shown_name,
+            **_passed_to_program(worker),
+        )
+    local.exit_like(status)
+
+
+def _passed_to_program(worker: _WorkerOptions) -> dict[str, Any]:
+    """Return the fields of `LaunchOptions` that come straight from the command line."""
+    return {
+        "name": worker.name,
+        "label": worker.label,
+        "duty": worker.duty,
+        "own_data": worker.own_data,
+        "warm_start": worker.warm_start,
+        "offload_base": worker.offload_base,
+        "wait_s": worker.wait_s,
+        "again": worker.again,
+        "job": worker.job or 0,
+        "ignore": worker.ignore,
+        "own_folder": worker.own_folder,
+        "are_alike": worker.alike,
+        "own_gpu": worker.own_gpu,
+        "has_placeholders": worker.placeholders,
+        "writers_before": worker.writers_before,
     }
-    for_host |= {"job": job or 0, "ignore": ignore or [], "own_folder": own_folder, "are_alike": alike}
-    for_host |= {"own_gpu": own_gpu, "has_placeholders": placeholders, "writers_before": writer_before or []}
-    with present(url, shown_as, label, launch_id):
-        status = program.launch(str(url), command, name=name, label=label, duty=duty, **options, **for_host)
-    program.exit_like(status)
-
-
-def _names_a_run(word: str) -> bool:
-    return "://" in word or (bool(word) and (folder := folder_of(word)) is not None and (folder / "url").is_file())

@@ -198,20 +198,29 @@ def up(
     logs.about(run=settings.name)
     if not verbose:
         logs.speak_plainly()
-    goes_on = has_begun(directory) and spec is None and not overrides and job == JobOptions()
-    if goes_on:
+    resumes_unchanged = has_begun(directory) and spec is None and not overrides and job == JobOptions()
+    if resumes_unchanged:
         warn_ignored(settings.name)
     implied = JOB.intersection(settings.explicit()).difference(typed.explicit())  # ignored without a warning
     applied = frozenset({*changes(directory, typed), *implied})
     options = replace(flags.options_of_up(directory, public_url), write_budget_gb=write_budget_gb, applied=applied)
-    wanted = None if goes_on else settings
     keep_freed_memory()
-    address = host, port, tls
-    run_async(_keep_up(_Start(directory, wanted, typed, settings.name, options, address, share_data, stay, linger_s)))
+    arguments = _UpArguments(
+        directory=directory,
+        settings=None if resumes_unchanged else settings,
+        typed=typed,
+        name=settings.name,
+        options=options,
+        address=(host, port, tls),
+        share_data=share_data,
+        stay=stay,
+        linger_s=linger_s,
+    )
+    run_async(_keep_up(arguments))
 
 
 @dataclass(frozen=True)
-class _Start:
+class _UpArguments:
     """The arguments of `up`."""
 
     directory: Path
@@ -225,7 +234,7 @@ class _Start:
     linger_s: float
 
 
-async def _keep_up(start: _Start) -> None:
+async def _keep_up(arguments: _UpArguments) -> None:
     """Run until a signal arrives or the run stops, and the model is on disk. Raises `ServerError` if the embedded
     server exits."""
     from anabranch.host.jobs.host import Host
@@ -236,22 +245,27 @@ async def _keep_up(start: _Start) -> None:
 
     ending = asyncio.Event()
     printed = dict[int, list[str]]()
-    host = Host(start.directory, stays=start.stay, linger_s=start.linger_s)
+    host = Host(arguments.directory, stays=arguments.stay, linger_s=arguments.linger_s)
     with set_on_signals(ending):
         async with bring_up(
-            start.directory, start.settings, start.name, start.options, *start.address, prepare=host.prepare
+            arguments.directory,
+            arguments.settings,
+            arguments.name,
+            arguments.options,
+            *arguments.address,
+            prepare=host.prepare,
         ) as running:
-            safekeeping = Safekeeping(start.directory, running)
-            async with answering(start.directory, safekeeping.move):
+            safekeeping = Safekeeping(arguments.directory, running)
+            async with answering(arguments.directory, safekeeping.move):
                 try:
                     async with host.serving(
                         running.synchronizer, partial(_print_closing, running, host, printed)
                     ) as hosting:
-                        await _lead(start, running, ending, host.done, hosting)
+                        await _lead(arguments, running, ending, host.done, hosting)
                 finally:
-                    await safekeeping.finish(start.options.drain_s, ending)
+                    await safekeeping.finish(arguments.options.drain_s, ending)
             _print_closing(running, host, printed)
-            store_result(start.directory, running.synchronizer)
+            store_result(arguments.directory, running.synchronizer)
 
 
 def _print_closing(running: Up, host: Host, printed: dict[int, list[str]]) -> None:
@@ -259,32 +273,38 @@ def _print_closing(running: Up, host: Host, printed: dict[int, list[str]]) -> No
     from anabranch.host.run_setup.job_options import closing_lines
 
     synchronizer = running.synchronizer
-    if synchronizer.stopped.is_set() and (lines := list(closing_lines(synchronizer))) != printed.get(host.job):
+    if not synchronizer.stopped.is_set():
+        return
+    lines = list(closing_lines(synchronizer))
+    if lines != printed.get(host.job):
         printed[host.job] = lines
         for line in lines:
             typer.echo(log_only.enclose(line))
 
 
 async def _lead(
-    start: _Start, running: Up, ending: asyncio.Event, done: asyncio.Event, hosting: asyncio.Task[None]
+    arguments: _UpArguments, running: Up, ending: asyncio.Event, done: asyncio.Event, hosting: asyncio.Task[None]
 ) -> None:
+    """Print the addresses once the run exists, and wait for a signal, the host's `done`, or a failure."""
     from anabranch.host.run_setup.job_options import applying
     from anabranch.host.run_setup.remembered import Remembered
     from anabranch.host.up import members_left, run_stored
 
     synchronizer = running.synchronizer
-    works = (running.task, running.supervisor, hosting)
+    tasks = (running.task, running.supervisor, hosting)
     # Print the join command only after the run exists on the server.
-    await _first_of(ending, synchronizer.known, *works)
+    await _first_of(ending, synchronizer.known, *tasks)
     await run_stored(running, ending)
-    if start.share_data:
+    if arguments.share_data:
         await _share(running, ending)
-    _print_addresses(start.directory, start.options, running, script=await _awaits_script(start, running))
-    await _first_of(ending, synchronizer.loaded, *works)
+    _print_addresses(arguments.directory, arguments.options, running, script=await _awaits_script(arguments, running))
+    await _first_of(ending, synchronizer.loaded, *tasks)
     if synchronizer.loaded.is_set():  # Options that prevent a start are not kept.
-        Remembered(start.directory).store_flags(start.options)
-    async with applying(start.directory, synchronizer, running.url, start.typed if start.settings else None):
-        await _first_of(ending, done, *works)
+        Remembered(arguments.directory).store_flags(arguments.options)
+    async with applying(
+        arguments.directory, synchronizer, running.url, arguments.typed if arguments.settings else None
+    ):
+        await _first_of(ending, done, *tasks)
     if done.is_set():
         await members_left(synchronizer)
     if hosting.done():
@@ -304,14 +324,15 @@ async def _share(running: Up, ending: asyncio.Event) -> None:
             logging.getLogger("anabranch.run").info("%s", line)
 
 
-async def _awaits_script(start: _Start, running: Up) -> bool:
+async def _awaits_script(arguments: _UpArguments, running: Up) -> bool:
     """Whether no task was chosen, now or at an earlier start."""
     from anabranch.admin.operate import has_task
     from anabranch.host.run_setup.remembered import Remembered
 
-    remembered = Remembered(start.directory)
-    script = before = remembered.awaits_script()
-    if start.settings is not None and any(key.startswith("task.") for key in start.settings.explicit()):
+    remembered = Remembered(arguments.directory)
+    before = remembered.awaits_script()
+    script = before
+    if arguments.settings is not None and any(key.startswith("task.") for key in arguments.settings.explicit()):
         script = False
     with suppress(AnabranchError):  # Without a server or disk space, the next start decides again.
         if script is None:
@@ -444,11 +465,11 @@ def _settings(spec: Path | None, overrides: list[str] | None) -> RunSpec:
     return load_spec(spec, overrides=overrides or ())
 
 
-async def _first_of(ending: asyncio.Event, other: asyncio.Event, *works: asyncio.Future[Any]) -> None:
-    """Wait until either event is set or one of `works` finishes."""
+async def _first_of(ending: asyncio.Event, other: asyncio.Event, *tasks: asyncio.Future[Any]) -> None:
+    """Wait until either event is set or one of `tasks` finishes."""
     waits = [asyncio.create_task(event.wait(), name="cli: wait") for event in (ending, other)]
     try:
-        await asyncio.wait([*works, *waits], return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait([*tasks, *waits], return_when=asyncio.FIRST_COMPLETED)
     finally:
         for wait in waits:
             wait.cancel()

@@ -13,11 +13,12 @@ _ENVIRONMENT_MARKS = ("pyvenv.cfg", "conda-meta")
 
 
 def stamp(status: os.stat_result) -> list[int]:
-    """The time of the inode's change also shows an edit that has restored the time of modification."""
+    """Return a file's size and times. That of the inode also shows an edit that has restored the other."""
     return [status.st_size, status.st_mtime_ns, status.st_ctime_ns]
 
 
 def is_environment(folder: str | Path) -> bool:
+    """Whether a folder is a virtual environment or one of conda."""
     return any(os.path.exists(os.path.join(folder, mark)) for mark in _ENVIRONMENT_MARKS)
 
 

@@ -31,33 +31,42 @@ RANK_LAUNCHERS = frozenset(
 
 
 def starts_ranks(program: str, arguments: list[str]) -> bool:
+    """Whether a program, given by its name, starts a process for each GPU."""
     return program in RANK_LAUNCHERS or (program == "accelerate" and arguments[:1] == ["launch"])
 
 
 def check_program(own_folder: str, program: str) -> None:
+    """End a process that is about to start its own ranks on the worker's one GPU."""
     if starts_ranks(program, sys.argv[1:]):
         _halt(own_folder, marks.NEEDS_ALL_GPUS, f"{program} starts its own process for each GPU")
 
 
 def check_visible_gpus(own_folder: str, own_gpu: str) -> None:
-    """Otherwise all workers of the machine would train on the GPU that the script names."""
+    """End a script that has chosen its own GPUs.
+
+    Otherwise all workers of the machine would train on the GPU that the script names.
+    """
     if os.environ.get("CUDA_VISIBLE_DEVICES") != own_gpu:
         _halt(own_folder, marks.NEEDS_ALL_GPUS, "the script chooses its GPUs itself, by CUDA_VISIBLE_DEVICES")
 
 
 def check_device_map(own_folder: str, device_map: Mapping[str, object]) -> None:
-    """With `device_map="auto"`, the layers that do not fit into the one GPU have gone to the CPU or the disk."""
+    """End a script whose model is spread over several devices.
+
+    With `device_map="auto"`, the layers that do not fit into the one GPU have gone to the CPU or the disk.
+    """
     if len(set(map(str, device_map.values()))) > 1:
         _halt(own_folder, marks.NEEDS_ALL_GPUS, "the model does not fit into one GPU")
 
 
 def check_file(own_folder: str, file: Any, mode: str) -> None:
+    """End a script that opens a placeholder for reading."""
     if "w" not in mode and isinstance(file, str | bytes | os.PathLike) and marks.is_placeholder(file):
         _halt(own_folder, marks.NEEDS_OUTPUTS, f"the script reads {os.fsdecode(file)}, which is an earlier output")
 
 
 def watch_safetensors(own_folder: str, safetensors: ModuleType) -> None:
-    """That library opens its files without Python's `open`."""
+    """Apply `check_file` to safetensors. That library opens its files without Python's `open`."""
     safe_open = safetensors.safe_open
 
     @functools.wraps(safe_open, updated=())
@@ -69,7 +78,10 @@ def watch_safetensors(own_folder: str, safetensors: ModuleType) -> None:
 
 
 def _halt(own_folder: str, mark: str, reason: str) -> NoReturn:
-    """An exception would not do: a script that catches it would train from scratch instead of resuming."""
+    """Leave a mark and exit.
+
+    An exception would not do: a script that catches it would train from scratch instead of resuming.
+    """
     with suppress(OSError):
         os.write(2, os.fsencode(f"anabranch: {reason}\n"))
     marks.add(own_folder, mark)

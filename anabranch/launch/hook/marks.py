@@ -33,6 +33,7 @@ _NOTES = "notes.jsonl"
 
 
 def add(own_folder: str, mark: str) -> None:
+    """Leave a mark. This never fails."""
     with suppress(OSError):  # On a full disk, the launcher reports that instead.
         Path(own_folder, _FOLDER).mkdir(exist_ok=True)
         Path(own_folder, _FOLDER, mark).touch()
@@ -43,12 +44,14 @@ def remove(own_folder: str, mark: str) -> None:
 
 
 def clear(own_folder: str) -> None:
+    """Delete all marks and notes."""
     shutil.rmtree(Path(own_folder, _FOLDER), ignore_errors=True)
     with suppress(OSError):
         Path(own_folder, _NOTES).unlink()
 
 
 def read(own_folder: str) -> set[str]:
+    """Return the marks that the worker has left since its last start."""
     try:
         return set(os.listdir(Path(own_folder, _FOLDER)))
     except FileNotFoundError:
@@ -68,18 +71,23 @@ def read_notes(own_folder: str) -> list[str]:
 
 
 def note_join(own_folder: str) -> None:
+    """Record that the script has joined a job, whose result it does not have yet."""
     remove(own_folder, TRAINED)
     add(own_folder, JOINED)
     note_first_join(own_folder)
 
 
 def note_first_join(own_folder: str) -> None:
+    """Store the stamps of the project's files, unless an earlier join has done so."""
     with suppress(OSError), Path(own_folder, FIRST_JOIN).open("x") as file:
         json.dump({name: stamp(status) for name, status in files_in(Path(own_folder, PROJECT))}, file)
 
 
 def stamps_at_first_join(own_folder: str) -> dict[str, list[int]] | None:
-    """Return None if no script has joined. After a failed write, no file counts as earlier than the training."""
+    """Return the stamps that `note_first_join` has stored.
+
+    Return None if no script has joined. After a failed write, no file counts as earlier than the training.
+    """
     try:
         return dict(json.loads(Path(own_folder, FIRST_JOIN).read_bytes()))
     except FileNotFoundError:
@@ -89,7 +97,10 @@ def stamps_at_first_join(own_folder: str) -> dict[str, list[int]] | None:
 
 
 def is_placeholder(path: str | bytes | os.PathLike[str]) -> bool:
-    """This avoids `open`, which a launched script has replaced by a function that calls this one."""
+    """Whether a file stands in for an earlier output.
+
+    This avoids `open`, which a launched script has replaced by a function that calls this one.
+    """
     with suppress(OSError, ValueError):
         if os.stat(path).st_size == len(PLACEHOLDER):
             descriptor = os.open(path, os.O_RDONLY)

@@ -21,6 +21,8 @@ STARTUP = Path(__file__).parent / "startup"
 
 @dataclass(frozen=True)
 class LaunchOptions:
+    """What the launcher tells every Python process of its program."""
+
     started: str  # the file to which each trainer adds a line when it starts
     name: str | None = None
     label: str = ""
@@ -47,7 +49,10 @@ class LaunchOptions:
     integration: str = ""  # the module that gives trainers their callback
 
     def environment(self, url: str) -> dict[str, str]:
-        paths = [str(STARTUP), *filter(None, [os.environ.get("PYTHONPATH")])]
+        """Return the program's variables, with the start-up hook first on its path."""
+        paths = [str(STARTUP)]
+        if os.environ.get("PYTHONPATH"):
+            paths.append(os.environ["PYTHONPATH"])
         ours = {URL_VARIABLE: url, VARIABLE: json.dumps(asdict(self)), "PYTHONPATH": os.pathsep.join(paths)}
         if self.draw and not os.environ.get("PYTHONHASHSEED"):  # The order of a set of strings depends on it.
             ours["PYTHONHASHSEED"] = str(1 + self.draw % (2**32 - 1))
@@ -58,10 +63,11 @@ connected: list[LaunchOptions] = []  # by `anabranch.connect`, which does not co
 
 
 def launched() -> LaunchOptions | None:
+    """Return the options of this process, or None if it was neither launched nor connected."""
     text = os.environ.get(VARIABLE)
     if text:
         return LaunchOptions(**json.loads(text))
-    return next(iter(connected), None)
+    return connected[0] if connected else None
 
 
 def files_seen() -> FilesSeen:
@@ -70,7 +76,10 @@ def files_seen() -> FilesSeen:
 
 
 def keep_draw(*, is_used_up: bool) -> None:
-    """A program that is started again while its job is unfinished must repeat its draws, and any other must not."""
+    """Give this process's seed back for its next start, or with `is_used_up` take it away again.
+
+    A program that is started again while its job is unfinished must repeat its draws, and any other must not.
+    """
     claim = vars(sys).get("anabranch_claim")
     if claim:
         with suppress(OSError):
@@ -90,7 +99,11 @@ def with_launch_options(**arguments: Any) -> dict[str, Any]:
 def member_name(requested: str | None) -> str | None:
     """Return the name that the launcher or the script has chosen, or one that the host links to the launcher."""
     options = launched() or LaunchOptions("")
-    return options.name or requested or (options.prefix + secrets.token_hex(2) if options.prefix else None)
+    if options.name or requested:
+        return options.name or requested
+    if options.prefix:
+        return options.prefix + secrets.token_hex(2)
+    return None
 
 
 def note_start() -> None:
@@ -111,7 +124,9 @@ def note_about_files(message: str) -> None:
 
 
 def writes_for_its_machine(options: LaunchOptions) -> bool:
-    """Under `launch --on`, each machine has one writer: its first worker that runs or has the job's result.
+    """Whether this worker should write the script's files.
+
+    Under `launch --on`, each machine has one writer: its first worker that runs or has the job's result.
 
     The workers of a machine share all folders outside the project. The launcher takes the results from a writer.
     """

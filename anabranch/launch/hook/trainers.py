@@ -10,6 +10,7 @@ _listed: set[int] = set()  # A fork inherits this set, but its pid is not in it.
 
 
 def add_this_process(started: Path) -> None:
+    """Append a line with the pid, and the signals that this process ignores."""
     ignored = [int(number) for number in signal.Signals if signal.getsignal(number) == signal.SIG_IGN]
     with started.open("a") as file:
         file.write(" ".join(map(str, [os.getpid(), *ignored])) + "\n")

@@ -23,16 +23,16 @@ probe before the training, such as a rate finder, stop it and change its loop (d
 
 
 def watch(optimizers: ModuleType) -> None:
-    """`optimizers` is the module `torch.optim.optimizer`."""
-    has_looked = False
+    """Check at the first optimizer step. `optimizers` is the module `torch.optim.optimizer`."""
+    has_checked = False
 
-    def look(*_: object) -> None:
-        nonlocal has_looked
-        if has_looked or sys.modules["torch"].compiler.is_compiling():
+    def check(*_: object) -> None:
+        nonlocal has_checked
+        if has_checked or sys.modules["torch"].compiler.is_compiling():
             return
-        has_looked = True
+        has_checked = True
         if not trainers.is_this_process_listed() and os.environ.get("RANK", "0") == "0" and sys.stderr is not None:
             sys.stderr.write(f"{MESSAGE}\n")
             sys.stderr.flush()
 
-    optimizers.register_optimizer_step_post_hook(look)
+    optimizers.register_optimizer_step_post_hook(check)

@@ -39,8 +39,8 @@ log = logging.getLogger("anabranch.launch")
 
 RUN_S = 10.0  # for a server that has just started to get its run
 _RETRY_S = 0.5
-_LOG_AGAIN_S = 30.0
-_WATCH_S = 0.5
+_LOG_INTERVAL_S = 30.0
+_CHECK_INTERVAL_S = 0.5
 
 
 async def await_run(url: RunUrl, wait_s: float) -> Notice | None:
@@ -49,12 +49,12 @@ async def await_run(url: RunUrl, wait_s: float) -> Notice | None:
     Returns the host's notice, or None if the run has only a synchronizer.
     """
     async with aclosing(connect(url, name="anabranch-launch", retries=0)) as redis:
-        silence = await _retry(lambda: _silence(redis, url), wait_s)
+        silence = await _retry(lambda: _describe_silence(redis, url), wait_s)
         if silence:
             raise ServerUnreachable(f"{silence} Gave up after {wait_s:g} s (--wait-s)")
         await check_server(redis, url, patient=True)
         with plainly(url):
-            absence = await _retry(lambda: _absence(redis, url), min(wait_s, RUN_S))
+            absence = await _retry(lambda: _describe_missing_run(redis, url), min(wait_s, RUN_S))
             if absence:
                 raise UsageError(f"{absence}. Check ?run= in the URL, or start the run with `anabranch up`")
             return await read_notice(redis, Keys(url.run))
@@ -62,16 +62,20 @@ async def await_run(url: RunUrl, wait_s: float) -> Notice | None:
 
 async def _retry(problem: Callable[[], Awaitable[str]], limit_s: float) -> str:
     """Return "" once there is no problem, or else the problem that remains after `limit_s`."""
-    began = log_at = time.monotonic()
-    while (found := await problem()) and (left_s := began + limit_s - time.monotonic()) > 0:
+    began = time.monotonic()
+    log_at = began
+    while True:
+        found = await problem()
+        left_s = began + limit_s - time.monotonic()
+        if not found or left_s <= 0:
+            return found
         if time.monotonic() >= log_at:
             log.info("waiting up to %.0f s: %s", left_s, found)
-            log_at = time.monotonic() + _LOG_AGAIN_S
+            log_at = time.monotonic() + _LOG_INTERVAL_S
         await asyncio.sleep(_RETRY_S)
-    return found
 
 
-async def _silence(redis: Redis, url: RunUrl) -> str:
+async def _describe_silence(redis: Redis, url: RunUrl) -> str:
     """Describe a server that does not answer. `check_server` reports the errors that waiting cannot fix."""
     try:
         async with asyncio.timeout(CONNECT_S):
@@ -84,7 +88,7 @@ async def _silence(redis: Redis, url: RunUrl) -> str:
     return ""
 
 
-async def _absence(redis: Redis, url: RunUrl) -> str:
+async def _describe_missing_run(redis: Redis, url: RunUrl) -> str:
     if await read_run(redis, Keys(url.run)) is not None:
         return ""
     return await no_such_run(redis, url.run)
@@ -96,7 +100,7 @@ def leave(reason: str) -> None:
     os.kill(os.getpid(), signal.SIGTERM)
 
 
-class _Watch:
+class _ProgramCheck:
     """Ends a worker of `launch --on` that cannot train in the run. One that was started by hand gets a warning."""
 
     def __init__(self, started: Path, own_folder: str) -> None:
@@ -105,15 +109,15 @@ class _Watch:
         self._started = started
         self._own_folder = own_folder
         self._has_warned = False
-        self._look_at = 0.0
+        self._next_check_at = 0.0
 
     def must_end(self, family: Callable[[], Family]) -> bool:
-        if time.monotonic() >= self._look_at:
-            self._look_at = time.monotonic() + _WATCH_S
-            self._look(family)
+        if time.monotonic() >= self._next_check_at:
+            self._next_check_at = time.monotonic() + _CHECK_INTERVAL_S
+            self._check(family)
         return self.is_halted or bool(self.problem)
 
-    def _look(self, family: Callable[[], Family]) -> None:
+    def _check(self, family: Callable[[], Family]) -> None:
         if self._own_folder and marks.read(self._own_folder) & marks.HALTING:
             self.is_halted = True
         if self._has_warned or self.problem or self._started.exists():
@@ -127,7 +131,10 @@ class _Watch:
 
 
 def launch(url: str, command: Sequence[str], **options: Any) -> int:
-    """Return the program's exit status, which is negative if a signal ended it."""
+    """Run the program with the start-up hook, and return its exit status, which is negative for a signal.
+
+    `options` are fields of `LaunchOptions`. Raises `UsageError` if the program cannot start, or never joins the run.
+    """
     with tempfile.TemporaryDirectory(prefix="anabranch-launch-") as folder:
         started = Path(folder) / "started"
         environment = LaunchOptions(str(started), integration=ATTACH, **options).environment(url)
@@ -138,11 +145,11 @@ def launch(url: str, command: Sequence[str], **options: Any) -> int:
             except OSError as error:
                 raise UsageError(f"cannot start {command[0]!r}: {error.strerror}") from None
 
-        watch = _Watch(started, options.get("own_folder", ""))
-        status = supervise(start, started, watch.must_end)
-        if watch.problem:
-            raise UsageError(watch.problem)
-        if watch.is_halted:
+        check = _ProgramCheck(started, options.get("own_folder", ""))
+        status = supervise(start, started, check.must_end)
+        if check.problem:
+            raise UsageError(check.problem)
+        if check.is_halted:
             return 2
         if status == 0 and not started.exists():
             raise UsageError(
@@ -150,7 +157,9 @@ def launch(url: str, command: Sequence[str], **options: Any) -> int:
                 "Lightning Trainer. A custom loop needs `anabranch.share` (docs/training-loop.md), and "
                 "Python must not ignore PYTHONPATH (-E, -I, -S)"
             )
-        return 0 if Path(f"{started}.shown").exists() else status  # A dry run ends its script with a failure.
+        if Path(f"{started}.shown").exists():  # A dry run has printed its report, and then failed on purpose.
+            return 0
+        return status
 
 
 def exit_like(status: int) -> None:

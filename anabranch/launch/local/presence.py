@@ -29,7 +29,7 @@ IDLE_S = 240.0  # without work, after which a program counts as hung
 BUSY_SHARE = 0.02  # of one core; a download needs more, and a loop that only polls needs less
 
 _SAMPLES = 8  # per `IDLE_S`
-_LOOK_S = 0.05
+_POLL_INTERVAL_S = 0.05
 _RETRY_S = 0.5  # A restarted host must hear of a waiting program before it decides to exit.
 
 
@@ -39,9 +39,11 @@ class CpuActivity:
     def __init__(self, cpu_s: Callable[[], float | None], now: float) -> None:
         self._cpu_s = cpu_s
         self._last = 0.0
-        self._busy_at = self._sampled_at = now
+        self._busy_at = now
+        self._sampled_at = now
 
     def is_idle(self, now: float) -> bool:
+        """Whether the program has done next to nothing for `IDLE_S`. Call this regularly."""
         passed_s = now - self._sampled_at
         if passed_s >= IDLE_S / _SAMPLES:
             used = self._cpu_s()
@@ -56,7 +58,7 @@ def program_cpu_s(launcher: int) -> float | None:
     """Return the processor time of a process's descendants, or None where it is unknown."""
     if not (process_family.PROC / "self/stat").exists():
         return None
-    return sum(one.cpu_s or 0.0 for one in process_family.find(secrets.token_hex(), launcher).values())
+    return sum(process.cpu_s or 0.0 for process in process_family.find(secrets.token_hex(), launcher).values())
 
 
 @contextmanager
@@ -74,15 +76,17 @@ def present(url: RunUrl, name: str, label: str, launch: str) -> Iterator[None]:
 
 
 async def _visit(url: RunUrl, name: str, visit: Visit, ending: threading.Event) -> None:
-    keys, hosted, activity = Keys(url.run), False, CpuActivity(partial(program_cpu_s, os.getpid()), time.monotonic())
+    keys = Keys(url.run)
+    activity = CpuActivity(partial(program_cpu_s, os.getpid()), time.monotonic())
+    has_host = False  # The run may have only a synchronizer.
 
     async def repeat() -> None:
-        nonlocal hosted
+        nonlocal has_host
         while True:
             try:
                 async with asyncio.timeout(REPLY_S):
-                    hosted = hosted or await read_notice(redis, keys) is not None
-                    if hosted:
+                    has_host = has_host or await read_notice(redis, keys) is not None
+                    if has_host:
                         await visitor.repeat(idle=activity.is_idle(time.monotonic()))
             except (AnabranchError, *STALL) as error:
                 log.debug("the host does not know of this program: %s", error)
@@ -94,7 +98,7 @@ async def _visit(url: RunUrl, name: str, visit: Visit, ending: threading.Event) 
         visitor = Visitor(redis, keys, name, visit)
         repeating = asyncio.create_task(repeat(), name="visit the host")
         while not ending.is_set():  # noqa: ASYNC110
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
         await end_tasks(repeating)
-        if hosted:
+        if has_host:
             await visitor.leave()

@@ -21,6 +21,8 @@ _SHELLS = frozenset({"sh", "ash", "bash", "dash", "ksh", "zsh", "csh", "tcsh", "
 
 @dataclass(frozen=True)
 class ProcessInfo:
+    """One live process."""
+
     pid: int
     parent: int
     group: int
@@ -41,8 +43,10 @@ class Family(dict[int, ProcessInfo]):
     """A snapshot of live processes, by pid."""
 
     def ancestors(self, process: ProcessInfo) -> Iterator[ProcessInfo]:
+        """Yield a process's ancestors within the family, beginning with its parent."""
         while process.parent in self:
-            yield (process := self[process.parent])
+            process = self[process.parent]
+            yield process
 
     def is_orphan(self, process: ProcessInfo) -> bool:
         return process.parent not in self
@@ -50,17 +54,19 @@ class Family(dict[int, ProcessInfo]):
 
 def find(mark: str, parent: int | None = None) -> Family:
     """Return the processes with `mark` in their environment, the children of `parent`, and all their descendants."""
-    everyone = list(_from_proc(mark) if (PROC / "self/stat").exists() else _from_ps(mark))
+    has_proc = (PROC / "self/stat").exists()
+    everyone = list(_from_proc(mark) if has_proc else _from_ps(mark))
     family = Family()
-    new = [one for one in everyone if one.marked or one.parent == parent]
+    new = [process for process in everyone if process.marked or process.parent == parent]
     while new:
-        family.update((one.pid, one) for one in new)
-        new = [one for one in everyone if one.parent in family and one.pid not in family]
+        family.update((process.pid, process) for process in new)
+        new = [process for process in everyone if process.parent in family and process.pid not in family]
     family.pop(os.getpid(), None)
     return family
 
 
 def send(pids: Iterable[int], number: int) -> None:
+    """Send a signal to those of the processes that still exist."""
     for pid in pids:
         with suppress(ProcessLookupError, PermissionError):
             os.kill(pid, number)
@@ -81,7 +87,15 @@ def _from_proc(mark: str) -> Iterator[ProcessInfo]:
             name = (folder / "exe").readlink().name  # `stat` has the script's name instead of the shell's.
             marked = os.fsencode(mark) in (folder / "environ").read_bytes()
         cpu_s = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
-        yield ProcessInfo(int(folder.name), int(fields[1]), int(fields[2]), name, marked, int(fields[31]), cpu_s)
+        yield ProcessInfo(
+            pid=int(folder.name),
+            parent=int(fields[1]),
+            group=int(fields[2]),
+            name=name,
+            marked=marked,
+            caught=int(fields[31]),
+            cpu_s=cpu_s,
+        )
 
 
 def _from_ps(mark: str) -> Iterator[ProcessInfo]:
@@ -103,7 +117,10 @@ def _guard() -> None:
         return
     folder = Path(name)
     killed = set[int]()
-    while new := find(folder.name).keys() - killed:
+    while True:
+        new = find(folder.name).keys() - killed
+        if not new:
+            break
         send(new, signal.SIGSTOP)  # Otherwise a shell may start its next command when the current one dies.
         send(new, signal.SIGKILL)
         killed |= new

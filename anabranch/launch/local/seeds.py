@@ -21,6 +21,8 @@ from anabranch.queue.protocol.host import Notice
 
 
 class Draw(NamedTuple):
+    """The seed of one launch."""
+
     seed: int
     group: str  # by which the later launches of the group find the seed in the host's notice
 
@@ -28,7 +30,7 @@ class Draw(NamedTuple):
 def draw_for(
     command: Sequence[str], notice: Notice, *, again: bool, job: int, ignore: Sequence[str], name: str, group: str
 ) -> Draw:
-    """`name` is the worker's, which an argument may repeat."""
+    """Choose the seed for a command. `name` is the worker's, which an argument may repeat."""
     key, identity = _identity(command, ignore, name)
     in_group = key.digest([identity, group]) if group else ""
     chosen = notice.draws.get(job) or notice.group_draws.get(in_group)
@@ -43,7 +45,9 @@ def draw_for(
             return Draw(older, in_group)
     if latest is None:
         return Draw(first, in_group)
-    return Draw(_seed(latest) if _must_move_on(latest, notice, again=again) else latest, in_group)
+    if _must_move_on(latest, notice, again=again):
+        return Draw(_seed(latest), in_group)
+    return Draw(latest, in_group)
 
 
 def _must_move_on(draw: int, notice: Notice, *, again: bool) -> bool:
@@ -77,12 +81,11 @@ def _identity(command: Sequence[str], ignore: Sequence[str], name: str) -> tuple
         code = source.digests[SCRIPT]
         variables = {text for text in source.texts if not text.startswith("SLURM_")}
     ignored = set(map(plain_name, ignore))
-    given = [
-        (label, one.digest)
-        for label, one in inputs_of(training.arguments, variables, {"name": name}).items()
-        if one.role == "value" and not (one.content or one.sets or is_omitted(one.name))
-        if plain_name(one.name) not in ignored
-    ]
+    given = []
+    for label, value in inputs_of(training.arguments, variables, {"name": name}).items():
+        is_plain_value = value.role == "value" and not (value.content or value.sets or is_omitted(value.name))
+        if is_plain_value and plain_name(value.name) not in ignored:
+            given.append((label, value.digest))
     if training.program:
         given.append(("program", training.program))
     key = key_of(code, users_key())
@@ -92,7 +95,8 @@ def _identity(command: Sequence[str], ignore: Sequence[str], name: str) -> tuple
 def scheduler_group(environment: Mapping[str, str]) -> str:
     """Identify a Slurm array, or one `srun`. The launches within a batch script may be different experiments."""
     job = environment.get("SLURM_ARRAY_JOB_ID")
-    if not job and (step := environment.get("SLURM_STEP_ID")) and environment.get("SLURM_STEP_NUM_TASKS", "1") != "1":
+    step = environment.get("SLURM_STEP_ID")
+    if not job and step and environment.get("SLURM_STEP_NUM_TASKS", "1") != "1":
         job = f"{environment.get('SLURM_JOB_ID')}.{step}"
     if not job:
         return ""

@@ -13,11 +13,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 SHELLS = ("sh", "bash", "dash", "zsh")
-MOST_BYTES = 1 << 20  # of a shell script
+MAX_SCRIPT_BYTES = 1 << 20  # of a shell script
 
 
 @dataclass(frozen=True)
 class TrainingCommand:
+    """The code that a command runs, as far as the launcher can see it, and the arguments that it gets."""
+
     arguments: Sequence[str] = ()
     script: str = ""  # the Python file
     shell_text: str = ""  # the content of a shell script
@@ -25,17 +27,18 @@ class TrainingCommand:
 
 
 def training_command(command: Sequence[str]) -> TrainingCommand:
-    for at, word in enumerate(command):
+    """Find a Python file in the command, or else a module, the command of `sh -c`, or a shell script."""
+    for index, word in enumerate(command):
         if word.endswith(".py") and os.path.isfile(word):
-            return TrainingCommand(command[at + 1 :], script=word)
-    for at, word in enumerate(command):
-        following = command[at + 1 :]
+            return TrainingCommand(command[index + 1 :], script=word)
+    for index, word in enumerate(command):
+        following = command[index + 1 :]
         if word == "-m" and following:
             return _of_module(following)
-        if word == "-c" and following and os.path.basename(command[at - 1]) in SHELLS:
+        if word == "-c" and following and os.path.basename(command[index - 1]) in SHELLS:
             with suppress(ValueError):
                 return training_command(shlex.split(following[0]))
-        if _is_shell_script(command, at):
+        if _is_shell_script(command, index):
             return TrainingCommand(following, shell_text=" ".join(Path(word).read_text(errors="replace").split()))
     # The program's name is left out, since `trl sft` and `uv run trl sft` train the same.
     return TrainingCommand(command[1:])
@@ -54,9 +57,9 @@ def _of_module(words: Sequence[str]) -> TrainingCommand:
     return TrainingCommand(arguments, program=module)
 
 
-def _is_shell_script(command: Sequence[str], at: int) -> bool:
-    word = command[at]
-    is_run_by_a_shell = at > 0 and os.path.basename(command[at - 1]) in SHELLS
+def _is_shell_script(command: Sequence[str], index: int) -> bool:
+    word = command[index]
+    is_run_by_a_shell = index > 0 and os.path.basename(command[index - 1]) in SHELLS
     if not (word.endswith(".sh") or is_run_by_a_shell):
         return False
-    return os.path.isfile(word) and os.access(word, os.R_OK) and os.path.getsize(word) <= MOST_BYTES
+    return os.path.isfile(word) and os.access(word, os.R_OK) and os.path.getsize(word) <= MAX_SCRIPT_BYTES

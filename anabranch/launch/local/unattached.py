@@ -18,10 +18,10 @@ def find(family: Family, started: Path) -> str:
     attached = _attached(started)  # A process is listed before it loads torch, so the order of these lines matters.
     for process in with_torch:
         line_of_descent = [process, *family.ancestors(process)]
-        if attached.isdisjoint(one.pid for one in line_of_descent):
+        if attached.isdisjoint(ancestor.pid for ancestor in line_of_descent):
             return (
-                f"{_program(process.pid)} loads torch out of Anabranch's reach, so it would train alone. Start the "
-                "script with the `python` on PATH, or add to PYTHONPATH instead of replacing it, as in "
+                f"{_program_name(process.pid)} loads torch out of Anabranch's reach, so it would train alone. "
+                "Start the script with the `python` on PATH, or add to PYTHONPATH instead of replacing it, as in "
                 "`export PYTHONPATH=$PWD:$PYTHONPATH`. Do not clear the environment (env -i, sudo), and do not "
                 "give Python -E, -I or -S"
             )
@@ -40,7 +40,7 @@ def _attached(started: Path) -> set[int]:
     return set()
 
 
-def _program(pid: int) -> str:
+def _program_name(pid: int) -> str:
     with suppress(OSError):
         return (PROC / str(pid) / "cmdline").read_bytes().partition(b"\0")[0].decode(errors="replace")
     return "a Python"

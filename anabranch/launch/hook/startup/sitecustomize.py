@@ -27,9 +27,10 @@ TRAINERS = ("transformers.trainer", "pytorch_lightning.trainer.trainer", "lightn
 OPTIMIZERS = "torch.optim.optimizer"
 SETTINGS = (".json", ".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf", ".gin", ".env", ".txt", ".py")
 LIBRARIES = ("site-packages", "dist-packages", ".cache", os.path.dirname(os.__file__))
-MOST_FILES = 64
-MOST_RUN = 4096
-MOST_BYTES = 1 << 20
+MAX_SETTINGS_FILES = 64
+MAX_MODULES = 4096
+MAX_WRITTEN_FILES = 4096
+MAX_FILE_BYTES = 1 << 20
 
 
 class FilesSeen:
@@ -43,35 +44,41 @@ class FilesSeen:
         self._open = open
 
     def watch(self) -> None:
-        """An audit hook would also see this, but it cannot be removed, and slows down calls such as `id`."""
+        """Note each file that is imported or opened from now on.
+
+        An audit hook would also see this, but it cannot be removed, and slows down calls such as `id`.
+        """
         loader = importlib.machinery.SourceFileLoader
         get_code = importlib.machinery.SourceFileLoader.get_code
 
-        def noting(module: Any, name: str) -> Any:
+        def noting_get_code(module: Any, name: str) -> Any:
             self.note(module.path, "run")
             return get_code(module, name)
 
         vars(sys)["anabranch_files"] = self
-        loader.get_code = noting  # type: ignore[assignment, method-assign]
+        loader.get_code = noting_get_code  # type: ignore[assignment, method-assign]
         builtins.open = io.open = _Open(self._open, self)
         self.note(getattr(sys, "argv", [""])[0], "run")
 
     def note(self, file: Any, mode: str) -> None:
+        """Keep a copy of a small file of code or settings. `mode` is that of `open`, or "run" for a module."""
         with contextlib.suppress(OSError, TypeError, ValueError):  # The program gets its own error.
             name = os.fsdecode(file)
             if not name.lower().endswith(SETTINGS):
                 return
-            if any(part in (path := os.path.abspath(name)) for part in LIBRARIES):
+            path = os.path.abspath(name)
+            if any(part in path for part in LIBRARIES):
                 return
             if mode == "run":
-                self._keep(self.run, path, MOST_RUN)
+                self._keep(self.run, path, MAX_MODULES)
             elif set(mode) & set("wax+"):
-                self.written.update([path] * (len(self.written) < MOST_RUN))
+                if len(self.written) < MAX_WRITTEN_FILES:
+                    self.written.add(path)
             elif not path.endswith(".py") and path not in self.written:
-                self._keep(self.read, path, MOST_FILES)
+                self._keep(self.read, path, MAX_SETTINGS_FILES)
 
-    def _keep(self, files: dict[str, bytes], path: str, most: int) -> None:
-        if len(files) < most and os.path.isfile(path) and os.path.getsize(path) <= MOST_BYTES:
+    def _keep(self, files: dict[str, bytes], path: str, limit: int) -> None:
+        if len(files) < limit and os.path.isfile(path) and os.path.getsize(path) <= MAX_FILE_BYTES:
             with self._open(path, "rb") as file:
                 files[path] = file.read()
 
@@ -188,11 +195,14 @@ class Finder:
             return None
         if name == "torch":
             _note_torch(self._launch)
-        specs = (one.find_spec(name, path, target) for one in sys.meta_path if one is not self)
-        spec = next((spec for spec in specs if spec is not None), None)
-        if spec is not None:
-            spec.loader = _Loader(spec.loader, self.after_import[name])  # type: ignore[assignment]
-        return spec
+        for finder in sys.meta_path:
+            if finder is self:
+                continue
+            spec = finder.find_spec(name, path, target)
+            if spec is not None:
+                spec.loader = _Loader(spec.loader, self.after_import[name])  # type: ignore[assignment]
+                return spec
+        return None
 
     def _watch_optimizers(self, module: Any) -> None:
         if self._launch and _has_anabranch():
@@ -206,6 +216,8 @@ class Finder:
 
 
 class _Loader:
+    """Wraps a module's own loader, and calls a function once the module has been executed."""
+
     def __init__(self, loader: Any, after_import: Callable[[Any], None]) -> None:
         self._loader = loader
         self._after_import = after_import
@@ -232,6 +244,7 @@ def _note_torch(launch: dict[str, Any]) -> None:
 
 
 def _install_guards(launch: dict[str, Any], finder: Finder, files: FilesSeen) -> None:
+    """Let `guards.py` end a script of `launch --on` that needs something which its worker was not given."""
     if not (launch.get("own_gpu") or launch.get("has_placeholders")):
         return
     if sys.version_info[:2] < (3, 11) or not _has_anabranch():
@@ -245,11 +258,13 @@ def _install_guards(launch: dict[str, Any], finder: Finder, files: FilesSeen) ->
 
 
 def _run_the_hidden_sitecustomize() -> None:
+    """The environment may have a module of this name too, which this one has displaced."""
     here = os.path.dirname(os.path.realpath(__file__))
     others = [entry for entry in sys.path if os.path.realpath(entry) != here]
     spec = importlib.machinery.PathFinder.find_spec("sitecustomize", others)
     if spec is not None and spec.loader:
-        sys.modules["sitecustomize"] = module = importlib.util.module_from_spec(spec)
+        module = importlib.util.module_from_spec(spec)
+        sys.modules["sitecustomize"] = module
         spec.loader.exec_module(module)
 
 
@@ -265,8 +280,9 @@ if __name__ == "sitecustomize":
     _launch = json.loads(os.environ.get(VARIABLE) or "{}")
     _common_seed = _claim_seed(_launch)
     vars(sys)["anabranch_first_seeds"] = _first_seeds
-    for loaded in filter(None, map(sys.modules.get, ("random", *GENERATORS))):
-        _seed(loaded)
+    for _name in ("random", *GENERATORS):
+        if sys.modules.get(_name) is not None:
+            _seed(sys.modules[_name])
     if "torch" in sys.modules:  # A .pth file has imported it.
         _note_torch(_launch)
     _finder = Finder(_launch)
