@@ -139,7 +139,7 @@ class Visitors:
         self._forget_silent()
         self.changed.set()
 
-    async def _add(self, visit_id: str, data: bytes) -> None:
+    async def _add(self, visit_id: str, data: bytes | str) -> None:
         try:
             self.all[visit_id] = KnownVisitor(visit_id, _parse_visit(data, name_in(visit_id)), time.monotonic())
         except ValueError as error:
@@ -189,7 +189,7 @@ def name_in(visit_id: str) -> str:
     return visit_id.partition(":")[0]
 
 
-def _parse_visit(data: bytes, name: str) -> Visit:
+def _parse_visit(data: bytes | str, name: str) -> Visit:
     """Raise `ValueError` if the visit cannot be read, or asks for another worker. Only its key proves the name."""
     visit = Visit.model_validate_json(data)
     if visit.request is None:
