@@ -69,12 +69,14 @@ def source_of(record: str) -> str:
     """Convert an installer's `direct_url.json` to a source that other machines can reach, or to ""."""
     with suppress(ValueError, KeyError, OSError, subprocess.SubprocessError):
         origin = json.loads(record)
-        url, commit = origin["url"], origin.get("vcs_info", {}).get("commit_id")
+        url = origin["url"]
+        commit = origin.get("vcs_info", {}).get("commit_id")
         if "dir_info" in origin:
             checkout = url2pathname(urlsplit(url).path)
             if not _git(checkout, "branch", "--remotes", "--contains", "HEAD", "--list", "origin/*"):
                 return ""  # The commit was never pushed.
-            url, commit = _git(checkout, "remote", "get-url", "origin"), _git(checkout, "rev-parse", "HEAD")
+            url = _git(checkout, "remote", "get-url", "origin")
+            commit = _git(checkout, "rev-parse", "HEAD")
         remote = _shareable(url)
         if remote:
             if commit:

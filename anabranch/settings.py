@@ -158,12 +158,11 @@ def _variables() -> Iterator[tuple[str, str]]:
 
 def _read_nones(data: dict[str, Any]) -> dict[str, Any]:
     """TOML has no null: `"none"` in a section stands for it, as `none` does elsewhere."""
-    return {
-        section: {key: None if value == "none" else value for key, value in values.items()}
-        if isinstance(values, dict)
-        else values
-        for section, values in data.items()
-    }
+    converted = dict(data)
+    for section, values in data.items():
+        if isinstance(values, dict):
+            converted[section] = {key: None if value == "none" else value for key, value in values.items()}
+    return converted
 
 
 def _assign(data: dict[str, Any], key: str, value: object) -> None:

@@ -57,7 +57,8 @@ def _numbers() -> list[signal.Signals]:
 
 
 def _once(ask: Callable[[str], None]) -> Callable[[int], None]:
-    asked, owner = False, os.getpid()
+    asked = False
+    owner = os.getpid()
 
     def handle(number: int) -> None:
         nonlocal asked

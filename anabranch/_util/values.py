@@ -141,6 +141,13 @@ def brief(number: float, digits: int = 2) -> str:
     return f"{Decimal(f'{number:.{digits}g}').normalize():f}"
 
 
+def count_text(count: int, noun: str) -> str:
+    """Return "1 worker" or "2 workers"."""
+    if count == 1:
+        return f"1 {noun}"
+    return f"{count} {noun}s"
+
+
 def size_text(value: float) -> str:
     for limit, unit in ((1e12, "TB"), (1e9, "GB"), (1e6, "MB")):
         if value >= limit:

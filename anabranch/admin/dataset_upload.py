@@ -49,7 +49,7 @@ async def share(url: RunUrl, data: Path | None = None, task: TaskSpec | None = N
         for key, files in selected.items():
             archive = await _upload(redis, keys, str(task.options.get(key)), places[key], files)
             manifest[key] = archive
-            count = f"{len(files):,} file{'s' * (len(files) != 1)}"
+            count = "1 file" if len(files) == 1 else f"{len(files):,} files"
             lines.append(
                 f"sharing {places[key]} with all members: {count}, {size_text(archive.size_bytes)} compressed"
             )

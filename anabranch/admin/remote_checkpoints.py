@@ -131,7 +131,8 @@ class _Client:
 
     async def _subscribed(self) -> PubSub:
         if self._pubsub is None:
-            self._pubsub, self._name = self._redis.pubsub(), secrets.token_hex(8)
+            self._name = secrets.token_hex(8)
+            self._pubsub = self._redis.pubsub()
             try:
                 await self._pubsub.subscribe(self._keys.checkpoint_replies(self._name))
                 await _next_message(self._pubsub, "subscribe")

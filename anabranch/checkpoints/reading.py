@@ -76,7 +76,8 @@ def read_checkpoint(where: str | Path, *, momenta: bool = True) -> Restored:
     try:
         upper = above(where)
         if upper is not None:
-            place, name = open_place(upper[0]), upper[1]
+            parent, name = upper
+            place = open_place(parent)
             if name and place.size(name, MANIFEST) is not None:
                 return _read_named(place, name, momenta)
         place = open_place(location_of(where))

@@ -17,7 +17,7 @@ from redis.exceptions import RedisError
 from redis.utils import str_if_bytes
 
 from anabranch._util import values
-from anabranch._util.values import duration_text, rate_text, size_text
+from anabranch._util.values import count_text, duration_text, rate_text, size_text
 from anabranch.admin.operate import operator, status
 from anabranch.errors import AnabranchError, CommandRefused, UsageError
 from anabranch.host import sizing
@@ -43,8 +43,8 @@ if TYPE_CHECKING:
 PINGS = 20
 SLOW_PING_S = 0.3  # a heartbeat is a second
 OFF_S = 5.0  # clock skew worth reporting
-LEAST_BYTES = 64 * 1024
-MOST_BYTES = 16 * 2**20  # size range of the bandwidth probe
+MIN_PROBE_BYTES = 64 * 1024
+MAX_PROBE_BYTES = 16 * 2**20
 LONG_ENOUGH_S = 0.5  # a shorter probe mostly measures latency
 PROBE_TTL_S = 60
 NODE_S = 3.0  # a node of a cluster that has not answered by then is left out
@@ -274,7 +274,7 @@ async def _clock(redis: Redis) -> Check:
 async def _bandwidth(redis: Redis, keys: Keys, spec: RunSpec, size: int | None, owner: str = "doctor") -> Check:
     """Measure both directions with a temporary value."""
     key = keys.blob(owner, secrets.token_hex(8), 0)
-    amount = LEAST_BYTES
+    amount = MIN_PROBE_BYTES
     try:
         while True:
             began = time.perf_counter()
@@ -283,7 +283,7 @@ async def _bandwidth(redis: Redis, keys: Keys, spec: RunSpec, size: int | None, 
             began = time.perf_counter()
             await redis.get(key)
             down_s = time.perf_counter() - began
-            if min(up_s, down_s) >= LONG_ENOUGH_S or amount >= MOST_BYTES:
+            if min(up_s, down_s) >= LONG_ENOUGH_S or amount >= MAX_PROBE_BYTES:
                 break
             amount *= 4
         await redis.unlink(key)
@@ -323,7 +323,7 @@ def _memory(
     """Check the memory of the smallest of the `nodes` that share the payloads."""
     needed = memory_needed(spec, size, workers, step_s)
     limit = int(info.get("maxmemory", 0))
-    message = f"{size:,} parameters and {workers} worker{'s' * (workers != 1)} need up to {size_text(needed)}"
+    message = f"{size:,} parameters and {count_text(workers, 'worker')} need up to {size_text(needed)}"
     if spec.workers.codec in COARSE:
         coarse = ""
     else:
@@ -408,11 +408,12 @@ def _writes(
     info: dict[str, Any], spec: RunSpec, size: int, senders: int, step_s: float | None, embedded: Path | None
 ) -> Check:
     """Estimate disk writes. `senders` workers upload to this server, and `embedded` is the folder of `up`."""
-    options = Remembered(embedded) if embedded else None
-    if options:
-        budget, pinned = (options.write_budget_gb() * GB, options.pinned())
-    else:
-        budget, pinned = (0.0, frozenset())
+    budget = 0.0
+    pinned = frozenset[str]()
+    if embedded:
+        options = Remembered(embedded)
+        budget = options.write_budget_gb() * GB
+        pinned = options.pinned()
     every_s = interval_s(spec, size, budget, pinned | spec.pinned(stored=True))
     saved = sizing.checkpoint_writes(spec, size, every_s)
     cycle = sizing.version_bytes(spec, size) + senders * encoded_bytes(spec.workers.codec, size)

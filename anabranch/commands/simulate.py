@@ -13,7 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from anabranch._util.recordings import segments
-from anabranch._util.values import brief
+from anabranch._util.values import brief, count_text
 from anabranch.errors import UsageError
 from anabranch.orchestrator.replay.journal import FOLDER
 from anabranch.queue.client.url import bytes_per_s
@@ -146,7 +146,7 @@ def chips(fleet: Fleet, seed: int) -> tuple[Result, Shown]:
         f"{fleet.chips:,} chips, a failure of one every {brief(fleet.mtbf_hours / fleet.chips, 3)} hours; in %",
         ["training", "learners", "goodput", "uptime", f"Gbit/s for {UNFELT:.0%} utilization"],
         rows,
-        [f"best: {learners} learner{'s' * (learners != 1)} with workers.codec = {result['codec']!r}"],
+        [f"best: {count_text(learners, 'learner')} with workers.codec = {result['codec']!r}"],
     )
 
 

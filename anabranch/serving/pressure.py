@@ -28,7 +28,8 @@ class Pressure:
         if readings:
             seen_at, before = readings[-1]
         else:
-            seen_at, before = (now, reading)
+            seen_at = now
+            before = reading
         readings.append((now, reading))
         while now - readings[0][0] > RECENT_S:
             readings.popleft()

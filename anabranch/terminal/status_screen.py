@@ -41,7 +41,8 @@ def _standing(shown: dict[str, Any]) -> Text:
     """Format the phase, findings, throughput and open rounds."""
     first, *others = [sentence(finding) for finding in shown["findings"]] or [""]
     if not first.startswith(shown["phase"]):  # the finding does not stop the run
-        first, others = shown["phase"], [line for line in (first, *others) if line]
+        others = [line for line in (first, *others) if line]
+        first = shown["phase"]
     text = Text.assemble("run ", (shown["run"], "bold"), f": {first}")
     for line in others:
         text.append("\n! ", style="yellow")

@@ -20,9 +20,11 @@ _JOB_SETTINGS = ("task", "script", "model", "examples", "steps", "batch", "learn
 def members_table(members: list[dict[str, Any]], width: int) -> Table:
     """One row each; in a narrow terminal fewer columns instead of cut words."""
     wide = width >= NARROW
-    columns = ("member", "state", "steps", "step", "loss", "trained", "merged", "recent", "behind")
+    columns: tuple[str, ...] = ("member", "state", "steps", "step", "loss", "trained", "merged", "recent", "behind")
     table = Table(box=None, pad_edge=False)
-    for name in columns if wide else ("member", "state", "loss", "trained", "recent"):
+    if not wide:
+        columns = ("member", "state", "loss", "trained", "recent")
+    for name in columns:
         left = name in ("member", "state")
         table.add_column(name, justify="left" if left else "right", no_wrap=not left, overflow="fold")
     for member in members:
@@ -37,7 +39,8 @@ def members_table(members: list[dict[str, Any]], width: int) -> Table:
             cells["recent"] = share_text((member["lately"] or {}).get("merged"))
             cells["steps"] = str(member["steps"])
             cells["step"] = f"{member['step_s'] * 1000:.0f} ms"
-            cells["trained"], cells["merged"] = quantity(member["processed"]), quantity(member["applied"])
+            cells["trained"] = quantity(member["processed"])
+            cells["merged"] = quantity(member["applied"])
             cells["behind"] = str(member["behind"])
         table.add_row(*(cells.get(str(column.header), "") for column in table.columns))
     return table

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from statistics import fmean
 from typing import Any
 
-from anabranch._util.values import brief, duration_text
+from anabranch._util.values import brief, count_text, duration_text
 from anabranch.orchestrator.core.status.findings import FINISHED
 
 log = logging.getLogger("anabranch.run")
@@ -63,7 +63,7 @@ def summary_line(shown: dict[str, Any]) -> str:
         f"{quantity(shown['tokens'])} tokens merged",
         f"{rounds['all arrived'] + rounds['grace expired']} rounds",
         f"{rounds['abandoned']} abandoned" if rounds["abandoned"] else "",
-        f"{shown['live']} live worker{'s' * (shown['live'] != 1)}",
+        count_text(shown["live"], "live worker"),
     ]
     return f"{shown['phase']}: " + ", ".join(part for part in parts if part)
 
@@ -108,7 +108,7 @@ def progress_line(shown: dict[str, Any], loss: float | None) -> str:
         reached if done is None else f"{reached} ({done:.0%})",
         f"loss {loss:.4g}" if loss is not None else "",
         f"held-out loss {shown['heldout'][-1][1]:.4g}" if shown["heldout"] else "",
-        f"{shown['live']} worker{'s' * (shown['live'] != 1)}" + (f" ({len(spares)} spare)" if spares else ""),
+        count_text(shown["live"], "worker") + (f" ({len(spares)} spare)" if spares else ""),
         f"sync interval {shown['settings']['inner_steps']:,}",
         f"about {duration_text(max(1, round(left_s)))} left" if left_s else "",
     ]

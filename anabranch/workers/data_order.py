@@ -221,5 +221,6 @@ def _nested(outer: object, *attributes: str) -> Iterator[Any]:
     for name in attributes:
         inner = getattr(outer, "__dict__", {}).get(name)
         if inner is not None:
-            for part in inner if name == "ex_iterables" else [inner]:
+            parts = inner if name == "ex_iterables" else [inner]
+            for part in parts:
                 yield from _nested(part, *attributes)

@@ -118,7 +118,8 @@ def evaluator(
         measures = Measures(torch.no_grad()(lambda: float(loss(model.eval()))))
         session = Session(url, model, measures=measures, **options)
     with session, session.notice.heeded():
-        for tokens in session.follow(models) if isinstance(session, Island) else models(session):
+        versions = session.follow(models) if isinstance(session, Island) else models(session)
+        for tokens in versions:
             model.eval()
             with torch.no_grad():
                 session.report_heldout(cast("float", loss(model)), tokens)

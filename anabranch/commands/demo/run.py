@@ -36,8 +36,9 @@ log = logging.getLogger("anabranch.run")
 
 RUN = "demo"
 EVALUATOR = "evaluator"
+# With --adapter, the run directory has these two files.
 QUESTIONS = "questions.jsonl"
-ANSWERS = "answers.jsonl"  # in the run directory, with --adapter
+ANSWERS = "answers.jsonl"
 _NAMES = ("full", "half", "quarter", "eighth")
 _TICK_S = 0.25
 _START_S = 90.0  # to import torch and measure version 0 on a loaded machine
@@ -206,8 +207,10 @@ class Demo:
             while True:
                 try:
                     async with session.get(address) as response:
-                        self._page_answers += response.status == 200
-                        self._page_failures += response.status != 200
+                        if response.status == 200:
+                            self._page_answers += 1
+                        else:
+                            self._page_failures += 1
                 except (ClientError, TimeoutError):
                     self._page_failures += 1
                 await asyncio.sleep(_PAGE_CHECK_S)

@@ -26,7 +26,8 @@ LIMIT_S = 280.0  # Ending the processes takes the rest of five minutes, at worst
 def _stall(bench: Bench) -> Outcome:
     """Each size gets a process, so that it finds the device's memory empty."""
     figures: Figures = {"sizes": {}}
-    for size in ("tiny",) if bench.quick else ("1M", "30M", "124M"):
+    sizes = ("tiny",) if bench.quick else ("1M", "30M", "124M")
+    for size in sizes:
         try:
             [found] = bench.runs.run([TIMINGS, "stall", bench.device, size])
         except AnabranchError as error:

@@ -14,9 +14,10 @@ from anabranch.commands.gpu_check.runs import SCRIPT
 from anabranch.workers.member.steps.shapes import FEWEST
 
 TITLES = {"trainer": "Trainer script", "share": "loop with anabranch.share"}
+# Each of the six runs trains for about this long, within these limits on its steps.
 TRAINING_S = 8.0
 FEWEST_STEPS = 100
-MOST_STEPS = 500  # of each of the six runs
+MOST_STEPS = 500
 TOLERANCE = 0.05  # by which a launched script's loss may exceed its loss alone
 
 

@@ -48,11 +48,9 @@ class LiveRun:
         self.up = up
         self.bench = bench
         self._folder = folder
-        # The least number of merges, the least time of training, and the time over which a speed is measured.
-        if bench.quick:
-            self.rounds, self.train_s, self._window_s = (4, 1.0, 1.5)
-        else:
-            self.rounds, self.train_s, self._window_s = (24, 15.0, 8.0)
+        self.rounds = 4 if bench.quick else 24  # the least number of merges
+        self.train_s = 1.0 if bench.quick else 15.0  # the least time of training
+        self._window_s = 1.5 if bench.quick else 8.0  # the time over which a speed is measured
         self.losses: dict[str, list[float]] = defaultdict(list)
         self.started: list[children.Child] = []
         self._working: dict[str, children.Child] = {}

@@ -71,7 +71,8 @@ class Training:
         self._task = GPTTask(GPTS[size])
         self.model = self._task.build_model(timer.device)
         self.layout = layout_of(spec, self.model, {})
-        self._optimizer, self._batches = self._task.build_optimizer(self.model), self._task.batches(0, "gpu-check")
+        self._optimizer = self._task.build_optimizer(self.model)
+        self._batches = self._task.batches(0, "gpu-check")
 
     def step(self) -> None:
         torch.autograd.backward(self._task.loss(self.model, next(self._batches).to(self.timer.device)))

@@ -36,8 +36,8 @@ class LoopData:
             self._draws = _Draws(data, DRAWN_STEPS * plan.accumulation * rank_and_size()[1])
             data = DataLoader(self._draws, batch_size=None, collate_fn=lambda batch: batch)
         elif not isinstance(data, DataLoader) and isinstance(getattr(data, "loader", None), DataLoader):
-            self._wrapper = data
-            data = data.loader  # as timm's PrefetchLoader
+            self._wrapper = data  # such as timm's PrefetchLoader
+            data = data.loader
         self.loader = data
         self.is_stream = is_stream(plain_loader(data))
         if self.is_stream and accelerate_steps(plan.optimizers) > 1 and hasattr(data, "base_dataloader"):

@@ -16,8 +16,8 @@ from anabranch.queue.client.url import RunUrl
 
 log = logging.getLogger("anabranch.server")
 
-REPORT_AFTER_S = 2.5
-REPORT_AGAIN_S = 10.0  # when a wait is first logged, and then repeated
+REPORT_AFTER_S = 2.5  # A wait is first logged after this time.
+REPORT_AGAIN_S = 10.0
 
 _LOADS = "accepts connections but does not answer; it may be loading its data"
 

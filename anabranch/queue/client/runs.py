@@ -153,4 +153,5 @@ async def _sizes(redis: Redis, names: list[bytes]) -> list[int | None]:
         for name in names:
             asked.memory_usage(name)
         found: list[Any] = await asked.execute(raise_on_error=False)
-    return [size if isinstance(size, int) else 0 if size is None else None for size in found]
+    # A key that is gone has no size, and a refused command gives an error.
+    return [None if isinstance(size, Exception) else size or 0 for size in found]

@@ -255,8 +255,10 @@ class FencedWriter:
         self._check_fence(answer)
         if answer[0] == b"lost":
             raise ServerChanged(f"the server lost acknowledged writes: {answer[1].decode(errors='replace')}")
-        if answer[0] in (b"failed", b"missing"):
-            raise (PayloadMissing if answer[0] == b"missing" else WriteRefused)(answer[1].decode(errors="replace"))
+        if answer[0] == b"missing":
+            raise PayloadMissing(answer[1].decode(errors="replace"))
+        if answer[0] == b"failed":
+            raise WriteRefused(answer[1].decode(errors="replace"))
         self._number += 1
         self.released += [Released(claim, ttl_s, time.monotonic()) for claim, ttl_s in transaction.released]
         self.lasting -= {claim.id for claim in transaction.kept}

@@ -59,7 +59,8 @@ def make_claim(
     `most_bytes` is the server's value limit. It is exceeded if there would be too many chunks; the server's error
     then names the setting to raise.
     """
-    data, chunk_bytes = data.cast("B"), _chunk_bytes(data.nbytes, most_bytes)
+    chunk_bytes = _chunk_bytes(data.nbytes, most_bytes)
+    data = data.cast("B")
     hashes = hashes or [_hash(part) for part in _chunks(data, chunk_bytes)]
     return Claim(
         owner=owner,

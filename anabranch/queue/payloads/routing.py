@@ -88,7 +88,8 @@ class Payloads:
 
     def _leave_alone(self, error: BaseException) -> None:
         reason = " ".join(str(error).split()) or f"no answer in {ANSWER_S:g} s"
-        self._well, self._again_at = False, time.monotonic() + AGAIN_S
+        self._again_at = time.monotonic() + AGAIN_S
+        self._well = False
         self._outages.note(
             "payloads",
             f"the payload server (--payloads) cannot be used: {reason}; using the main server meanwhile",

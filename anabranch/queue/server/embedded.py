@@ -369,7 +369,9 @@ class EmbeddedServer:
                 raise ServerError("the start of the embedded server was cancelled")
             if self._dead.done():
                 unreadable = any(words in self.log_tail(log_start) for words in _UNREADABLE)
-                raise (_UnreadableFile if unreadable else ServerError)(self._why_ended(log_start))
+                if unreadable:
+                    raise _UnreadableFile(self._why_ended(log_start))
+                raise ServerError(self._why_ended(log_start))
             state = self._probe()
             if state == "ready":
                 return

@@ -105,7 +105,9 @@ def load_conversations(
     train = parts[False]
     heldout = parts[True]
     if hold_out and not (train and heldout):
-        train, heldout = (train or heldout)[:-1], (train or heldout)[-1:]
+        everything = train or heldout
+        train = everything[:-1]
+        heldout = everything[-1:]
     if not train:
         raise UsageError(f"{source.place}: {late if without else f'{count} conversations; at least 2 are needed'}")
     if without:

@@ -65,7 +65,8 @@ class Decoder:
             ) from None
         self._read += len(piece)
         if text and not self._begun:
-            self._begun, text = True, text.removeprefix("\ufeff")  # byte order mark
+            self._begun = True
+            text = text.removeprefix("\ufeff")  # byte order mark
         return text
 
     def end(self) -> None:

@@ -184,8 +184,9 @@ class MapStyle(Generic[T]):
         self._dataset = dataset
         self._collate = collate
         digest = hashlib.sha256(f"{len(dataset)}:{name}".encode())
-        for index in [] if name else np.linspace(0, len(dataset) - 1, num=min(_ITEMS_LOOKED_AT, len(dataset))):
-            _add(digest, dataset[int(index)])
+        if not name:
+            for index in np.linspace(0, len(dataset) - 1, num=min(_ITEMS_LOOKED_AT, len(dataset))):
+                _add(digest, dataset[int(index)])
         if not name and len(dataset) and not _same(dataset[0], dataset[0]):
             raise UsageError(
                 f"MapStyle: the items of this {type(dataset).__name__} change from call to call; {_NAME_IT}"

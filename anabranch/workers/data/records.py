@@ -19,8 +19,9 @@ RECORDS = frozenset({".json", ".jsonl", ".ndjson", ".parquet"}) | TABLES
 _WORKBOOKS = frozenset({".xls", ".xlsx", ".ods"})
 _LOOKED_AT = 100  # records sampled to find the columns
 _ROWS = 1000  # Parquet rows per read
+# Bad rows are skipped up to this count, or up to this share of all rows.
 _FEW = 3
-_BAD_SHARE = 0.05  # bad rows are skipped up to this count or this share
+_BAD_SHARE = 0.05
 
 
 class BadRow(ValueError):
@@ -76,7 +77,8 @@ class TextColumn:
         for row in bad.parsed(rows(self._path, [self._column], self._encoding)):
             self.read = row.read
             value = row.record.get(self._column)
-            without += not value
+            if not value:
+                without += 1
             if isinstance(value, str):
                 yield value.encode(errors="replace").decode()  # JSON may contain lone surrogates
             elif value is not None:
@@ -156,7 +158,8 @@ def rows(path: Path, columns: list[str] | None, encoding: str = "") -> Iterator[
     if suffix in _WORKBOOKS:
         raise UsageError(f"{path}: workbooks are not supported: save the sheet as CSV")
     if suffix != ".parquet":
-        yield from (table_rows if suffix in TABLES else _json)(path, encoding)
+        read = table_rows if suffix in TABLES else _json
+        yield from read(path, encoding)
         return
     file = _parquet(path)
     size = path.stat().st_size

@@ -53,10 +53,12 @@ def text_files(directory: Path | None, column: str = "") -> list[Path]:
         root = _stdlib()
         found = [path for path, linked in _walk(root, _STDLIB_SKIPS) if path.suffix == ".py" and not linked]
     elif directory.is_file():
-        root, found = directory.parent, _with_column([directory], column) if column else _single(directory)
+        root = directory.parent
+        found = _with_column([directory], column) if column else _single(directory)
     else:
         _check_folder(directory)
-        root, there = directory, _Folder.of(directory)
+        root = directory
+        there = _Folder.of(directory)
         if column:
             found = _with_column(there.records(), column)
         else:

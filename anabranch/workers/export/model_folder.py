@@ -460,7 +460,8 @@ def _check_empty(out: Path) -> None:
 def _appearing(out: Path) -> Iterator[Path]:
     """Yield a temporary folder that becomes `out` on success. An existing empty folder is filled instead of replaced,
     since it may be a symlink, a mount point or a shell's working directory."""
-    out, is_there = out.absolute(), out.is_dir()
+    is_there = out.is_dir()
+    out = out.absolute()
     place = out if is_there else out.parent
     place.mkdir(parents=True, exist_ok=True)
     temporary = place / f".{out.name}.{secrets.token_hex(4)}.partial"

@@ -27,7 +27,9 @@ def local_base(restored: Restored) -> Path | None:
 
 def from_hub(restored: Restored, files: Sequence[str], names: Sequence[str] | None = None) -> Path | None:
     """A folder with these files of the first of `names` that the hub has. The default is the base model."""
-    for name in base_names(restored) if names is None else names:
+    if names is None:
+        names = base_names(restored)
+    for name in names:
         with suppress(Exception):  # a network error, hub error or invalid name
             from huggingface_hub import snapshot_download
 

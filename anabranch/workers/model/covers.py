@@ -23,7 +23,7 @@ Place = tuple[slice, ...]
 Bytes = NDArray[np.uint8]
 Form = Literal["bf16", "int4"]
 
-_SCALE_BYTES = 2
+_SCALE_BYTES = 2  # per group
 _CODE_BYTES = SHARING // 2  # per group
 
 

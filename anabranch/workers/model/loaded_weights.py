@@ -47,13 +47,15 @@ class LoadedWeights:
             self._mark = now
             if self._start is not None and not found:
                 self._step = now - self._start.to(now.device)
-            self._start, self._writes = now, self._write_counts()
+            self._start = now
+            self._writes = self._write_counts()
         return found
 
     def adopted(self) -> None:
         """Call after the session itself changed the weights."""
         if self._parameters:
-            self._start = self._mark = self._sample()
+            self._start = self._sample()
+            self._mark = self._start
             self._writes = self._write_counts()
 
     def close(self) -> bool:

@@ -311,7 +311,8 @@ def _tensors(value: Any, depth: int = 3) -> Iterator[torch.Tensor]:
     if isinstance(value, torch.Tensor):
         yield value
     elif depth and isinstance(value, (list, tuple, dict)):
-        for entry in value.values() if isinstance(value, dict) else value:
+        entries = value.values() if isinstance(value, dict) else value
+        for entry in entries:
             yield from _tensors(entry, depth - 1)
 
 

@@ -84,7 +84,8 @@ def pack(shares: Sequence[StateShards]) -> memoryview:
         return memoryview(save({path: share.values for path, share in shares[0].items()}))
     state: State = {}
     for path, first in shares[0].items():
-        state[path], missing = torch.empty(first.shape, dtype=first.values.dtype), first.shape.numel()
+        state[path] = torch.empty(first.shape, dtype=first.values.dtype)
+        missing = first.shape.numel()
         for share in (of[path] for of in shares if path in of):
             state[path][share.place] = share.values
             missing -= share.values.numel()

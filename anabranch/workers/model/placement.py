@@ -25,8 +25,9 @@ T = TypeVar("T")
 FIRST_STEPS = 3  # The optimizer's state exists only after the first step, so the peak comes later.
 REVIEW_S = 1.0
 # Later batches may be longer. The smaller of these margins must stay free:
+# The free margin is the smaller of a share of the device's memory, and a multiple of what synchronization needs.
 MARGIN_SHARE = 0.25
-MARGIN_TIMES = 8  # of the device's memory, and of the memory that synchronization needs
+MARGIN_TIMES = 8
 
 
 class BasePlacement:
@@ -78,7 +79,8 @@ class BasePlacement:
         self._steps += 1
         if not self._reviews or self._steps < FIRST_STEPS or time.monotonic() < self._review_at:
             return
-        self._review_at, needs = time.monotonic() + REVIEW_S, self._needs()
+        self._review_at = time.monotonic() + REVIEW_S
+        needs = self._needs()
         problem = next(filter(None, (self._shortage(device, need) for device, need in needs.items())), "")
         if not needs:
             self._reviews = False
@@ -88,8 +90,8 @@ class BasePlacement:
             self._fits = True
             self.is_resident = True
         elif self._fits is not False:
-            self._reviews = not self._fits
-            self._fits = False  # A base that had to leave does not return.
+            self._reviews = not self._fits  # A base that had to leave does not return.
+            self._fits = False
             self._to_host(problem)
 
     def _shortage(self, device: torch.device, need: int) -> str:

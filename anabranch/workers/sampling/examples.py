@@ -23,7 +23,9 @@ def leaves(value: Any, depth: int = DEEPEST) -> Iterator[Any]:
     if not isinstance(value, Mapping | list | tuple):
         yield value
     elif depth:
-        for part in [value[key] for key in sorted(value, key=str)] if isinstance(value, Mapping) else value:
+        if isinstance(value, Mapping):
+            value = [value[key] for key in sorted(value, key=str)]
+        for part in value:
             yield from leaves(part, depth - 1)
 
 

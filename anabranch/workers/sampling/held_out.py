@@ -31,7 +31,9 @@ class HeldOut:
         assert loader.batch_sampler is not None
         with seeded(0):
             self._items = [list(items) for items in islice(loader.batch_sampler, limit)]
-        self._original, self.dataset, self._planned = loader, loader.dataset, Planned(len(self._items))
+        self._original = loader
+        self.dataset = loader.dataset
+        self._planned = Planned(len(self._items))
         self._loader = following(loader, self._planned, persistent_workers=loader.num_workers > 0, pin_memory=False)
 
     def __len__(self) -> int:

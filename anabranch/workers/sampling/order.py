@@ -72,7 +72,9 @@ class BatchOrder:
             ranks_share = False
         is_plain = subclasses and type(outer).__iter__ is BatchSampler.__iter__
         self.counts_examples = is_plain or type(outer) is BatchSampler
-        self.micro: int = outer.batch_size // (ranks if ranks_share else 1) if self.counts_examples else 1
+        self.micro: int = 1
+        if self.counts_examples:
+            self.micro = outer.batch_size // ranks if ranks_share else outer.batch_size
         if self.counts_examples and outer.drop_last:
             self._full_batches_of = outer.batch_size
         else:
@@ -220,5 +222,6 @@ def _for_all_ranks(sampler: Any) -> Any:
     whole: Any = copy.copy(sampler)
     whole.rank = 0
     whole.num_replicas = 1
-    whole.num_samples = whole.total_size = len(whole.dataset)
+    whole.num_samples = len(whole.dataset)
+    whole.total_size = whole.num_samples
     return whole

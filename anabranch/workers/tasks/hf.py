@@ -362,9 +362,11 @@ class HFTask:
     def _locate(self, evaluation: bool) -> Path | None:
         config = self.config
         if evaluation:
-            name, split = (config.eval_data or config.data, config.eval_split)
+            name = config.eval_data or config.data
+            split = config.eval_split
         else:
-            name, split = (config.data, config.split)
+            name = config.data
+            split = config.split
         require(bool(name) or not split, "data", "", "set with --data when a split is named")
         if not name:
             return None
