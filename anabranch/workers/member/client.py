@@ -28,7 +28,8 @@ from anabranch.queue.protocol.records import RunRecord, no_such_run, read_view
 from anabranch.serving.readings import Source
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.heartbeat import Heartbeats, Vitals, resident_bytes
-from anabranch.workers.member.incarnation import Incarnation, LastingState, Over
+from anabranch.workers.member.incarnation import Incarnation
+from anabranch.workers.member.lasting_state import IncarnationEnded, LastingState
 from anabranch.workers.member.log_lines import EVERY_S, MemberLog, Waiting
 from anabranch.workers.member.registration import REPEAT_S, AcceptedRegistration, Identity, Registration, is_beside
 from anabranch.workers.member.steps.data_ranges import DataFeed
@@ -85,7 +86,7 @@ class Client:
         self._member_log = MemberLog(self.vitals)
         self._sizes: list[int] = []
         self.current: Incarnation | None = None  # the latest incarnation; active only while `joined` is set
-        self._process = LastingState(
+        self._lasting = LastingState(
             on_change,
             warm_start,
             description=description or {},
@@ -93,11 +94,11 @@ class Client:
             has_own_weights=has_own_weights,
             may_start_ahead=may_start_ahead,
         )
-        self.joined = self._process.joined
-        self.range_requests = self._process.range_requests
-        self.facts = self._process.facts
-        self.fact_pages = self._process.fact_pages
-        self._begin = partial(Incarnation, self.connection, self._process)
+        self.joined = self._lasting.joined
+        self.range_requests = self._lasting.range_requests
+        self.facts = self._lasting.facts
+        self.fact_pages = self._lasting.fact_pages
+        self._begin = partial(Incarnation, self.connection, self._lasting)
         self._heartbeats = Heartbeats(self.connection, self._progress, lambda: self.paused, self._round_spacing_s)
 
     @property
@@ -110,31 +111,31 @@ class Client:
     @property
     def tokens(self) -> int:
         """The last known number of globally merged tokens."""
-        return self._process.tokens
+        return self._lasting.tokens
 
     @property
     def job(self) -> messages.JobStatus | None:
         """The last announcement of the run's job."""
-        return self._process.job
+        return self._lasting.job
 
     @property
     def paused(self) -> bool:
-        return self._process.paused
+        return self._lasting.paused
 
     @property
     def stopped(self) -> str | None:
         """The reason, once the run is over."""
-        return self._process.stopped
+        return self._lasting.stopped
 
     @property
     def over(self) -> str | None:
         """The reason to stop training: the run ended, or an operator drained this member."""
-        return self._process.stopped or self._process.dismissed
+        return self._lasting.stopped or self._lasting.dismissed
 
     @property
     def bytes_sent(self) -> int:
         """Payload bytes of contributions."""
-        return self._process.bytes_sent
+        return self._lasting.bytes_sent
 
     def figures(self) -> dict[str, float | None]:
         """Return the current metrics, named as in `metrics.py`. Thread-safe."""
@@ -240,7 +241,7 @@ class Client:
         record = await self._same_run(record)
         admission = await self._register(record, layout)
         if isinstance(admission, messages.Stop):
-            self._process.stop(admission.reason)
+            self._lasting.stop(admission.reason)
             return False
         await self._same_run(record)
         try:
@@ -248,10 +249,10 @@ class Client:
                 incarnation = self._begin(admission, store, layout, tasks)
                 self.current = incarnation
                 await incarnation.follow()
-                raise Over("the run has stopped")
+                raise IncarnationEnded("the run has stopped")
         except BaseExceptionGroup as group:
             over = leaf(group)
-            if not isinstance(over, Over):
+            if not isinstance(over, IncarnationEnded):
                 raise
         if self.stopped is not None:
             return False
@@ -259,8 +260,8 @@ class Client:
         self._member_log.over(incarnation.ledger, self._sizes)
         log.warning("incarnation %d ended (%s): joining again", incarnation.number, over)
         self.range_requests.end()
-        self._process.wants_warm_start = not incarnation.warm_start.over
-        if over.unknown:
+        self._lasting.wants_warm_start = not incarnation.warm_start.over
+        if over.must_tell_run:
             reason = str(over)[: messages.REASON_LIMIT]
             await incarnation.post(messages.Farewell(incarnation=incarnation.number, reason=reason))
         return True
@@ -289,8 +290,8 @@ class Client:
             return False
         if view is None or not view.head.stopped or view.head.job is None or view.head.job.stage != "trained":
             return False
-        self._process.job = view.head.job
-        self._process.tokens = view.head.tokens
+        self._lasting.job = view.head.job
+        self._lasting.tokens = view.head.tokens
         return True
 
     async def _same_run(self, record: RunRecord) -> RunRecord:

@@ -33,15 +33,15 @@ class Background:
         self._thread: threading.Thread | None = None
         self._closing: asyncio.Event | None = None
         self.error: BaseException | None = None
-        self._came_from: TracebackType | None = None
+        self._traceback: TracebackType | None = None
 
     @property
-    def is_there(self) -> bool:
+    def is_open(self) -> bool:
         """Whether `start` was called and `end` was not."""
         return self._thread is not None
 
     @property
-    def goes_on(self) -> bool:
+    def is_running(self) -> bool:
         return self._thread is not None and self._thread.is_alive()
 
     def start(self) -> None:
@@ -52,7 +52,7 @@ class Background:
         """Re-raise the thread's error, if any."""
         if self.error is not None:
             # Reset the traceback, or it would grow with every step of a loop that catches the error.
-            raise self.error.with_traceback(self._came_from)
+            raise self.error.with_traceback(self._traceback)
 
     def call_soon(self, function: Callable[[], object]) -> None:
         """Call `function` in the thread. Nothing happens if the thread is not running."""
@@ -94,17 +94,19 @@ class Background:
         try:
             run_async(self._serve())
         except BaseException as error:
-            self._came_from = error.__traceback__
+            self._traceback = error.__traceback__
             self.error = error
         finally:
             self._wake.set()
 
     async def _serve(self) -> None:
-        self._loop, self._closing = asyncio.get_running_loop(), asyncio.Event()
-        if not self.is_there:  # `end` was called before the loop existed
+        closing_event = asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self._closing = closing_event
+        if not self.is_open:  # `end` was called before the loop existed
             return
         async with AsyncExitStack() as stack:
-            serving = asyncio.create_task(self._take_part(stack), name="session: serve")
+            serving = asyncio.create_task(self._participate(stack), name="session: serve")
             closing = asyncio.create_task(self._closing.wait(), name="session: wait for close")
             done, pending = await asyncio.wait({serving, closing}, return_when=asyncio.FIRST_COMPLETED)
             if closing not in done and self._client.stopped is not None:
@@ -115,7 +117,7 @@ class Background:
             if serving in done:
                 serving.result()
 
-    async def _take_part(self, stack: AsyncExitStack) -> None:
+    async def _participate(self, stack: AsyncExitStack) -> None:
         record = await self._client.open(stack)
         store, layout = self._prepare(record)
         await self._client.serve(record, store, layout)

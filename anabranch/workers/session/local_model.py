@@ -35,6 +35,12 @@ log = logging.getLogger("anabranch.worker")
 
 @dataclass(eq=False, repr=False)
 class LocalModel:
+    """The model and its optimizers, as a session's parts share them.
+
+    The I/O thread calls `prepare` once it has read the run's record, which sets `layout` and `store`. The training
+    thread calls the other methods afterwards, between two steps.
+    """
+
     selection: Selection
     optimizers: list[torch.optim.Optimizer]
     companion: Companion
@@ -46,7 +52,7 @@ class LocalModel:
     adopter: Adopter = field(default_factory=Adopter)
     # `prepare` fills this in place before the client reads it.
     description: dict[str, Any] = field(default_factory=lambda: {"extra": []})
-    early: bool = False  # whether the run had no model yet when the tensors were selected
+    joined_before_model: bool = False  # whether the run had no model yet when the tensors were selected
     buffers: dict[str, Buffer] = field(default_factory=dict)  # synchronized buffers
     layout: Layout | None = None
     store: TorchStore | None = None
@@ -56,7 +62,7 @@ class LocalModel:
     def prepare(self, record: RunRecord) -> tuple[ParameterStore, Layout]:
         """Select the tensors to synchronize. Runs in the background thread while the training thread waits."""
         selection = self.selection
-        self.early = record.layout is None
+        self.joined_before_model = record.layout is None
         if record.layout is not None:
             follow(selection, record.layout, record.description)
         self.buffers = buffers_of(selection, record.spec.merge)

@@ -65,7 +65,7 @@ async def test_transfers_waits_and_memory_in_a_run(standin, run_url, run_name, m
     (most_down, most_up, most_held), offload = LIMITS[path], path == "offloaded"
     if path == "float32":
         monkeypatch.setattr("anabranch.workers.session.local_model.store_class", lambda *_: TorchStore)
-    monkeypatch.setattr("anabranch.workers.session.single.LOSS_EVERY_S", 0)
+    monkeypatch.setattr("anabranch.workers.session.device_reads.LOSS_EVERY_S", 0)
     monkeypatch.setattr("anabranch.workers.model.packed_store.CHUNK", 8192)
     monkeypatch.setattr(
         "anabranch.workers.member.updates.call_forecast.LONG_STEP", 0 if path == "default" else np.inf
@@ -101,7 +101,7 @@ async def test_transfers_waits_and_memory_in_a_run(standin, run_url, run_name, m
 async def test_adoptions_between_checks_do_not_wait_and_a_divergence_is_still_undone(
     standin, run_url, run_name, monkeypatch
 ):
-    monkeypatch.setattr("anabranch.workers.session.single.CHECK_EVERY_S", np.inf)
+    monkeypatch.setattr("anabranch.workers.session.device_reads.CHECK_EVERY_S", np.inf)
     model = tiny(hidden=256).to("standin")  # A smaller fragment would be uploaded whole.
     async with bench(run_url, shipped_spec(run_name, task=TASK)) as run, joined(run, "w", model) as session:
         standin.reset()

@@ -29,7 +29,7 @@ from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.records import RunRecord, read_run
 from anabranch.workers.member.client import Client
 from anabranch.workers.member.heartbeat import FASTEST_S, resident_bytes
-from anabranch.workers.member.incarnation import Over
+from anabranch.workers.member.lasting_state import IncarnationEnded
 from anabranch.workers.member.registration import Identity, default_name
 from anabranch.workers.member.synthetic import NumpyStore, Pace, SyntheticOptions, SyntheticWorker
 from anabranch.workers.member.updates.ledger import Ledger
@@ -273,7 +273,7 @@ async def test_a_damaged_definition_ends_nobody_that_joins_again(run_url: str, r
         await run.redis.set(run.keys.spec, b"\xc1 nothing")
 
         async def end() -> None:
-            raise Over("its machine slept", unknown=True)
+            raise IncarnationEnded("its machine slept", unknown=True)
 
         first._tasks.create_task(end())
         await wait_until(
@@ -632,11 +632,11 @@ async def test_a_run_that_was_put_back_may_keep_its_payloads_elsewhere(run_url: 
         record, life = await read_run(run.redis, run.keys), life_of(member.client)
         assert record is not None
         await run.redis.set(run.keys.spec, replace(record, extra_slots=(5,)).pack())
-        snapshot = await life._snapshot()
+        snapshot = await life._state_reader.read()
         assert snapshot is not None
         life._timeline = "the one before"
         assert extra_slots_of(life._connection.redis) == ()
-        await life._take_state(snapshot)
+        await life._apply_state(snapshot)
         assert extra_slots_of(life._connection.redis) == (5,)
 
 

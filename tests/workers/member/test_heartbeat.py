@@ -128,7 +128,7 @@ def test_a_members_heartbeat_says_what_its_process_measures(nobody: str, monkeyp
     life: Any = SimpleNamespace(
         number=7, learner=learner, transfers=SimpleNamespace(transfer_s=0.25), record=SimpleNamespace(schema=2)
     )
-    client.current, client._process.bytes_sent = life, 800
+    client.current, client._lasting.bytes_sent = life, 800
     assert client._progress() is None, "before it has joined"
     client.joined.set()
     said = client._progress()

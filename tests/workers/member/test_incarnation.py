@@ -17,7 +17,8 @@ from anabranch.queue.payloads.blobs import make_claim
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.records import FragmentRecord, RunRecord, RunView
 from anabranch.workers.member.connection import RunConnection
-from anabranch.workers.member.incarnation import Incarnation, LastingState, Over
+from anabranch.workers.member.incarnation import Incarnation
+from anabranch.workers.member.lasting_state import IncarnationEnded, LastingState
 from anabranch.workers.member.learner import NewVersion
 from anabranch.workers.member.registration import AcceptedRegistration
 from anabranch.workers.member.synthetic import NumpyStore, SyntheticOptions
@@ -34,14 +35,14 @@ class Bench:
     def __init__(self, url: str) -> None:
         spec, nobody = make_spec("run"), SimpleNamespace()
         layout = SyntheticOptions(2, 4).layout(spec)
-        self.process, self.wanted, self.said = LastingState(lambda: None, False), list[tuple[int, int]](), list[Any]()
+        self.lasting, self.wanted, self.said = LastingState(lambda: None, False), list[tuple[int, int]](), list[Any]()
         admission: Any = AcceptedRegistration(US, NONCE, RunRecord(spec, layout), nobody)
         connection = RunConnection.to(RunUrl.parse(url), "w")
         object.__setattr__(connection, "read_run", self._nothing)
         tasks: Any = asyncio  # starts them as a group does
-        self.life: Any = Incarnation(connection, self.process, admission, NumpyStore(layout), layout, tasks)
+        self.life: Any = Incarnation(connection, self.lasting, admission, NumpyStore(layout), layout, tasks)
         self.life._fetcher.want = lambda fragment, record: self.wanted.append((fragment, record.version))
-        self.life._upload.offer = self._init
+        self.life._initialization.upload.offer = self._init
 
     async def _nothing(self) -> None:
         pass
@@ -51,7 +52,7 @@ class Bench:
 
     async def catch_up(self, *versions: int, **stands: Any) -> None:
         """Read this `state`."""
-        await self.life._take_state(self.view(*versions, **stands))
+        await self.life._apply_state(self.view(*versions, **stands))
 
     def view(self, *versions: int, timeline: str = "0-a", **head: Any) -> RunView:
         """What is not of the head is of our own part."""
@@ -77,9 +78,9 @@ async def bench(nobody: str) -> AsyncIterator[Bench]:
 
 
 async def test_what_was_missed_of_the_broadcast_is_read_in_the_state(bench: Bench) -> None:
-    process = bench.process
+    lasting = bench.lasting
     await bench.catch_up(tokens=70, paused=True, asked_init=OTHER)
-    assert (process.tokens, process.paused, process.stopped, process.dismissed) == (70, True, None, None)
+    assert (lasting.tokens, lasting.paused, lasting.stopped, lasting.dismissed) == (70, True, None, None)
     await asyncio.sleep(0)
     assert bench.said == []
     for _ in range(2):
@@ -87,7 +88,7 @@ async def test_what_was_missed_of_the_broadcast_is_read_in_the_state(bench: Benc
         await asyncio.sleep(0)
     assert bench.said == ["version 0"], "it is asked for in two places, and given once"
     await bench.catch_up(3, 4, leave="enough", stopped=True)
-    assert (process.stopped, process.dismissed) == ("the run has stopped", "enough")
+    assert (lasting.stopped, lasting.dismissed) == ("the run has stopped", "enough")
     assert (bench.wanted, bench.life.ledger.last_read) == ([(0, 3), (1, 4)], 5)
 
 
@@ -104,7 +105,7 @@ async def test_what_arrives_as_a_timeline_ends_is_not_adopted(bench: Bench, monk
     async def arrive() -> None:
         life.learner.offer(NewVersion(0, 3, b"3" * 32, np.zeros(4, np.float32), "0-a"))
 
-    monkeypatch.setattr(life, "_snapshot", snapshot)
+    monkeypatch.setattr(life._state_reader, "read", snapshot)
     object.__setattr__(life._connection, "read_run", arrive)
     await life._catch_up()
     assert life.learner.boundary(None, print) == []
@@ -126,7 +127,7 @@ async def test_no_heartbeat_reports_a_new_timeline_before_its_outcomes_are_settl
     async def heartbeat():
         bench.said.append((life.learner.timeline, ledger.report()["pending"][0]))
 
-    monkeypatch.setattr(life, "_snapshot", snapshot)
+    monkeypatch.setattr(life._state_reader, "read", snapshot)
     object.__setattr__(life._connection, "read_run", heartbeat)
     await life._catch_up()
     assert bench.said == [("1-b", 0)]
@@ -157,14 +158,14 @@ async def test_a_version_that_is_older_than_ours_is_taken_under_a_new_timeline_o
 )
 async def test_what_is_said_to_others_is_nothing_to_us(bench: Bench, said: messages.Message) -> None:
     bench.life._fetcher.defer(True)
-    await bench.life._take(said)
+    await bench.life._handle(said)
     await asyncio.sleep(0)
-    assert (bench.process.dismissed, bench.said, bench.life.is_deferred) == (None, [], True)
+    assert (bench.lasting.dismissed, bench.said, bench.life.is_deferred) == (None, [], True)
 
 
 async def test_what_is_said_to_us_acts(bench, monkeypatch):
     await bench.catch_up(2, 2, tokens=5)
-    life, process, heard = bench.life, bench.process, []
+    life, lasting, heard = bench.life, bench.lasting, []
     claim = make_claim("_", memoryview(b"3"), "fp32")
     verdict = messages.Verdict(incarnation=US, fragment=0, base=2, applied=True, tokens=4)
     peer = messages.PeerState(to=US, incarnation=OTHER)
@@ -173,11 +174,11 @@ async def test_what_is_said_to_us_acts(bench, monkeypatch):
     async def catch_up():
         heard.append("reads the state")
 
-    process.on_change = lambda: heard.append("changed")
+    lasting.on_change = lambda: heard.append("changed")
     monkeypatch.setattr(life, "_catch_up", catch_up)
     monkeypatch.setattr(life, "_settle", lambda verdicts: heard.append(verdicts))
     monkeypatch.setattr(life.warm_start, "receive", heard.append)
-    monkeypatch.setattr(process.range_requests, "answered", heard.append)
+    monkeypatch.setattr(lasting.range_requests, "answered", heard.append)
     bench.wanted.clear()
     merged = messages.Merged(
         round=1, fragment=1, timeline="0-a", version=3, claim=claim, closed="all arrived", verdicts=[verdict],
@@ -193,23 +194,23 @@ async def test_what_is_said_to_us_acts(bench, monkeypatch):
         (messages.Leave(incarnation=US, reason="enough"), ["changed"]),
         (messages.Stop(reason="over"), ["changed"]),
     ):
-        await life._take(said)
+        await life._handle(said)
         assert heard == acts, said
         heard.clear()
-    assert (bench.wanted, process.tokens) == ([(1, 3)], 70)
-    assert (process.dismissed, process.stopped) == ("enough", "over")
+    assert (bench.wanted, lasting.tokens) == ([(1, 3)], 70)
+    assert (lasting.dismissed, lasting.stopped) == ("enough", "over")
     for said in (messages.Pause(), messages.Resume()):
-        await life._take(said)
-        assert process.paused == isinstance(said, messages.Pause)
+        await life._handle(said)
+        assert lasting.paused == isinstance(said, messages.Pause)
     life._fetcher.defer(True)
-    await life._take(messages.Recall(incarnations=[OTHER, US]))
+    await life._handle(messages.Recall(incarnations=[OTHER, US]))
     assert not life.is_deferred
-    for life.has_model, said in ((True, []), (False, ["version 0"])):
-        await life._take(messages.SendInit(incarnation=US))
+    for life._initialization.has_model, said in ((True, []), (False, ["version 0"])):
+        await life._handle(messages.SendInit(incarnation=US))
         await asyncio.sleep(0)
         assert bench.said == said
     with pytest.raises(MemberRefused, match="refused 'w': in use"):
-        await life._take(messages.Refused(name="w", nonce=NONCE, reason="in use", retry=False))
+        await life._handle(messages.Refused(name="w", nonce=NONCE, reason="in use", retry=False))
 
 
 async def test_only_who_is_asked_sends_a_contribution_again(bench: Bench) -> None:
@@ -220,17 +221,17 @@ async def test_only_who_is_asked_sends_a_contribution_again(bench: Bench) -> Non
 
     bench.life.outbox.send_again = send_again
     for fragment, incarnation in enumerate((OTHER, US)):
-        await bench.life._take(messages.Resend(incarnation=incarnation, fragment=fragment, base=4))
+        await bench.life._handle(messages.Resend(incarnation=incarnation, fragment=fragment, base=4))
     assert asked == [(1, 4, 0)]
 
 
 async def test_who_leaves_already_is_not_told_to_join_anew(bench: Bench) -> None:
     closed = messages.Closed(incarnations=[OTHER, US], reason="silent")
-    with pytest.raises(Over, match="silent") as over:
-        await bench.life._take(closed)
-    assert not over.value.unknown, "the run has said so itself"
+    with pytest.raises(IncarnationEnded, match="silent") as over:
+        await bench.life._handle(closed)
+    assert not over.value.must_tell_run, "the run has said so itself"
     await bench.life.fetch_deferred(0.0)
-    await bench.life._take(closed)
+    await bench.life._handle(closed)
 
 
 async def test_whether_to_wait_for_calls_is_heard_with_each_and_told_once(
@@ -240,7 +241,7 @@ async def test_whether_to_wait_for_calls_is_heard_with_each_and_told_once(
     bench.life.transfers = SimpleNamespace(upload_s=1.5, transfer_s=2.5)
     for number, distant in enumerate(([OTHER], [US], [US], [])):
         call = messages.Call(round=number, fragment=0, timeline="", base=0, called=[], distant=distant)
-        await bench.life._take(call)
+        await bench.life._handle(call)
         assert bench.life.learner.distant == (US in distant)
     assert bench.life.learner.upload_s == 1.5
     takes = "a part of the model takes 2.5 s on this network"
@@ -259,10 +260,10 @@ async def test_a_state_that_stays_damaged_ends_an_incarnation(bench: Bench, monk
 
     object.__setattr__(bench.life._connection, "persist", damaged)
     with monkeypatch.context() as patched:
-        patched.setattr("anabranch.workers.member.incarnation.asyncio", SimpleNamespace(sleep=note))
-        with pytest.raises(Over, match="is still damaged: nonsense") as over:
-            await bench.life._snapshot()
-    assert over.value.unknown
+        patched.setattr("anabranch.workers.member.state_reader.asyncio", SimpleNamespace(sleep=note))
+        with pytest.raises(IncarnationEnded, match="is still damaged: nonsense") as over:
+            await bench.life._state_reader.read()
+    assert over.value.must_tell_run
     assert sum(slept) == pytest.approx(3 * bench.life.record.spec.workers.heartbeat_s)
 
 
@@ -271,7 +272,7 @@ async def test_last_work_that_could_not_be_sent_is_said(
     bench: Bench, caplog: pytest.LogCaptureFixture, stopped: str | None
 ) -> None:
     """Of a run that is over nobody would want it."""
-    bench.process.stopped = stopped
+    bench.lasting.stopped = stopped
     bench.life.outbox.flush = asyncio.Event().wait
     await bench.life.finish(0.0)
     assert caplog.messages == [
@@ -280,19 +281,19 @@ async def test_last_work_that_could_not_be_sent_is_said(
 
 
 async def test_the_upload_of_version_0_ends_when_another_worker_was_faster(bench, monkeypatch):
-    monkeypatch.setattr(bench.life._upload, "offer", lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr(bench.life._initialization.upload, "offer", lambda *_: asyncio.Event().wait())
     await bench.catch_up(asked_init=US)
     await bench.catch_up(0, 0)
-    assert bench.life._offering.cancelling()
-    await asyncio.wait([bench.life._offering])
+    assert bench.life._initialization._offering.cancelling()
+    await asyncio.wait([bench.life._initialization._offering])
 
 
 @pytest.mark.parametrize(("asked", "contested"), [(0, False), (US, False), (OTHER, True)])
 async def test_only_the_first_worker_that_is_asked_may_start_ahead(bench, asked, contested):
     await bench.catch_up(asked_init=asked)
-    assert bench.life._upload.is_contested is contested
-    await bench.life._take(messages.SendInit(incarnation=OTHER))
-    assert bench.life._upload.is_contested
+    assert bench.life._initialization.upload.is_contested is contested
+    await bench.life._handle(messages.SendInit(incarnation=OTHER))
+    assert bench.life._initialization.upload.is_contested
 
 
 async def test_results_arrive_in_their_order_and_before_the_worker_leaves(run_url):

@@ -43,14 +43,14 @@ def test_it_says_what_it_measured_and_nothing_before_it_did(monkeypatch: pytest.
     client.vitals.step_s, client.vitals.loss, client.vitals.load = 0.5, 2.5, Load(pressure=0.25)
     client.vitals.train_s, client.vitals.rest_s = 7.0, 3.0
     life: Any = SimpleNamespace(ledger=SimpleNamespace(steps=14, processed=1400))
-    client.current, client._process.bytes_sent = life, 800
+    client.current, client._lasting.bytes_sent = life, 800
     client.joined.set()
     assert client.figures() == {
         "joined": 1.0, "steps_total": 14, "tokens_trained_total": 1400, "step_seconds": 0.5, "loss": 2.5,
         "training_seconds_total": 7.0, "resting_seconds_total": 3.0, "sent_bytes_total": 800, "memory_bytes": 900,
         "pressure_ratio": 0.25,
     }  # fmt: skip
-    client._process.stop("over")
+    client._lasting.stop("over")
     assert client.figures()["joined"] == 0.0
 
 

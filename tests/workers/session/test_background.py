@@ -113,15 +113,15 @@ def test_it_joins_serves_and_stays_until_it_is_left():
 
     background = Background(Client(), lambda record: (f"store of {record}", "layout"), wake)
     background.call_soon(lambda: done.append("too early"))
-    assert (background.is_there, background.goes_on) == (False, False)
+    assert (background.is_open, background.is_running) == (False, False)
     background.start()
     thread = background._thread
     assert served.wait(PATIENCE_S)
     thread.join(0.02)
-    assert (background.is_there, background.goes_on, wake.is_set()) == (True, True, False)
+    assert (background.is_open, background.is_running, wake.is_set()) == (True, True, False)
     background.wait_for(work(), PATIENCE_S)
     assert background.end("done", 5.0)
     assert not background.end("again", 5.0)
-    assert (background.is_there, thread.is_alive(), wake.is_set()) == (False, False, True)
+    assert (background.is_open, thread.is_alive(), wake.is_set()) == (False, False, True)
     assert done == [("record", "store of record", "layout"), "work", ("done", 5.0), "closed"]
     background.check()

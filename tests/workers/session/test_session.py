@@ -316,7 +316,7 @@ async def test_a_resting_worker_answers_calls(run_url: str, run_name: str) -> No
 
         await wait_until(nothing_under_way, "its steps are known, everything is adopted")
         before = run.versions()[0]
-        session._last -= 2.0  # as if the step had taken so long: it rests 38 s
+        session._timer.step_began_at -= 2.0  # as if the step had taken so long: it rests 38 s
         resting = threading.Thread(target=train_step, args=(session, model), name="training")
         resting.start()
         await run.reach(before + 1)
@@ -349,7 +349,7 @@ async def test_a_loss_that_diverges_does_not_silence_the_worker(run_url: str, ru
     model = tiny()
     async with bench(run_url, spec_of(run_name)) as run, joined(run, "w", model) as session:
         session._client.vitals.loss = loss
-        session._loss_at = time.monotonic() + 3600
+        session._device_reads._loss_read_at = time.monotonic() + 3600
         await train_until(session, model, run, 2)
         member = next(iter(run.state.members.values()))
         assert member.live
@@ -472,9 +472,9 @@ async def test_a_step_that_cannot_be_counted_is_refused_where_it_is_made(run_url
         for value in wrong["loss"]:
             with pytest.raises(UsageError, match=r"^loss = "):
                 session.step(8, value)
-        assert session._incarnation().ledger.report()["processed"] == 0, "nothing was counted"
+        assert session._membership.incarnation().ledger.report()["processed"] == 0, "nothing was counted"
         session.step(torch.ones(8, dtype=torch.bool).sum())
-        assert session._incarnation().ledger.report()["processed"] == 8
+        assert session._membership.incarnation().ledger.report()["processed"] == 8
 
 
 async def test_steps_that_claim_too_much_together_are_refused(run_url: str, run_name: str) -> None:
@@ -559,8 +559,10 @@ def test_closing_while_no_run_has_begun_ends_at_once(run_url: str) -> None:
     session = Session(run_url, torch.nn.Linear(2, 2), name="early")
     with ThreadPoolExecutor(1) as pool:
         starting = pool.submit(session.start)
-        wait_until_sync(lambda: session._background._loop is not None, "the background thread waits for the run")
-        thread = session._background._thread
+        wait_until_sync(
+            lambda: session._membership.background._loop is not None, "the background thread waits for the run"
+        )
+        thread = session._membership.background._thread
         session.close()
         assert thread is not None
         assert not thread.is_alive()

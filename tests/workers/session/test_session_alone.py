@@ -19,7 +19,7 @@ from anabranch.workers.data.datasets import TokenWindows
 from anabranch.workers.member.heartbeat import Vitals
 from anabranch.workers.member.updates.ledger import Ledger, UnmergedWork
 from anabranch.workers.member.updates.outgoing import Outgoing
-from anabranch.workers.session import Session, leaving
+from anabranch.workers.session import Session, arrival, device_reads, leaving, step_timer
 from anabranch.workers.session import single as session_module
 from anabranch.workers.session.participation import Companion
 from tests.support.training.sessions import tiny
@@ -31,7 +31,7 @@ class Alone:
     def __init__(self, url, monkeypatch, *, model=None, **options):
         self.now, self.calls, self.takes = 100.0, [], {}
         record = RunRecord(parse_spec({}), None)
-        for module in (session_module, leaving):
+        for module in (session_module, arrival, device_reads, leaving, step_timer):
             monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: self.now))
         session = self.session = Session(url, model or tiny(), name="w", **options)
         call, self.vitals, self.ledger = self.call, Vitals(), Ledger(2)
@@ -47,18 +47,18 @@ class Alone:
             outbox=SimpleNamespace(submit=partial(call, "submit"), flush=lambda: "all is sent"),
         )  # fmt: skip
         self.waiting = SimpleNamespace(what="", waited_s=2.0, on=partial(call, "waits"), over=lambda: None)
-        session._client = self.client = SimpleNamespace(
+        session._membership.client = self.client = SimpleNamespace(
             identity=session._client.identity, vitals=self.vitals, current=self.life, joined=Event(), stopped=None,
             over=None, job=None, tokens=0, waiting=self.waiting, progressed=partial(call, "progressed"),
             will_report=False,
         )  # fmt: skip
-        session._background = self.background = SimpleNamespace(
-            is_there=True, goes_on=True, error=None, start=lambda: None, check=lambda: None,
+        session._membership.background = self.background = SimpleNamespace(
+            is_open=True, is_running=True, error=None, start=lambda: None, check=lambda: None,
             call_soon=lambda function: function(), wait_for=partial(call, "wait"), end=partial(call, "end"),
         )  # fmt: skip
         session._rests = SimpleNamespace(rest=lambda trained_s, first: call("rest", trained_s, first))
-        session._wake = SimpleNamespace(wait=partial(call, "sleep"), clear=lambda: None)
-        session._began = session._last = self.now
+        session._membership.wake = SimpleNamespace(wait=partial(call, "sleep"), clear=lambda: None)
+        session._timer.begin()
 
     def call(self, what, *how, gives=None):
         self.calls.append((what, *how))
@@ -77,7 +77,7 @@ def alone(nobody, monkeypatch):
 def test_a_step_is_counted_looked_at_and_followed_by_a_boundary_and_a_rest(alone):
     """Only the time before the call counts as training; a step is as long as the time since the last one."""
     its = alone()
-    its.session._watch = SimpleNamespace(look=partial(its.call, "look"))
+    its.session._weight_checks._unsynchronized = SimpleNamespace(look=partial(its.call, "look"))
     its.takes = {"boundary": 1.0, "rest": 2.0}
     its.now += 4.0
     its.session.step(8, 2.5)
@@ -188,11 +188,11 @@ def test_what_a_joiner_waits_for_is_said(alone):
     its = alone()
     its.client.joined.set()
     its.client.current = SimpleNamespace(**{**vars(its.life), "ledger": (ledger := Ledger(2))})
-    its.session._await_model()
+    its.session._arrival._report_download()
     its.session._prepare(RunRecord(parse_spec({"rounds": {"fragments": 2}}), None))
-    its.session._await_model()
+    its.session._arrival._report_download()
     ledger.adopt(1, 0)
-    its.session._await_model()
+    its.session._arrival._report_download()
     nothing, still_nothing, a_part = its.calls
     assert nothing == still_nothing == ("waits", "version 0 of the model")
     assert a_part[:2] == ("waits", "the global model")
@@ -208,7 +208,7 @@ def test_whoever_waits_in_vain_for_a_run_is_told_for_what(alone):
     its.waiting.what = "a place"
     with pytest.raises(MemberRefused, match=r": a place$"):
         its.session.start()
-    its.background.is_there = False
+    its.background.is_open = False
     with pytest.raises(UsageError, match="the session was closed before it had joined the run"):
         its.session.start()
 

@@ -30,7 +30,7 @@ from anabranch.workers.member.versions.initial_model import as_version
 log = logging.getLogger("anabranch.worker")
 
 MOST_DIFFERENCES = 8  # a longer chain is at least as large as the full version
-LOST_S = 0.25  # retry delay when the current version's blob is missing
+MISSING_RETRY_S = 0.25  # retry delay when the current version's blob is missing
 
 
 @dataclass(eq=False, repr=False)
@@ -49,27 +49,27 @@ class Fetcher:
     prepare: Callable[[NewVersion], None] = lambda version: None  # runs in another thread, before delivery
     own: Callable[[int], Float32] | None = None  # reads a fragment of the joiner's model, in another thread
     deferred: bool = False
-    coming: int | None = None  # the fragment that is fetched now
+    downloading: int | None = None  # the fragment that is fetched now
     _wanted: dict[int, FragmentRecord] = field(default_factory=dict, init=False)
     _held: dict[int, HeldVersion] = field(default_factory=dict, init=False)
     # those with a difference, oldest first
-    _differing: dict[int, list[FragmentRecord]] = field(default_factory=dict, init=False)
+    _with_difference: dict[int, list[FragmentRecord]] = field(default_factory=dict, init=False)
     _running: dict[int, asyncio.Task[None]] = field(default_factory=dict, init=False)
-    _turn: asyncio.Lock = field(default_factory=asyncio.Lock, init=False)
+    _one_at_a_time: asyncio.Lock = field(default_factory=asyncio.Lock, init=False)
     _encoding: asyncio.Lock = field(default_factory=asyncio.Lock, init=False)
-    _there: set[int] = field(default_factory=set, init=False)  # fragments of which a version was fetched
+    _fetched_once: set[int] = field(default_factory=set, init=False)  # fragments of which a version was fetched
 
     def want(self, fragment: int, record: FragmentRecord) -> None:
         """Fetch this version: now, after the download that is under way, or once the worker is no longer deferred."""
         self._wanted[fragment] = record
         if record.difference is not None:
-            self._differing[fragment] = [*self._differing.get(fragment, ())[-MOST_DIFFERENCES:], record]
+            self._with_difference[fragment] = [*self._with_difference.get(fragment, ())[-MOST_DIFFERENCES:], record]
         if not self.deferred:
             self._begin(fragment)
 
-    def has(self, fragment: int, record: FragmentRecord, data: memoryview) -> None:
+    def note_held(self, fragment: int, record: FragmentRecord, data: memoryview) -> None:
         """Note a version that the learner holds without a download."""
-        self._there.add(fragment)
+        self._fetched_once.add(fragment)
         if self.differences:
             self._held[fragment] = HeldVersion(record, data)
 
@@ -87,7 +87,7 @@ class Fetcher:
 
     def held(self, fragment: int) -> tuple[HeldVersion | None, Sequence[FragmentRecord]]:
         """Return the version that was fetched last, and the recent ones with a difference. Thread-safe."""
-        return self._held.get(fragment), self._differing.get(fragment, ())
+        return self._held.get(fragment), self._with_difference.get(fragment, ())
 
     def is_fetching(self, fragment: int) -> bool:
         """Thread-safe."""
@@ -102,13 +102,13 @@ class Fetcher:
     async def _fetch_all(self, fragment: int) -> None:
         while fragment in self._wanted:
             # Parallel downloads are faster, but would starve uploads on a slow link.
-            async with self._turn if fragment in self._there else nullcontext():
+            async with self._one_at_a_time if fragment in self._fetched_once else nullcontext():
                 record = self._wanted.pop(fragment, None)
                 if record is not None:
-                    self.coming = fragment
+                    self.downloading = fragment
                     await self._fetch(fragment, record)
-                    self.coming = None
-                    self._there.add(fragment)
+                    self.downloading = None
+                    self._fetched_once.add(fragment)
 
     async def _fetch(self, fragment: int, record: FragmentRecord) -> None:
         size = self.fragments[fragment].size
@@ -133,17 +133,17 @@ class Fetcher:
             except BlobMissing:  # superseded meanwhile: `state` names the newer one
                 newest = await self.newest(fragment)
                 if newest is None or newest.theta == record.theta:
-                    await asyncio.sleep(LOST_S)
+                    await asyncio.sleep(MISSING_RETRY_S)
                 record = newest or record
             except PayloadError as error:
                 log.error("fragment %d, version %d: %s", fragment, record.version, error)
                 return
         if self.differences:
             self._held[fragment] = HeldVersion(record, data, followed.differences[-1] if followed else None)
-        theta = await self.opened(fragment, codec, followed or PackedVersion(data, record.theta.digest))
+        theta = await self.decoded(fragment, codec, followed or PackedVersion(data, record.theta.digest))
         await self.hand_over(NewVersion(fragment, record.version, record.theta.digest, theta, record.timeline))
 
-    async def opened(self, fragment: int, codec: Codec, version: PackedVersion) -> Float32 | PackedVersion:
+    async def decoded(self, fragment: int, codec: Codec, version: PackedVersion) -> Float32 | PackedVersion:
         """Decode a version, unless the learner takes it as it is."""
         size = self.fragments[fragment].size
         exact = self.fragments[fragment].exact
@@ -159,7 +159,7 @@ class Fetcher:
     async def _own_version(self, fragment: int, record: FragmentRecord, codec: Codec) -> memoryview | None:
         """Encode the joiner's weights as the run encodes version 0. Later versions differ in nearly every chunk."""
         own = self.own
-        if own is None or record.version > 0 or fragment in self._there:
+        if own is None or record.version > 0 or fragment in self._fetched_once:
             return None
         exact = self.fragments[fragment].exact
         async with self._encoding:  # A sharded model may not fit on one host in float32.

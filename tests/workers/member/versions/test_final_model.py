@@ -33,9 +33,9 @@ async def test_the_wait_for_a_merge_is_bounded(run_url, run_name, caplog):
 async def test_a_stopped_run_is_read_before_leaving_lets_its_server_end(run_url, run_name, monkeypatch):
     model, at_leaving = tiny(), []
     async with bench(run_url, spec_of(run_name)) as run, joined(run, "w", model) as session:
-        end, expected = session._background.end, run_model(run)
+        end, expected = session._membership.background.end, run_model(run)
         monkeypatch.setattr(
-            session._background, "end", lambda *how: at_leaving.append(parameters(model)) or end(*how)
+            session._membership.background, "end", lambda *how: at_leaving.append(parameters(model)) or end(*how)
         )
         train_step(session, model)
         await run.command("stop")

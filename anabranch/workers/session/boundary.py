@@ -1,0 +1,91 @@
+"""The step boundary: the only moment at which a session reads or writes the weights of a model in training."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from functools import partial
+
+from anabranch.queue.protocol.messages import Claim
+from anabranch.workers.data.trace import Diary
+from anabranch.workers.member.incarnation import Incarnation
+from anabranch.workers.member.updates.outgoing import DeclinedCall, Outgoing
+from anabranch.workers.session.arrival import Arrival
+from anabranch.workers.session.local_model import LocalModel
+from anabranch.workers.session.membership import Membership
+from anabranch.workers.session.weight_checks import WeightChecks
+
+
+class ModelStage(Enum):
+    """How the local model relates to the run's."""
+
+    AHEAD = auto()  # It trains in a head start, and has not been compared with the run's model, which is on its way.
+    FOLLOWING = auto()  # It adopts the run's versions, and contributes to them.
+    FINAL = auto()  # It holds a job's result, which nothing may replace or contribute.
+
+
+@dataclass(eq=False, repr=False)
+class StepBoundary:
+    """Adopts the versions and answers the calls that the I/O thread has queued in the `Learner`.
+
+    The training thread calls `run` after each step, and repeatedly while it joins, idles or waits for data. It calls
+    `joined` once the run has admitted it. After `load_final`, `run` does nothing.
+    """
+
+    membership: Membership
+    local: LocalModel
+    arrival: Arrival
+    weight_checks: WeightChecks
+    diary: Diary | None
+    is_warming_up: Callable[[], bool]  # whether a peer's optimizer state would still help
+    on_warm_start: Callable[[], None]  # called when that state was loaded
+    stage: ModelStage = field(default=ModelStage.FOLLOWING, init=False)
+    _traced: Incarnation | None = field(default=None, init=False)  # the last incarnation in the diary
+
+    def joined(self, *, is_ahead: bool) -> None:
+        if self.stage is not ModelStage.FINAL:
+            self.stage = ModelStage.AHEAD if is_ahead else ModelStage.FOLLOWING
+
+    def run(self, step_s: float = 0.0) -> list[int]:
+        """Return the fragments that have new weights. The next boundary is expected in `step_s`."""
+        local = self.local
+        client = self.membership.client
+        background = self.membership.background
+        incarnation = client.current
+        if incarnation is None or self.stage is ModelStage.FINAL:
+            return []
+        if self.stage is ModelStage.AHEAD and incarnation.has_model:
+            self.stage = ModelStage.FOLLOWING
+            self.arrival.compare_with_initial_model(time.sleep)
+        if local.exchange_state(incarnation.warm_start, background, warming_up=self.is_warming_up()):
+            self.on_warm_start()
+            local.companion.took_over()
+        if self.diary is not None and incarnation is not self._traced:
+            self.diary.note("life", incarnation.number)
+            incarnation.learner.note = self.diary.note
+            self._traced = incarnation
+
+        def send(item: Outgoing | DeclinedCall) -> None:
+            background.call_soon(partial(incarnation.outbox.submit, item))
+
+        adopted = incarnation.learner.boundary(client.vitals.loss, send, step_s)
+
+        if local.store is not None:  # What `DeviceReads` has found holds only until the next step.
+            local.store.known_finite.clear()
+            local.store.assumes_finite = False
+        local.companion.adopted(adopted)
+        if adopted:
+            self.membership.report_soon()
+            self.weight_checks.after_adoption()
+        if incarnation.learner.non_finite:
+            incarnation.learner.non_finite = False
+            local.reset_non_finite()
+        return adopted
+
+    def load_final(self, within_s: float, published: Claim | None = None) -> None:
+        """Load a job's result: the exact global model, or a `published` checkpoint."""
+        self.stage = ModelStage.FINAL
+        client = self.membership.client
+        self.local.load(client.connection, within_s, client.current, published=published)

@@ -1,0 +1,64 @@
+"""Notices changes of a model that must not, or cannot, reach the other workers."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, field
+
+from anabranch.workers.model.loaded_weights import LoadedWeights
+from anabranch.workers.model.tensors import trainable
+from anabranch.workers.model.unsynchronized import Watch
+from anabranch.workers.session.local_model import LocalModel
+from anabranch.workers.session.membership import Membership
+
+log = logging.getLogger("anabranch.worker")
+
+
+@dataclass(eq=False, repr=False)
+class WeightChecks:
+    """Watches for tensors that change without being synchronized, and for weights that a script loads mid-run.
+
+    The training thread calls `begin` once it has joined, `after_step` in each step, `after_adoption` whenever
+    Anabranch itself has written the weights, and `close` before it sends its last contributions.
+    """
+
+    membership: Membership
+    local: LocalModel
+    _unsynchronized: Watch | None = field(default=None, init=False)
+    _loaded: LoadedWeights | None = field(default=None, init=False)
+
+    def begin(self) -> None:
+        local = self.local
+        identity = self.membership.client.identity
+        is_worker = identity.role == "worker"
+        self._unsynchronized = Watch(local.selection, local.buffers, trains=is_worker)
+        if is_worker and not identity.task:  # Only a user's script loads weights.
+            parameters = [parameter for _, parameter in trainable(local.selection)]
+            self._loaded = LoadedWeights(parameters, local.optimizers)
+
+    def after_step(self) -> None:
+        if self._unsynchronized is not None:
+            self._unsynchronized.look()
+        if self._loaded is not None and self._loaded.stepped():
+            self._discard_loaded_weights()
+
+    def _discard_loaded_weights(self) -> None:
+        local = self.local
+        assert local.store is not None
+        log.warning(
+            "the model's weights were replaced between two steps, which is not a contribution: continuing from the "
+            "global model without the unsent work. Load initial weights before joining"
+        )
+        with local.store.distrusted():
+            local.companion.adopted(self.membership.incarnation().learner.recover())
+        self.after_adoption()
+
+    def after_adoption(self) -> None:
+        if self._loaded is not None:
+            self._loaded.adopted()
+
+    def close(self) -> bool:
+        """Stop watching for loaded weights. Return whether the script has replaced them since the last step."""
+        loaded = self._loaded
+        self._loaded = None
+        return loaded is not None and loaded.close()
