@@ -14,10 +14,11 @@ from typing import NamedTuple
 
 from anabranch.merge.average import MergeRules
 from anabranch.merge.codecs import encoded_bytes
-from anabranch.orchestrator.core.job import division, larger_parts, links
-from anabranch.orchestrator.core.job.equal_loss import CAUTIOUS, TYPICAL, speedup
+from anabranch.orchestrator.core import tuning
+from anabranch.orchestrator.core.job import division, larger_parts
+from anabranch.orchestrator.core.job.equal_loss import speedup
 from anabranch.orchestrator.core.job.progress import RANGES
-from anabranch.orchestrator.core.rounds import inner_steps, short_interval
+from anabranch.orchestrator.core.rounds import short_interval
 from anabranch.orchestrator.core.rounds.eligibility import MOST_HELD
 from anabranch.simulate.merge_time import merge_seconds, typical_fragment
 from anabranch.spec import RoundsSpec
@@ -58,8 +59,10 @@ def estimate(job: Job, mbit: float, drift: float, workers: int = 4) -> tuple[int
     fragment = typical_fragment(size, rounds.fragments, job.rank)
     merge_s = merge_seconds(fragment, MergeRules("lift", truncated=True), workers)
     needed_s = short_interval.cycle_s(rounds, link_s / rounds.fragments, merge_s)
-    factor = larger_parts.FACTOR if larger_parts.BEGIN.is_reached(workers, _h(step_s, needed_s), job.steps) else 1
-    if link_s >= links.SLOW_S and workers > 1:
+    factor = 1
+    if larger_parts.reaches(tuning.BEGIN_LARGER_PARTS, workers, _h(step_s, needed_s), job.steps):
+        factor = tuning.PART_GROWTH
+    if link_s >= tuning.SLOW_LINK_S and workers > 1:
         fleet = larger_parts.EqualFleet(workers, max(1.0, needed_s / step_s), job.steps)
         if fleet.drifts(factor := max(factor, fleet.factor())):
             return estimate(job, mbit, drift, workers // 2)
@@ -76,12 +79,12 @@ def estimate(job: Job, mbit: float, drift: float, workers: int = 4) -> tuple[int
 
 
 def _h(step_s: float, needed_s: float) -> int:
-    short = [steps for steps in short_interval.CHOICES if steps * step_s >= short_interval.LEAST_PERIOD_S]
-    return next(steps for steps in (*short, *inner_steps.CHOICES) if steps * step_s >= needed_s)
+    short = [steps for steps in tuning.SHORT_H_CHOICES if steps * step_s >= tuning.MIN_SYNC_PERIOD_S]
+    return next(steps for steps in (*short, *tuning.H_CHOICES) if steps * step_s >= needed_s)
 
 
 def _cell(job: Job, mbit: float) -> str:
-    (steps, low), (_, high) = (estimate(job, mbit, drift) for drift in (CAUTIOUS, TYPICAL))
+    (steps, low), (_, high) = (estimate(job, mbit, drift) for drift in (tuning.CAUTIOUS_DRIFT, tuning.TYPICAL_DRIFT))
     gains = " to ".join(dict.fromkeys(f"{gain:.1f}" for gain in (low, high)))
     return f"H = {steps:,}: " + (f"{gains}×" if high >= 1.05 else "**no gain**")
 

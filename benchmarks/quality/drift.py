@@ -9,7 +9,8 @@ from itertools import pairwise
 from statistics import fmean
 from typing import NamedTuple
 
-from anabranch.orchestrator.core.job.equal_loss import CAUTIOUS, useful_share
+from anabranch.orchestrator.core.job.equal_loss import useful_share
+from anabranch.orchestrator.core.tuning import CAUTIOUS_DRIFT
 from benchmarks.common.tables import markdown
 from benchmarks.quality.definition import Trial
 from benchmarks.quality.tables import Records
@@ -87,6 +88,6 @@ class Drift:
             role = "yes" if label in self.fitted else "no"
             lines.append([label, role, *cells, f"{fmean(map(abs, wrong)):.2f}", f"{fit(points):.2f}"])
         names = *self.fitted.values(), *self.tested.values()
-        cautious = errors([one for name in names for one in self.points(name, records)], CAUTIOUS)
-        note = f"The best fit is `drift` = {drift:g}. With {CAUTIOUS:g}, the prediction is too high for"
+        cautious = errors([one for name in names for one in self.points(name, records)], CAUTIOUS_DRIFT)
+        note = f"The best fit is `drift` = {drift:g}. With {CAUTIOUS_DRIFT:g}, the prediction is too high for"
         return f"{markdown(lines)}\n\n{note} {sum(error > 0 for error in cautious)} of the {len(cautious)} trials."

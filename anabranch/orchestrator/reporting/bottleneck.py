@@ -6,9 +6,9 @@ from collections import defaultdict, deque
 
 from anabranch._util.values import brief
 from anabranch.orchestrator.core.rounds.grace import SPARE
-from anabranch.orchestrator.core.rounds.inner_steps import CHOICES
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.status.findings import Finding
+from anabranch.orchestrator.core.tuning import H_CHOICES
 
 KEPT = 2  # samples per fragment; the fastest counts, which filters out stalls
 LEAST_S = 0.1  # Faster rounds are dominated by fixed costs, which the remedies do not lower.
@@ -35,7 +35,7 @@ class Bottleneck:
             return None
         if steps > rounds.inner_steps:
             effect = f"stretches a cycle to at least {steps:.0f} steps (H = {rounds.inner_steps})"
-        elif rounds.adaptive and CHOICES[0] < min(rounds.inner_steps, SPARE * steps) >= SHARE * rounds.inner_steps:
+        elif rounds.adaptive and H_CHOICES[0] < min(rounds.inner_steps, SPARE * steps) >= SHARE * rounds.inner_steps:
             effect = f"forces H up to {rounds.inner_steps}"
         else:
             return None

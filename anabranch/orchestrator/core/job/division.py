@@ -10,18 +10,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from statistics import fmean, median
 
+from anabranch.orchestrator.core import tuning
 from anabranch.queue.protocol.messages import Capacity
-
-TOLERATED = 1.3  # Rounding makes the fleet's batch up to this much larger, which needs no extra passes.
-LEAST_DISCOUNT = 0.05  # keeps a job finite, whatever its workers report
-SLOWEST = 1e-9  # items per second
-STICKY = 0.7  # grains by which the ideal part must differ before a part changes, since speeds are noisy
 
 
 def shares(workers: Mapping[int, Capacity]) -> dict[int, float]:
     """Return each worker's share of the fleet's speed. A worker without a measurement counts as average."""
     usual = fmean([worker.items_per_s for worker in workers.values() if worker.items_per_s] or [1.0])
-    speeds = {number: max(SLOWEST, worker.items_per_s or usual) for number, worker in workers.items()}
+    speeds = {number: max(tuning.MIN_ITEMS_PER_S, worker.items_per_s or usual) for number, worker in workers.items()}
     total = sum(speeds.values())
     return {number: speed / total for number, speed in speeds.items()}
 
@@ -33,7 +29,7 @@ def divide(batch: int, workers: Mapping[int, Capacity], before: Mapping[int, int
         worker = workers[number]
         ideal = share * batch
         part = before.get(number, 0)
-        if not part or part % worker.grain or abs(part - ideal) > STICKY * worker.grain:
+        if not part or part % worker.grain or abs(part - ideal) > tuning.PART_HYSTERESIS_GRAINS * worker.grain:
             part = round(ideal / worker.grain) * worker.grain
         parts[number] = min(worker.most, max(worker.least, part))
     return parts
@@ -60,7 +56,9 @@ def discount(oversize: float, noise: float | None = None) -> float:
 
     A longer step than √k would often be unstable, whatever the noise allows.
     """
-    if oversize <= TOLERATED:
+    if oversize <= tuning.TOLERATED_OVERSIZE:
         return 1.0
-    most: float = oversize**-0.5
-    return max(LEAST_DISCOUNT, round(most if noise is None else min(most, (1 + noise) / (oversize + noise)), 2))
+    worth: float = oversize**-0.5
+    if noise is not None:
+        worth = min(worth, (1 + noise) / (oversize + noise))
+    return max(tuning.MIN_DISCOUNT, round(worth, 2))

@@ -9,10 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-#: Values of `drift`: the best fit, and one under which hardly any trial did worse. The second protects the model.
-TYPICAL = 0.2
-CAUTIOUS = 1.4
-END_CYCLES = 2  # After the last step, the updates in transit and then the remaining ones cross the link.
+from anabranch.orchestrator.core import tuning
 
 
 def equal_workers(speeds: Sequence[float]) -> float:
@@ -37,4 +34,4 @@ def speedup(alone_s: float, speeds: Sequence[float], period_s: float, link_s: fl
     """
     training_s = alone_s / sum(speeds)
     share = useful_share(equal_workers(speeds), training_s / period_s, drift)
-    return alone_s * share / (training_s + END_CYCLES * link_s)
+    return alone_s * share / (training_s + tuning.FINAL_TRANSFERS * link_s)

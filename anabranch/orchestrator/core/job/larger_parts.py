@@ -13,31 +13,22 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from anabranch.orchestrator.core import tuning
 from anabranch.orchestrator.core.instructions import Instruction, Note
 from anabranch.orchestrator.core.job import division, equal_loss, links
 from anabranch.orchestrator.core.state import JobState, State
 from anabranch.queue.protocol.messages import Capacity
 
-FACTOR = 2
 
-
-class Threshold(NamedTuple):
-    workers: float  # Fewer would lose most of their speed-up.
-    inner_steps: float
-    drift: float  # H · (workers − 1)
-    waste: float  # the share of the steps that drift may cost. A long job has enough merges to recover.
-
-    def is_reached(self, workers: float, inner_steps: float, steps: int) -> bool:
-        waste = 1 - equal_loss.useful_share(workers, steps / inner_steps, equal_loss.CAUTIOUS)
-        measured = workers, inner_steps, inner_steps * (workers - 1), waste
-        return all(value >= least for value, least in zip(measured, self, strict=True))
-
-
-BEGIN = Threshold(workers=3.5, inner_steps=4, drift=25, waste=0.2)
-KEEP = Threshold(workers=3.1, inner_steps=2, drift=11, waste=0.12)  # Larger parts lower H, and speeds are noisy.
-TOO_FAR = BEGIN._replace(workers=1.5, drift=16)  # by the H that slow links need, which the run then rounds up
-SHORT = 4.0  # The parts then grow until H is at most this.
-ROOM = 1.5  # They shrink only if the links could be slower by this factor.
+def reaches(threshold: tuning.DriftThreshold, workers: float, inner_steps: float, steps: int) -> bool:
+    """Whether so many equal workers, with this H, reach the threshold in a job of so many steps."""
+    waste = 1 - equal_loss.useful_share(workers, steps / inner_steps, tuning.CAUTIOUS_DRIFT)
+    return (
+        workers >= threshold.workers
+        and inner_steps >= threshold.inner_steps
+        and inner_steps * (workers - 1) >= threshold.drift
+        and waste >= threshold.waste
+    )
 
 
 def review(state: State, job: JobState, fleet: Mapping[int, Capacity]) -> Iterator[Instruction]:
@@ -47,18 +38,19 @@ def review(state: State, job: JobState, fleet: Mapping[int, Capacity]) -> Iterat
     before = factor(job)
     if state.merges >= len(state.fragments):  # Until then, a run has an H that it has not chosen.
         job.larger_parts = are_needed(state, job, fleet)
-    least, most = (_link_factor(state, job, fleet, room) for room in (1.0, ROOM))
-    job.link_factor = max(least, min(job.link_factor, most))
-    now = factor(job)
-    if now > before:
+    needed = _link_factor(state, job, fleet, 1.0)
+    with_headroom = _link_factor(state, job, fleet, tuning.LINK_HEADROOM_TO_SHRINK)
+    job.link_factor = max(needed, min(job.link_factor, with_headroom))
+    after = factor(job)
+    if after > before:
         if job.larger_parts:
             merges = f"merge only every {state.inner_steps} steps"
         else:
             merges = "have links too slow to merge often"
         yield Note(
             f"{len(fleet)} workers {merges}, and would drift apart on such small parts of the batch. They now train "
-            f"larger parts, which protects the model but takes about {now**0.5:.1f} times the examples and the time. "
-            "To keep the small parts: anabranch set URL job.exact_epochs=true",
+            f"larger parts, which protects the model but takes about {after**0.5:.1f} times the examples and the "
+            "time. To keep the small parts: anabranch set URL job.exact_epochs=true",
             "job",
         )
 
@@ -66,15 +58,16 @@ def review(state: State, job: JobState, fleet: Mapping[int, Capacity]) -> Iterat
 def are_needed(state: State, job: JobState, fleet: Mapping[int, Capacity]) -> bool:
     if not fleet or state.spec.job.exact_epochs:
         return False
-    if sum(capacity.least for capacity in fleet.values()) >= FACTOR * job.recipe.batch:
+    if sum(capacity.least for capacity in fleet.values()) >= tuning.PART_GROWTH * job.recipe.batch:
         return False  # The parts are that large anyway.
     workers = equal_loss.equal_workers(list(division.shares(fleet).values()))
-    return (KEEP if job.larger_parts else BEGIN).is_reached(workers, state.inner_steps, job.recipe.steps)
+    threshold = tuning.KEEP_LARGER_PARTS if job.larger_parts else tuning.BEGIN_LARGER_PARTS
+    return reaches(threshold, workers, state.inner_steps, job.recipe.steps)
 
 
 def factor(job: JobState) -> int:
     """Return how many of the recipe's batches the workers' parts should add up to."""
-    return max(job.link_factor, FACTOR if job.larger_parts else 1)
+    return max(job.link_factor, tuning.PART_GROWTH if job.larger_parts else 1)
 
 
 class EqualFleet(NamedTuple):
@@ -84,47 +77,47 @@ class EqualFleet(NamedTuple):
     inner_steps: float
     steps: int  # of the job
 
-    def drifts(self, oversize: float, threshold: Threshold = TOO_FAR) -> bool:
-        return threshold.is_reached(self.workers, self.inner_steps / oversize, round(self.steps / oversize**0.5))
+    def drifts(self, oversize: float, threshold: tuning.DriftThreshold = tuning.SLOW_LINK_DRIFT) -> bool:
+        return reaches(threshold, self.workers, self.inner_steps / oversize, round(self.steps / oversize**0.5))
 
     def factor(self, oversize: float = 1.0) -> int:
         """`oversize` is that of the smallest possible parts."""
         if not self.drifts(oversize):
             return 1
-        chosen = FACTOR
-        too_long = TOO_FAR._replace(inner_steps=SHORT, drift=0)
-        while chosen < round(self.workers) and (chosen <= oversize or self.drifts(chosen, too_long)):
-            chosen *= FACTOR
+        chosen = tuning.PART_GROWTH
+        while chosen < round(self.workers) and (chosen <= oversize or self.drifts(chosen, tuning.SLOW_LINK_LONG_H)):
+            chosen *= tuning.PART_GROWTH
         return min(chosen, round(self.workers))
 
 
 def _on_slow_links(
-    state: State, job: JobState, fleet: Mapping[int, Capacity], room: float
+    state: State, job: JobState, fleet: Mapping[int, Capacity], slowdown: float
 ) -> tuple[EqualFleet, float] | None:
-    """Describe the fleet on links that are `room` times slower, and give the oversize of its smallest parts."""
+    """Describe the fleet on links that are `slowdown` times slower, and give the oversize of its smallest parts."""
     if state.revision < 10 or job.larger_parts is None or state.spec.job.exact_epochs or len(fleet) < 2:
         return None
-    if not state.spec.rounds.adaptive or room * links.update_s(state, fleet) < links.SLOW_S:
+    if not state.spec.rounds.adaptive or slowdown * links.update_s(state, fleet) < tuning.SLOW_LINK_S:
         return None
     batch = job.recipe.batch
     workers = equal_loss.equal_workers(list(division.shares(fleet).values()))
-    inner_steps = (
-        room * links.period_s(state, fleet) * sum(capacity.items_per_s for capacity in fleet.values()) / batch
-    )
+    items_per_s = sum(capacity.items_per_s for capacity in fleet.values())
+    inner_steps = slowdown * links.period_s(state, fleet) * items_per_s / batch
     oversize = division.oversize(batch, fleet, division.divide(batch, fleet, {}))
     return EqualFleet(workers, max(1.0, inner_steps), job.recipe.steps), max(1.0, oversize)
 
 
-def _link_factor(state: State, job: JobState, fleet: Mapping[int, Capacity], room: float) -> int:
-    found = _on_slow_links(state, job, fleet, room)
+def _link_factor(state: State, job: JobState, fleet: Mapping[int, Capacity], slowdown: float) -> int:
+    found = _on_slow_links(state, job, fleet, slowdown)
     if found is None:
         return 1
-    return found[0].factor(found[1])
+    equal_fleet, oversize = found
+    return equal_fleet.factor(oversize)
 
 
-def ends_worse(state: State, job: JobState, fleet: Mapping[int, Capacity], room: float) -> bool:
+def ends_worse(state: State, job: JobState, fleet: Mapping[int, Capacity], slowdown: float) -> bool:
     """Whether these workers would drift too far apart even on the parts that they would get."""
-    found = _on_slow_links(state, job, fleet, room)
+    found = _on_slow_links(state, job, fleet, slowdown)
     if found is None:
         return False
-    return found[0].drifts(max(found[1], found[0].factor(found[1])))
+    equal_fleet, oversize = found
+    return equal_fleet.drifts(max(oversize, equal_fleet.factor(oversize)))

@@ -7,8 +7,6 @@ from collections.abc import Iterable
 from anabranch.orchestrator.core.rounds import short_interval
 from anabranch.orchestrator.core.state import State
 
-SLOW_S = 3.0  # for an update of the whole model. A busy machine can cause shorter times without any network.
-
 
 def update_s(state: State, workers: Iterable[int]) -> float:
     """Return the time in which an update of the whole model crosses the slowest link of these workers."""

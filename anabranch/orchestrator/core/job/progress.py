@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
+from anabranch.orchestrator.core import tuning
 from anabranch.orchestrator.core.instructions import Instruction, LogHints, Note, Send
 from anabranch.orchestrator.core.job import division, larger_parts, links
-from anabranch.orchestrator.core.job.equal_loss import END_CYCLES
 from anabranch.orchestrator.core.state import DataQueue, JobState, Member, State
 from anabranch.queue.protocol.messages import (
     BEGUN_STEPS,
@@ -212,11 +212,11 @@ def speedup(state: State, job: JobState) -> float | None:
     """Estimate how many times sooner the live workers finish the job than the fastest of them would alone."""
     fleet = _training(state, job).values()
     alone = max((capacity.alone_per_s for capacity in fleet), default=0.0)
-    if alone <= division.SLOWEST:
+    if alone <= tuning.MIN_ITEMS_PER_S:
         return None
     together = job.discount * sum(capacity.items_per_s for capacity in fleet)
     items = length(state, job)
     if not items or not together:
         return together / alone
-    seconds = job.head_start_s + (items - job.head_start) / together + END_CYCLES * cycle_s(state)
+    seconds = job.head_start_s + (items - job.head_start) / together + tuning.FINAL_TRANSFERS * cycle_s(state)
     return items / alone / seconds

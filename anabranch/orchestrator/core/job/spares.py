@@ -11,18 +11,12 @@ from collections.abc import Callable, Iterator
 from functools import partial
 
 from anabranch._util.values import brief
+from anabranch.orchestrator.core import tuning
 from anabranch.orchestrator.core.instructions import Instruction, Note
 from anabranch.orchestrator.core.job import division, equal_loss, larger_parts, links, progress
-from anabranch.orchestrator.core.rounds import short_interval
 from anabranch.orchestrator.core.state import JobState, Member, State
 from anabranch.orchestrator.core.status.findings import several
 from anabranch.queue.protocol.messages import Capacity
-
-SHORTEST_JOB_S = 20.0
-MARGIN = 1.25  # by which another choice must be better, once there are spares
-RETIRE_S = 5.0
-RECALL_S = 20.0  # for which noisy measurements must favor a change
-MOST_TRIED = 16  # fleet sizes
 
 Fleet = dict[int, Capacity]
 
@@ -33,11 +27,11 @@ def review(state: State, job: JobState, hangs: Callable[[Member], bool], now: fl
     present = progress.workers(state)
     before = {number: part for number, part in job.spares.items() if number in present}
     job.spares = before
-    fleet = {
-        number: capacity
-        for number, capacity in present.items()
-        if min(capacity.items_per_s, capacity.alone_per_s) > division.SLOWEST and not hangs(state.members[number])
-    }
+    fleet: Fleet = {}
+    for number, capacity in present.items():
+        is_measured = min(capacity.items_per_s, capacity.alone_per_s) > tuning.MIN_ITEMS_PER_S
+        if is_measured and not hangs(state.members[number]):
+            fleet[number] = capacity
     is_allowed = _allows_spares(state, fleet)
     if is_allowed:
         spares = fleet.keys() - _choose(state, job, fleet).keys()
@@ -49,9 +43,9 @@ def review(state: State, job: JobState, hangs: Callable[[Member], bool], now: fl
     if has_failed or not is_allowed:
         wait_s = 0.0
     elif before.keys() - spares:
-        wait_s = RECALL_S
+        wait_s = tuning.RECALL_AFTER_S
     else:
-        wait_s = RETIRE_S
+        wait_s = tuning.RETIRE_AFTER_S
     if spares == before.keys() or now - state.spares_fit_at < wait_s:
         return
     state.spares_fit_at = now
@@ -61,12 +55,10 @@ def review(state: State, job: JobState, hangs: Callable[[Member], bool], now: fl
         yield Note(f"no longer kept as a spare: {_names(state, called)}", "spares")
     added = spares - before.keys()
     if added:
-        later = "so together they would probably reach a given loss later"
-        worse = "so together they would merge too rarely, and end with a worse model"
         if _choose_by_speed(state, job, fleet).keys() != fleet.keys():
-            why = later
+            why = "so together they would probably reach a given loss later"
         else:
-            why = worse
+            why = "so together they would merge too rarely, and end with a worse model"
         yield Note(
             f"the links are too slow for {len(fleet)} workers: an update of the model takes "
             f"{brief(links.update_s(state, fleet))} s, and the fastest machine needs only "
@@ -85,14 +77,14 @@ def _allows_spares(state: State, fleet: Fleet) -> bool:
 def _choose(state: State, job: JobState, fleet: Fleet) -> Fleet:
     """Return the workers that should train."""
     chosen = _choose_by_speed(state, job, fleet)
-    margin = MARGIN if job.spares else 1.0
-    if margin * _alone_s(job, fleet) < SHORTEST_JOB_S:
+    margin = tuning.SPARES_HYSTERESIS if job.spares else 1.0
+    if margin * _alone_s(job, fleet) < tuning.MIN_JOB_FOR_SPARES_S:
         return chosen
     training = {number: capacity for number, capacity in fleet.items() if number not in job.spares}
 
     def is_safe(some: Fleet) -> bool:
-        room = 1.0 if some.keys() <= training.keys() else margin  # Spares return only with some to spare.
-        return not larger_parts.ends_worse(state, job, some, room)
+        slowdown = 1.0 if some.keys() <= training.keys() else margin  # Spares return only with some headroom.
+        return not larger_parts.ends_worse(state, job, some, slowdown)
 
     if is_safe(chosen):
         return chosen
@@ -104,12 +96,12 @@ def _choose(state: State, job: JobState, fleet: Fleet) -> Fleet:
 
 
 def _choose_by_speed(state: State, job: JobState, fleet: Fleet) -> Fleet:
-    margin = MARGIN if job.spares else 1.0
+    margin = tuning.SPARES_HYSTERESIS if job.spares else 1.0
     alone_s = _alone_s(job, fleet)
-    usual_period_s = (
-        short_interval.USUAL * job.recipe.batch / sum(capacity.items_per_s for capacity in fleet.values())
-    )
-    if margin * links.update_s(state, fleet) < max(links.SLOW_S, usual_period_s) or margin * alone_s < SHORTEST_JOB_S:
+    items_per_s = sum(capacity.items_per_s for capacity in fleet.values())
+    usual_period_s = tuning.FAST_LINK_H * job.recipe.batch / items_per_s
+    has_fast_links = margin * links.update_s(state, fleet) < max(tuning.SLOW_LINK_S, usual_period_s)
+    if has_fast_links or margin * alone_s < tuning.MIN_JOB_FOR_SPARES_S:
         return fleet
     gain = partial(_speedup, state, job, alone_s)
     best = max(_smaller(state, fleet), key=gain)
@@ -125,7 +117,7 @@ def _choose_by_speed(state: State, job: JobState, fleet: Fleet) -> Fleet:
 def _smaller(state: State, fleet: Fleet) -> list[Fleet]:
     """List each worker alone, and groups of those with the fastest links."""
     by_link = sorted(fleet.items(), key=lambda item: state.members[item[0]].transfer_s)
-    groups = [dict(by_link[:count]) for count in range(2, len(fleet), 1 + len(fleet) // MOST_TRIED)]
+    groups = [dict(by_link[:count]) for count in range(2, len(fleet), 1 + len(fleet) // tuning.MAX_FLEET_SIZES_TRIED)]
     return [*(dict([pair]) for pair in by_link), *groups]
 
 
@@ -138,7 +130,7 @@ def _speedup(state: State, job: JobState, alone_s: float, fleet: Fleet) -> float
     ]
     period_s = max(links.period_s(state, fleet), batch / sum(speeds))
     relative = [speed * alone_s / _items(job) for speed in speeds]
-    return equal_loss.speedup(alone_s, relative, period_s, link_s, equal_loss.CAUTIOUS)
+    return equal_loss.speedup(alone_s, relative, period_s, link_s, tuning.CAUTIOUS_DRIFT)
 
 
 def _items(job: JobState) -> int:

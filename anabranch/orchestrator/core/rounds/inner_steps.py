@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 
 from anabranch._util.values import brief
+from anabranch.orchestrator.core import tuning
 from anabranch.orchestrator.core.instructions import NOT_ON_TERMINAL, Instruction, Send
 from anabranch.orchestrator.core.members import distance
 from anabranch.orchestrator.core.rounds import credit, eligibility
@@ -19,24 +20,11 @@ from anabranch.orchestrator.core.state import Member, State
 from anabranch.queue.protocol.messages import Setting
 from anabranch.spec import RoundsSpec
 
-CHOICES = tuple(steps for power in range(3, 13) for steps in (2**power, 3 * 2 ** (power - 1)))  # 8, 12, 16, 24, …
-CYCLES = 4  # sync periods between changes of H, so that the averages can settle
-SURE = 4  # consecutive checks that must favor a smaller H, because round durations vary
-RESERVE = 1.5  # headroom required to lower H, so that the next slow rounds do not raise it again
-CLEAR = 2  # the smallest factor by which a new run raises H: its first measurements are noisy
-LEAST_GAIN = 0.05  # minimum gain for a change, in doublings of total work
-
-#: Transfer time in sync periods, and the relative value of a pushed update with that staleness (benchmarks/quality).
-#: The tail is measured as zero, but must keep falling, or no H would look better than another.
-STALE_VALUES = ((0.0, 1.0), (0.15, 0.69), (0.5, 0.23), (1.5, 0.02), (4.0, 0.008), (16.0, 0.002))
-STALE_VALUES_4 = ((0.0, 1.0), (0.15, 0.84), (0.5, 0.44), (1.5, 0.14), (4.0, 0.07), (16.0, 0.02))  # up to revision 4
-COST = 0.3  # cost of doubling H, in doublings of total work
-
 
 def adapt(state: State, now: float) -> Iterator[Instruction]:
     """Change H if another value is clearly better."""
     rounds = state.pacing
-    settled = CYCLES * rounds.fragments
+    settled = tuning.H_SETTLING_PERIODS * rounds.fragments
     # A new run reconsiders after 2, 4, 8, … merges, and takes back an early choice at once.
     starting = state.revision > 1 and state.merges < settled
     if state.revision > 1:
@@ -54,18 +42,18 @@ def adapt(state: State, now: float) -> Iterator[Instruction]:
     # Use the configured fragment count, because readers of the definition reject an H that is too small for it.
     least = math.ceil(state.spec.rounds.fragments / rounds.in_flight)
     progress = {
-        steps: _useful_share(rounds.model_copy(update={"inner_steps": steps}), workers, state, now)
-        for steps in {rounds.inner_steps, *(steps for steps in CHOICES if steps >= least)}
+        steps: _expected_progress(rounds.model_copy(update={"inner_steps": steps}), workers, state, now)
+        for steps in {rounds.inner_steps, *(steps for steps in tuning.H_CHOICES if steps >= least)}
     }
     best = max(progress, key=lambda steps: (progress[steps], -steps))
-    better = progress[best] >= progress[rounds.inner_steps] + LEAST_GAIN
-    if starting and rounds.inner_steps < best < CLEAR * rounds.inner_steps:
+    better = progress[best] >= progress[rounds.inner_steps] + tuning.H_MIN_GAIN
+    if starting and rounds.inner_steps < best < tuning.H_MIN_EARLY_RAISE * rounds.inner_steps:
         return
     if better and best < rounds.inner_steps:
-        state.fewer_steps = state.fewer_steps + 1
+        state.fewer_steps += 1
     else:
         state.fewer_steps = 0
-    if not better or (0 < state.fewer_steps < SURE and not starting):
+    if not better or (0 < state.fewer_steps < tuning.H_CHECKS_TO_LOWER and not starting):
         return
     state.fewer_steps = 0
     reason = f"H = {best} instead of {rounds.inner_steps}: {_reason(best, state)}"
@@ -75,30 +63,30 @@ def adapt(state: State, now: float) -> Iterator[Instruction]:
 
 def _has_a_large_fragment(state: State) -> bool:
     sizes = [fragment.size for fragment in state.fragments]
-    return max(sizes, default=0) * len(sizes) > CLEAR * sum(sizes)
+    return max(sizes, default=0) * len(sizes) > tuning.LARGE_FRAGMENT_FACTOR * sum(sizes)
 
 
-def _useful_share(rounds: RoundsSpec, workers: list[Member], state: State, now: float) -> float:
+def _expected_progress(rounds: RoundsSpec, workers: list[Member], state: State, now: float) -> float:
     """Estimate training progress under these settings, in doublings of total work."""
     limit_s = distance.limit_s(state, now, rounds)
     period_s = state.averages.sync_period_s(rounds)
     most = credit.most_speed(state)
     speeds = {m.incarnation: min(credit.speed(m), most) for m in workers}
     called = [speeds[m.incarnation] for m in workers if limit_s is None or m.transfer_s <= limit_s]
-    far = [m for m in workers if limit_s and m.transfer_s > limit_s]
-    helping = [speeds[m.incarnation] * _stale_value(m.transfer_s / period_s, state) for m in far]
+    pushing = [m for m in workers if limit_s and m.transfer_s > limit_s]
+    pushed_work = [speeds[m.incarnation] * _stale_value(m.transfer_s / period_s, state) for m in pushing]
     if rounds.inner_steps < state.pacing.inner_steps:
-        room = RESERVE
+        headroom = tuning.H_HEADROOM_TO_LOWER
     else:
-        room = 1.0
-    if rounds.quorum == "all" or state.averages.keeps_up(rounds, room):
+        headroom = 1.0
+    if rounds.quorum == "all" or state.averages.keeps_up(rounds, headroom):
         answers = len(called)
     else:
         answers = rounds.quorum
-    work = sum(sorted(called, reverse=True)[:answers]) + sum(helping)
+    work = sum(sorted(called, reverse=True)[:answers]) + sum(pushed_work)
     steps = max(rounds.inner_steps, state.averages.least_steps(rounds))  # Round duration bounds the effective H.
     if work > 0:
-        return math.log2(work) - COST * math.log2(steps)
+        return math.log2(work) - tuning.H_DOUBLING_COST * math.log2(steps)
     return -math.inf
 
 
@@ -111,7 +99,7 @@ def update_value(member: Member, state: State) -> float:
 
 
 def _stale_value(periods: float, state: State) -> float:
-    values = STALE_VALUES if state.revision >= 5 else STALE_VALUES_4
+    values = tuning.STALE_UPDATE_VALUES if state.revision >= 5 else tuning.STALE_UPDATE_VALUES_BEFORE_5
     for (low, more), (high, less) in pairwise(values):
         if periods < high:
             return more + (less - more) * (periods - low) / (high - low)

@@ -12,21 +12,13 @@ from collections.abc import Iterator
 from statistics import fmean
 
 from anabranch._util.values import brief
+from anabranch.orchestrator.core import tuning
 from anabranch.orchestrator.core.instructions import NOT_ON_TERMINAL, Instruction, Note
 from anabranch.orchestrator.core.job import equal_loss
 from anabranch.orchestrator.core.rounds import eligibility
 from anabranch.orchestrator.core.rounds.grace import SPARE
 from anabranch.orchestrator.core.state import FragmentState, JobState, Member, State
 from anabranch.spec import RoundsSpec
-
-CHOICES = (1, 2, 3, 4)
-USUAL = 8  # Above this H, `inner_steps.py` has found the rounds too slow.
-LEAST_PERIOD_S = 0.8  # A worker's I/O thread also takes time from training, which no heartbeat shows.
-FREE = 0.01
-BUDGET = 0.04  # bounds of the workers' share of time for snapshots and adoption
-TOLERANCE = 1.2  # H rises once it is too small by this factor, and returns only with as much headroom.
-CALM_CYCLES = 5, 64  # bounds of the sync periods before such a return, which grow with the job's age
-LONG_STEP = 1.5  # multiple of its usual step time for which a worker's answer is awaited
 
 
 def adapt(state: State, now: float) -> Iterator[Instruction]:
@@ -58,7 +50,7 @@ def adapt(state: State, now: float) -> Iterator[Instruction]:
 
 def _obstacle(state: State, job: JobState) -> str:
     rounds = state.spec.rounds
-    if not rounds.adaptive or rounds.inner_steps > USUAL or state.spec.workers.adoption != "rebase":
+    if not rounds.adaptive or rounds.inner_steps > tuning.FAST_LINK_H or state.spec.workers.adoption != "rebase":
         return "rounds.inner_steps applies"  # Only `rebase` keeps the steps that are made during a round.
     training = [m for number, m in state.members.items() if job.batches.get(number)]
     if len(training) < 2:
@@ -75,23 +67,24 @@ def _choose(state: State, job: JobState, workers: list[Member]) -> tuple[int, st
     rounds_s = cycle_s(state.pacing, link_s, state.averages.sync_s or 0.0)
     affordable_s = _affordable_s(state, job, len(workers), cost_s, step_s)
     period_s, why = max(
-        (LEAST_PERIOD_S, f"a step takes {brief(step_s)} s"),
+        (tuning.MIN_SYNC_PERIOD_S, f"a step takes {brief(step_s)} s"),
         (slowest_s / 2, f"the slowest step takes {brief(slowest_s)} s"),
         (rounds_s, f"the links and the host need {brief(rounds_s)} s to synchronize the model"),
         # The cost depends on H, so it is measured again after each doubling.
         (min(affordable_s, 2 * state.inner_steps * step_s), f"a synchronization costs a worker {brief(cost_s)} s"),
     )
-    least, most = (cycles * len(state.fragments) for cycles in CALM_CYCLES)
-    is_calm = state.merges - job.raised_at >= min(max(job.raised_at, least), most)
-    for steps in CHOICES:
-        returns = steps < state.inner_steps and job.raised_at > 0
-        if returns:
-            room = TOLERANCE
+    min_merges = tuning.MIN_PERIODS_AFTER_RAISE * len(state.fragments)
+    max_merges = tuning.MAX_PERIODS_AFTER_RAISE * len(state.fragments)
+    is_calm = state.merges - job.raised_at >= min(max(job.raised_at, min_merges), max_merges)
+    for steps in tuning.SHORT_H_CHOICES:
+        falls_again = steps < state.inner_steps and job.raised_at > 0
+        if falls_again:
+            headroom = tuning.SHORT_H_HYSTERESIS
         elif steps == job.inner_steps:
-            room = 1 / TOLERANCE
+            headroom = 1 / tuning.SHORT_H_HYSTERESIS
         else:
-            room = 1.0
-        fits = steps * step_s >= room * period_s and (is_calm or not returns)
+            headroom = 1.0
+        fits = steps * step_s >= headroom * period_s and (is_calm or not falls_again)
         if fits and steps >= state.spec.job.min_inner_steps:
             return steps, why
     return 0, why
@@ -100,9 +93,9 @@ def _choose(state: State, job: JobState, workers: list[Member]) -> tuple[int, st
 def _affordable_s(state: State, job: JobState, workers: int, cost_s: float, step_s: float) -> float:
     """Return the sync period below which merging more often costs more time than the smaller drift wins back."""
     if state.revision < 11:
-        return cost_s / BUDGET
-    best_s = step_s * equal_loss.best_interval(workers, job.recipe.steps, cost_s / step_s, equal_loss.TYPICAL)
-    return min(max(best_s, cost_s / BUDGET), cost_s / FREE)
+        return cost_s / tuning.MAX_SYNC_SHARE
+    best_s = step_s * equal_loss.best_interval(workers, job.recipe.steps, cost_s / step_s, tuning.TYPICAL_DRIFT)
+    return min(max(best_s, cost_s / tuning.MAX_SYNC_SHARE), cost_s / tuning.FREE_SYNC_SHARE)
 
 
 def cycle_s(rounds: RoundsSpec, link_s: float, merge_s: float) -> float:
@@ -135,5 +128,7 @@ def grace_s(state: State, missing: list[Member]) -> float:
     rounds = state.pacing
     if not state.has_short_interval or rounds.grace_cap_s is not None or not rounds.grace_factor:
         return 0.0
-    needed_s = max((LONG_STEP * m.step_s + rounds.in_flight * m.transfer_s for m in missing), default=0.0)
+    needed_s = max(
+        (tuning.AWAITED_STEP_FACTOR * m.step_s + rounds.in_flight * m.transfer_s for m in missing), default=0.0
+    )
     return min(needed_s, state.averages.sync_period_s(rounds) / 2)

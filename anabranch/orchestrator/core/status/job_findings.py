@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
+from anabranch.orchestrator.core import tuning
 from anabranch.orchestrator.core.job import larger_parts, progress
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.status.findings import Finding
-
-HARMFUL = larger_parts.BEGIN._replace(workers=1.5, drift=32)  # H takes a while to fall after the parts have grown.
 
 
 def rare_merges(state: State, now: float) -> Finding | None:
@@ -19,7 +18,7 @@ def rare_merges(state: State, now: float) -> Finding | None:
         return None
     parts = [job.batches[number] for number in fleet]
     usual = sum(part**2 for part in parts) / sum(parts)  # A small part has little weight in a merge.
-    if not HARMFUL.is_reached(job.recipe.batch / usual, state.inner_steps, job.recipe.steps):
+    if not larger_parts.reaches(tuning.HARMFUL_DRIFT, job.recipe.batch / usual, state.inner_steps, job.recipe.steps):
         return None
     if state.spec.rounds.adaptive:
         rounds = ""

@@ -15,7 +15,7 @@ from functools import lru_cache
 
 FEWEST = 3
 MOST = 5  # shapes, with the script's own. Torch compiles a function for eight, evaluations included.
-ABOVE = 1.3  # A step may exceed its part by the factor that the run tolerates (`core/job/division.py`).
+ABOVE = 1.3  # A step may exceed its part by the factor that the run tolerates (`core/tuning.py`).
 KEPT = (0.55, 1.45)  # A shape stays while it is within these factors of the part, since speeds are noisy.
 PATIENCE = 6  # steps for which the part must ask for a further shape. Parts move while workers join.
 

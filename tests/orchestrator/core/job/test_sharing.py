@@ -6,7 +6,7 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from anabranch.orchestrator.core import stored_state
+from anabranch.orchestrator.core import stored_state, tuning
 from anabranch.orchestrator.core.job import division, progress
 from anabranch.orchestrator.core.state import Member
 from anabranch.orchestrator.core.status.view import view
@@ -200,7 +200,7 @@ def test_extreme_reports_leave_the_job_finite():
     state.members[2].capacity = Capacity(least=1, most=1, grain=1, items_per_s=5e-324)
     *_, told = progress.announce(state, state.job)
     assert max(told.message.gains) < 1e30
-    assert view(state, 2)["job"]["discount"] == division.LEAST_DISCOUNT
+    assert view(state, 2)["job"]["discount"] == tuning.MIN_DISCOUNT
     with pytest.raises(ValueError, match="a start within the job"):
         JobRecipe(steps=1, batch=1, start=2**53)
 

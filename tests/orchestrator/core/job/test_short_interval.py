@@ -74,7 +74,7 @@ def test_waiting_for_the_end_of_a_long_step_is_not_a_missing_quorum():
 @pytest.mark.slow
 @pytest.mark.parametrize(("drift", "change"), [(1.4, "3 instead of 2"), (0.2, "8 instead of 4")])
 def test_h_rises_while_synchronizing_costs_more_than_it_buys(monkeypatch, drift, change):
-    monkeypatch.setattr("anabranch.orchestrator.core.job.equal_loss.TYPICAL", drift)
+    monkeypatch.setattr("anabranch.orchestrator.core.tuning.TYPICAL_DRIFT", drift)
     fleet = started()
     honest = fleet.world._vitals
 

@@ -5,7 +5,7 @@ import pytest
 from anabranch.errors import SpecError
 from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core.rounds import grace, inner_steps
-from anabranch.orchestrator.core.rounds.inner_steps import CYCLES, SURE
+from anabranch.orchestrator.core.tuning import H_CHECKS_TO_LOWER, H_SETTLING_PERIODS
 from anabranch.queue.protocol.messages import Call, Command, Setting
 from anabranch.spec import parse_spec
 from tests.support.core.bench import Bench, cycle, make_spec, one, only, told
@@ -21,7 +21,7 @@ def fleet(*transfers_s, **rounds):
 
 def chosen(bench, changes=12):
     """H after there was time for so many changes."""
-    for _ in range(changes * (CYCLES + 1)):
+    for _ in range(changes * (H_SETTLING_PERIODS + 1)):
         cycle(bench)
     return bench.state.spec.rounds.inner_steps
 
@@ -45,7 +45,7 @@ def test_rounds_that_take_a_little_more_now_and_then_make_no_swing(monkeypatch):
     """At H = 12 they are as quick as H = 8 would just need."""
     monkeypatch.setattr(grace, "FACTOR", 0.0)  # averages are what is said here
     bench = fleet(0.01, 0.01, 0.01)
-    for _ in range(12 * CYCLES):
+    for _ in range(12 * H_SETTLING_PERIODS):
         takes_s = 0.9 if bench.state.spec.rounds.inner_steps == 8 else 0.72
         bench.state.averages.quorum_s, bench.state.averages.sync_s = takes_s, 0.0
         cycle(bench)
@@ -55,16 +55,16 @@ def test_rounds_that_take_a_little_more_now_and_then_make_no_swing(monkeypatch):
 def test_fewer_steps_have_to_look_better_for_a_while_each_time(monkeypatch):
     monkeypatch.setattr(grace, "FACTOR", 0.0)  # averages are what is said here
     bench, changes = fleet(0.01, 0.01, 0.01, inner_steps=16), {}
-    while bench.state.merges < CYCLES * len(bench.state.fragments):
+    while bench.state.merges < H_SETTLING_PERIODS * len(bench.state.fragments):
         cycle(bench)
     began = bench.state.adapted_at = bench.state.merges
     bench.command("set", "rounds.inner_steps", "auto")
-    for _ in range(10 * CYCLES):
+    for _ in range(10 * H_SETTLING_PERIODS):
         takes_s = 0.6 if bench.state.spec.rounds.inner_steps == 16 else 0.1
         bench.state.averages.quorum_s, bench.state.averages.sync_s = takes_s, 0.0
         cycle(bench)
         changes.setdefault(bench.state.spec.rounds.inner_steps, bench.state.merges - began)
-    versions = SURE * CYCLES * len(bench.state.fragments)
+    versions = H_CHECKS_TO_LOWER * H_SETTLING_PERIODS * len(bench.state.fragments)
     assert list(changes) == [16, 12, 8]
     assert (changes[12], changes[8]) == (versions, 2 * versions)
 
