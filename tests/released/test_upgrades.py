@@ -1,12 +1,10 @@
 """A live run is upgraded from each earlier release, whose real code comes from the git history."""
 
 import asyncio
-import io
 import os
 import signal
 import subprocess
 import sys
-import tarfile
 from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
@@ -20,6 +18,7 @@ from anabranch.queue.protocol.records import read_run
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
 from tests.support.faults.lives import at_work, check_versions, stored_run
 from tests.support.harness import bench, shipped_spec
+from tests.support.releases import extract_release
 from tests.support.wait import wait_until
 
 ROOT = Path(__file__).parents[2]
@@ -66,13 +65,7 @@ def release(request):
 @pytest.fixture(scope="module")
 def old(release, tmp_path_factory):
     """A folder with that release's package."""
-    archive = subprocess.run(["git", "archive", release.commit, "anabranch"], cwd=ROOT, capture_output=True)
-    if archive.returncode:
-        pytest.skip(f"this copy has no git history with commit {release.commit}")
-    folder = tmp_path_factory.mktemp(release.commit)
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(folder, filter="data")
-    return folder
+    return extract_release(release.commit, tmp_path_factory.mktemp(release.commit))
 
 
 class Command(subprocess.Popen):
