@@ -123,12 +123,14 @@ class EarlierJobs:
             self._used_at[number] = now
 
     def mark_those_with_members(self, now: float) -> None:
+        """Keep serving the jobs that have a live member."""
         for number, job in self.served.items():
             core = job.synchronizer.core
             if core is not None and any(member.live for member in core.state.members.values()):
                 self._used_at[number] = now
 
     async def end_unused(self) -> None:
+        """Stop serving the jobs that nobody has needed for `KEEP_SERVED_S`."""
         now = time.monotonic()
         unused = [number for number, used_at in self._used_at.items() if now - used_at > KEEP_SERVED_S]
         for number in unused:

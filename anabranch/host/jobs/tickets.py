@@ -25,10 +25,13 @@ class Tickets:
         self.all: list[Ticket] = []
 
     def has_job(self, number: int) -> bool:
+        """Whether any script is in this job, or on its way there."""
         return any(ticket.job == number for ticket in self.all)
 
     def remove_member(self, name: str) -> None:
+        """Forget a worker's earlier admission, because it asks again."""
         self.all = [ticket for ticket in self.all if ticket.member != name]
 
     def remove_job(self, number: int) -> None:
+        """Forget the admissions to a job that has given way to the next."""
         self.all = [ticket for ticket in self.all if ticket.job != number]

@@ -65,6 +65,7 @@ def add_note(own_folder: str, message: str) -> None:
 
 
 def read_notes(own_folder: str) -> list[str]:
+    """Return the messages that `add_note` has recorded since the last start."""
     with suppress(OSError, ValueError):
         return [json.loads(line) for line in Path(own_folder, _NOTES).read_bytes().splitlines()]
     return []

@@ -18,6 +18,7 @@ def add_this_process(started: Path) -> None:
 
 
 def is_this_process_listed() -> bool:
+    """Whether this very process, and not its parent, has called `add_this_process`."""
     return os.getpid() in _listed
 
 

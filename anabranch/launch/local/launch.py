@@ -28,7 +28,7 @@ from anabranch.launch.local.supervision import supervise
 from anabranch.queue.client.connection import CONNECT_S, connect, plainly
 from anabranch.queue.client.preflight import check_server
 from anabranch.queue.client.retries import STALL
-from anabranch.queue.client.server_errors import NO_ANSWER, out_of_reach, words
+from anabranch.queue.client.server_errors import is_unanswered, out_of_reach
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.client.visits import read_notice
 from anabranch.queue.protocol.host import Notice
@@ -83,7 +83,7 @@ async def _describe_silence(redis: Redis, url: RunUrl) -> str:
     except CommandRefused:
         pass
     except STALL as error:
-        if words(error) == NO_ANSWER:
+        if is_unanswered(error):
             return f"{url.redacted}: {out_of_reach(error)}"
     return ""
 

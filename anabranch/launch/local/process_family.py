@@ -36,6 +36,7 @@ class ProcessInfo:
         return self.name in _SHELLS
 
     def catches(self, number: int) -> bool:
+        """Whether the process has a handler for this signal."""
         return bool(self.caught >> (number - 1) & 1)
 
 
@@ -49,6 +50,7 @@ class Family(dict[int, ProcessInfo]):
             yield process
 
     def is_orphan(self, process: ProcessInfo) -> bool:
+        """Whether the process's parent has ended, or does not belong to the program."""
         return process.parent not in self
 
 

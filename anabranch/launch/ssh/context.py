@@ -62,4 +62,5 @@ class LaunchContext:
         return "|".join([*patterns, _PASSWORD_IN_URL])
 
     def hide_secrets(self, text: str) -> str:
+        """Return the text with each secret replaced by asterisks."""
         return re.sub(self.secrets(), "***", text)

@@ -126,9 +126,11 @@ class LaunchFolder:
         return plan.state != "finished" and (plan.is_detached or plan.state == "collecting" or self.has_launcher())
 
     def plan(self) -> LaunchPlan:
+        """Read the stored plan. Raises `UsageError` if it is damaged, or of a later release."""
         return self._read("launch.json", LaunchPlan)
 
     def project(self) -> Project:
+        """Read the list of the project's files."""
         return self._read("project.json", Project)
 
     def _read(self, name: str, kind: type[M]) -> M:

@@ -57,6 +57,7 @@ class HostBackup:
         return self._read(_MACHINE)
 
     def last_seen_step(self) -> int:
+        """Return the step that `track_progress` has last recorded, or 0."""
         return int(self._read(_REACHED) or 0)
 
     async def restore(self) -> bool:
@@ -64,6 +65,7 @@ class HostBackup:
         return await asyncio.to_thread(self._copy.restore, self.folder / "run")
 
     def record_move(self, reason: str) -> None:
+        """Record that the host stays on the launching machine for the rest of the launch."""
         RunDirectory(self.folder).write(_MOVED, reason)
 
     def has_moved(self) -> bool:

@@ -41,7 +41,7 @@ ANSWER_S = 10.0
 class _Life(Enum):
     """What the launcher knows about the host's process. NEW ──▶ MAY_BE_RUNNING ◀──▶ EXITED."""
 
-    NEW = auto()  # The run directory has never had a host.
+    NEW = auto()  # It has not been started, and no job has trained.
     MAY_BE_RUNNING = auto()  # It was started, perhaps by another launcher, and its end is not known.
     EXITED = auto()
 
@@ -62,9 +62,7 @@ class HostProcess:
 
         # These are valid while it `is_up`.
         self.own_url: RunUrl | None = None  # as the host has written it
-        self.local_url: RunUrl | None = (
-            None  # for the launching machine; None if the host's machine forwards no ports
-        )
+        self.local_url: RunUrl | None = None  # for the launching machine, if the ports can be forwarded
         self.page_port = 0  # on the launching machine
 
         self._launch = launch

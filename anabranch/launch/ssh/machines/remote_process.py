@@ -63,6 +63,7 @@ class FailureCounter:
         self._began = time.monotonic()
 
     def add_failure(self) -> None:
+        """Count the failure of the attempt that `begin_attempt` has begun."""
         if time.monotonic() - self._began > HEALTHY_S:
             self.count = 0
         self.count += 1

@@ -78,6 +78,7 @@ class Project(BaseModel):
         return hashlib.sha256(ascii(stamps).encode()).hexdigest()
 
     def size(self, names: Collection[str]) -> int:
+        """Return the total bytes of the named files."""
         return sum(self.files[name][0] for name in names)
 
     def summary(self) -> list[str]:

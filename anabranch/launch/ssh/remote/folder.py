@@ -206,8 +206,8 @@ def _exists(root: Path, path: str) -> bool:
 
 def _is_writable(root: Path, path: str) -> bool:
     target = Path(os.path.normpath(root / os.path.expanduser(path)))
-    nearest = next(folder for folder in (target, *target.parents) if os.path.exists(folder))
-    return os.access(nearest, os.W_OK)
+    existing = [candidate for candidate in (target, *target.parents) if os.path.exists(candidate)]
+    return os.access(existing[0], os.W_OK)
 
 
 def receive(place: str, project: dict[str, Any], environment: dict[str, Any]) -> None:

@@ -35,10 +35,12 @@ def ssh_reason(errors: str) -> str:
 
 
 def is_control_socket_gone(errors: str) -> bool:
+    """Whether `ssh -O` has found no connection to control."""
     return "ontrol socket" in errors  # Its first letter may be a capital.
 
 
 def is_disk_full(errors: str) -> bool:
+    """Whether a command has failed because the disk or its quota is full."""
     return "No space left on device" in errors or "quota exceeded" in errors
 
 

@@ -92,8 +92,8 @@ class Uv:
         return process.returncode == 0
 
     def _main_index(self) -> str:
-        line = next(line for line in reversed(self.index_options) if line.startswith(_MAIN_INDEX))
-        return os.path.expandvars(re.sub(r"^(-i|--index-url)[ =]*", "", line).strip("\"'"))
+        lines = [line for line in self.index_options if line.startswith(_MAIN_INDEX)]
+        return os.path.expandvars(re.sub(r"^(-i|--index-url)[ =]*", "", lines[-1]).strip("\"'"))
 
     def file(self, lines: Sequence[str]) -> str:
         """Write a requirements file, and return its name."""
