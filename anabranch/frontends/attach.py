@@ -22,6 +22,7 @@ from anabranch.workers.common.patching import replace, wrap_class
 
 
 def attach(module: ModuleType) -> None:
+    """The start-up hook calls this with the module that defines a library's `Trainer`, once it is imported."""
     if launched() is None:
         return
     _shorten_tracebacks()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import logging
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass
@@ -16,16 +15,14 @@ from anabranch.errors import UsageError
 from anabranch.frontends.huggingface import shared_training
 from anabranch.frontends.huggingface.group_rates import rate_factors
 from anabranch.frontends.huggingface.problem_type import predicted_problem_type
+from anabranch.frontends.huggingface.step_counter import StepCounter
 from anabranch.frontends.trainers.membership import Membership
 from anabranch.frontends.trainers.supported import refuse_deepspeed
 from anabranch.frontends.trainers.token_count import Count, is_countable_on_host, predictions
 from anabranch.workers import data_order
-from anabranch.workers.common.arguments import whole
 from anabranch.workers.common.notes import show
 from anabranch.workers.common.patching import wrap
 from anabranch.workers.session.participation import Participation
-
-log = logging.getLogger("anabranch.worker")
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
@@ -78,7 +75,7 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
                 raise UsageError("learning_rate= conflicts with share_job=True, where the script's scheduler applies")
             shared_training.install()
         self._factors: list[float] = []  # of the learning rate, by parameter group
-        self._counter: _Counter | None = None
+        self._counter: StepCounter | None = None
         self._logged_loss: float | None = None
         self._reseed_again = False
 
@@ -106,7 +103,7 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
             session = self._join(model, kwargs.get("optimizer"), processors, script)
         self._factors = []
         count = self.tokens or predictions(model, may_fail=not self.share_job)
-        self._counter = _Counter(model, count, keeps_graphs=self.share_job)
+        self._counter = StepCounter(model, count, keeps_graphs=self.share_job)
         if trainer is not None:
             wrap(self._heeding, trainer, "training_step", self._counter.training_step)
             if not self.share_job:
@@ -177,10 +174,11 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         logs: Mapping[str, Any] | None = None,
         **kwargs: Any,
     ) -> None:
-        if logs and isinstance(loss := logs.get("loss"), float):
-            self._logged_loss = loss
-        evaluated = {name: value for name, value in (logs or {}).items() if name.startswith("eval_")}
-        self._report_metrics({k: v for k, v in evaluated.items() if not k.endswith(("time", "_per_second"))})
+        logs = logs or {}
+        if isinstance(logs.get("loss"), float):
+            self._logged_loss = logs["loss"]
+        evaluated = [name for name in logs if name.startswith("eval_") and not name.endswith(("time", "_per_second"))]
+        self._report_metrics({name: logs[name] for name in evaluated})
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -227,102 +225,3 @@ def _check(args: TrainingArguments) -> None:
             f"`torchrun --nproc-per-node {args.n_gpu}` or `anabranch launch --per-gpu`, or let it see one device "
             "(CUDA_VISIBLE_DEVICES=0)"
         )
-
-
-class _Counter:
-    """Counts tokens and sums the loss over the micro-batches of a step, in a hook on the model's forward pass."""
-
-    def __init__(
-        self, model: torch.nn.Module, count: Callable[[Mapping[str, Any]], Count], *, keeps_graphs: bool = False
-    ) -> None:
-        """With `keeps_graphs`, the hook does nothing in compiled code. Otherwise it interrupts that code."""
-        self._count = count
-        self._keeps_graphs = keeps_graphs
-        self._tokens: Count = 0
-        self._loss: torch.Tensor | None = None
-        self._step_loss: torch.Tensor | None = None  # the Trainer's own, in case the hook sees none
-        self._called = False
-        self._warned = False
-        self._is_counted = False
-        hook = self._after_forward if keeps_graphs else torch.compiler.disable(self._after_forward)  # type: ignore[no-untyped-call]
-        self._handle = model.register_forward_hook(hook, with_kwargs=True)
-
-    def count_ahead(self, batches: list[Any]) -> None:
-        self._tokens = sum(int(self._count(batch)) for batch in batches)
-        self._is_counted = True
-        self._step_loss = None
-
-    def _after_forward(self, module: torch.nn.Module, args: Any, kwargs: Mapping[str, Any], output: Any) -> None:
-        # In compiled code, counters would break the graph or compile it again. `training_step` counts instead.
-        if torch.compiler.is_compiling() or self._is_counted or not (module.training and torch.is_grad_enabled()):
-            return
-        kwargs = _by_name(module, args, kwargs)
-        tokens = self._add(kwargs)
-        self._called = True
-        loss = output.get("loss") if isinstance(output, Mapping) else None
-        if isinstance(loss, torch.Tensor) and loss.numel() == 1:
-            # With `num_items_in_batch` the model divided by the tokens of the whole step, else by its own.
-            share = kwargs.get("num_items_in_batch")
-            total = loss.detach().float() * (tokens if share is None else share)
-            self._loss = total if self._loss is None else self._loss + total
-
-    def training_step(self, step: Callable[..., Any], model: Any, inputs: Any, *more: Any, **named: Any) -> Any:
-        """Run the Trainer's `training_step`, and count its batch if the loss bypassed the model's forward pass."""
-        batch = dict(inputs) if isinstance(inputs, Mapping) else {}  # A loss may remove the labels from it.
-        self._called = False
-        loss = step(model, inputs, *more, **named)
-        if self._keeps_graphs and isinstance(loss, torch.Tensor) and loss.numel() == 1:
-            if self._step_loss is None:
-                self._step_loss = loss.detach()
-            else:
-                self._step_loss = self._step_loss + loss.detach()
-        if not self._called and not self._is_counted:
-            try:
-                self._add(batch)
-            except UsageError as error:
-                if not self._warned:
-                    log.warning("each step counts as one token: %s", error)
-                self._warned = True
-        return loss
-
-    def _add(self, inputs: Mapping[str, Any]) -> Count:
-        tokens = self._count(inputs)
-        if not isinstance(tokens, torch.Tensor):  # a tensor is read at the end of the step
-            tokens = whole("tokens", tokens, 0)
-        self._tokens = self._tokens + tokens
-        return tokens
-
-    def take(self, factor: float = 1.0) -> tuple[int, torch.Tensor | None]:
-        """Tokens since the last call, and their mean loss (nats per token; None if the model returned none)."""
-        tokens = whole("tokens", self._tokens, 0)
-        total = self._loss
-        if self._step_loss is None or factor == 1:
-            summed = self._step_loss
-        else:
-            summed = factor * self._step_loss
-        loss = summed if total is None or not tokens else total / tokens
-        self._tokens = 0
-        self._loss = None
-        self._step_loss = None
-        self._is_counted = False
-        return tokens, loss
-
-    def remove(self) -> None:
-        self._handle.remove()
-
-
-def _by_name(module: torch.nn.Module, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Name a forward call's arguments, including positional ones and the entries of a batch mapping."""
-    if not args:
-        return kwargs
-    bound = inspect.signature(module.forward).bind_partial(*args, **kwargs).arguments
-    named: dict[str, Any] = {}
-    for name, value in bound.items():
-        if isinstance(value, tuple):  # *args
-            named |= {f"{name}{place}": entry for place, entry in enumerate(value)}
-        else:
-            named[name] = value
-    for value in list(named.values()):
-        if isinstance(value, Mapping):
-            named = {**value, **named}
-    return named

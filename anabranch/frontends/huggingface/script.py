@@ -31,6 +31,7 @@ def script_of(trainer: Any, own_data: bool) -> Script:
     usual = {field.name for field in fields(TrainingArguments)}
     shown = {name: text for name, text in options.items() if name not in usual and text != "None" and text[:1] != "#"}
     warmup = {"warmup": f"{max(args.warmup_steps or 0, getattr(args, 'warmup_ratio', None) or 0):g}"}
+    seed = args.seed if args.data_seed is None else args.data_seed
     return Script(
         loader,
         trainer.state.max_steps,
@@ -39,10 +40,9 @@ def script_of(trainer: Any, own_data: bool) -> Script:
         whole_steps=shares_generations(args),
         groups=groups_of(trainer, loader),
         own_data=with_launch_options(own_data=own_data)["own_data"],
-        seed=(args.seed if args.data_seed is None else args.data_seed) % 2**31,
+        seed=seed % 2**31,
         start=trainer.state.global_step,
-        settings={name: str(getattr(value := getattr(args, name, None), "value", value)) for name in _COMPARED}
-        | {"weight decay": f"{args.weight_decay:g}"},
+        settings=_settings(args),
         strict=True,
         seeds_its_model=has_own_seed(trainer),
         devices=max(1, args.n_gpu),
@@ -55,6 +55,15 @@ def script_of(trainer: Any, own_data: bool) -> Script:
         # Trainers that prepare their inputs themselves generate them, which takes long and may involve a server.
         loss=partial(_loss, trainer) if type(trainer)._prepare_inputs is Trainer._prepare_inputs else None,
     )
+
+
+def _settings(args: Any) -> dict[str, str]:
+    settings = {}
+    for name in _COMPARED:
+        value = getattr(args, name, None)
+        settings[name] = str(getattr(value, "value", value))  # Some of them are enums.
+    settings["weight decay"] = f"{args.weight_decay:g}"
+    return settings
 
 
 def _options(args: Any) -> dict[str, str]:

@@ -2,32 +2,48 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any
 
 
+@dataclass
+class _Total:
+    """One of the Trainer's counters."""
+
+    before_step: float
+    own: float = 0.0  # counted by the Trainer in this worker's steps
+    of_others: int = 0  # added by us, as an estimate of the other workers' steps
+
+    def estimate(self, now: float, others_per_own: float) -> int:
+        """Return what to add to the counter, which has the value `now` after a step."""
+        self.own = self.own + now - self.before_step
+        previous = self.of_others
+        self.of_others = round(self.own * others_per_own)
+        return self.of_others - previous
+
+
 class Totals:
+    """Call `begin_step` and `end_step` around each of the Trainer's steps, whoever trains it."""
+
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._before = self._read()
-        self._own = [0.0, 0.0]
-        self._added = [0.0, 0.0]
-        self._parts = 0.0
+        self._tokens = _Total(trainer.state.num_input_tokens_seen)
+        self._operations = _Total(trainer.current_flos)
+        self._own_steps = 0.0
         self._steps = 0
 
-    def _read(self) -> list[float]:
-        return [self._trainer.state.num_input_tokens_seen, self._trainer.current_flos]
-
     def begin_step(self) -> None:
-        self._before = self._read()
+        self._tokens.before_step = self._trainer.state.num_input_tokens_seen
+        self._operations.before_step = self._trainer.current_flos
 
-    def end_step(self, part: float) -> None:
-        """Count a step of the job, of which this worker has trained this `part`."""
-        self._parts = self._parts + part
-        self._steps = self._steps + 1
-        self._own = [
-            own + now - before for own, now, before in zip(self._own, self._read(), self._before, strict=True)
-        ]
-        others = [round(own * (self._steps / self._parts - 1)) if self._parts else 0 for own in self._own]
-        self._trainer.state.num_input_tokens_seen += int(others[0] - self._added[0])
-        self._trainer.current_flos += others[1] - self._added[1]
-        self._added = [float(total) for total in others]
+    def end_step(self, share: float) -> None:
+        """Count a step of the job, of which this worker has trained this `share`."""
+        self._own_steps += share
+        self._steps += 1
+        others_per_own = 0.0
+        if self._own_steps:
+            others_per_own = self._steps / self._own_steps - 1
+        trainer = self._trainer
+        state = trainer.state
+        state.num_input_tokens_seen += self._tokens.estimate(state.num_input_tokens_seen, others_per_own)
+        trainer.current_flos += float(self._operations.estimate(trainer.current_flos, others_per_own))

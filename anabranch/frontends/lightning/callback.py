@@ -81,18 +81,18 @@ class AnabranchCallback(Membership, Callback):
             raise UsageError(f"strategy {strategy} shards the model, which a run cannot synchronize yet: use ddp")
         later = _unfrozen_later(trainer, pl_module, self.also_sync)
         model = _model_of(pl_module, later)
-        self._count = self.tokens or _by_name(
-            getattr(pl_module, trained_child(pl_module) or "", model), may_fail=not self.share_job
-        )
+        if self.tokens:
+            self._count = self.tokens
+        else:
+            trained = getattr(pl_module, trained_child(pl_module) or "", model)
+            self._count = _by_name(trained, may_fail=not self.share_job)
         self._seen = 0
         self._steps = trainer.global_step
         owners = pl_module, trainer.datamodule
         processors = [getattr(owner, name, None) for name in ("processor", "tokenizer") for owner in owners]
-        if self.share_job:
-            script = script_of(trainer, self.own_data)
-        else:
-            script = None
-        if self._join(model, trainer.optimizers, processors, script, also_sync=later).stopped and script is None:
+        script = script_of(trainer, self.own_data) if self.share_job else None
+        session = self._join(model, trainer.optimizers, processors, script, also_sync=later)
+        if session.stopped and script is None:
             self._stop(trainer)
         # This callback must leave the run before another one copies a moving average into the model.
         if trainer.callbacks[0] is not self:
@@ -180,7 +180,9 @@ class AnabranchCallback(Membership, Callback):
 
 def _unfrozen_later(trainer: Any, module: Any, also_sync: AlsoSync | None) -> list[torch.nn.Parameter]:
     """List the frozen parameters that the script declares, or else those that a fine-tuning callback may unfreeze."""
-    frozen = {plain_name(name): p for name, p in module.named_parameters() if not p.requires_grad}
+    frozen = {
+        plain_name(name): parameter for name, parameter in module.named_parameters() if not parameter.requires_grad
+    }
     names = declared_names(module, also_sync)
     if callbacks_of_kind(trainer, "BackboneFinetuning"):
         names += declared_names(module, module.backbone)
@@ -212,6 +214,6 @@ def _by_name(model: torch.nn.Module, *, may_fail: bool = True) -> Callable[[Any]
         if isinstance(batch, Mapping):
             return count(batch)
         parts = batch if isinstance(batch, list | tuple) else [batch]
-        return count({str(place): part for place, part in enumerate(parts)})
+        return count({str(index): part for index, part in enumerate(parts)})
 
     return counted

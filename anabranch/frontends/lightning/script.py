@@ -54,7 +54,9 @@ def _training_data(trainer: Any, seed: int | None) -> tuple[DataLoader[Any], int
         return data, epochs, fit_loop.max_batches
     batches = Batches(data, taken=[batch for batch, *_ in fit_loop._data_fetcher.batches])
     epoch_batches = batches.count(seed) if must_count else fit_loop.max_batches
-    return batches.loader(), 1 if batches.is_single_pass else epochs, epoch_batches
+    if batches.is_single_pass:
+        epochs = 1
+    return batches.loader(), epochs, epoch_batches
 
 
 def _job_steps(trainer: Any, epochs: int, epoch_batches: float) -> int:

@@ -139,21 +139,21 @@ class Membership:
             session.__exit__(kind, error, trace)
 
     def leave_job(
-        self, worker: JobWorker, reason: str | None = None, exit_with: type[SystemExit] = SystemExit
+        self, share: JobWorker, reason: str | None = None, exit_with: type[SystemExit] = SystemExit
     ) -> NoReturn:
         """Leave an unfinished job with a last contribution, and end the script."""
         self._let_go()
-        worker.leave(reason, exit_with)
+        share.leave(reason, exit_with)
 
     @contextmanager
-    def ending(self, worker: JobWorker) -> Iterator[None]:
+    def ending(self, share: JobWorker) -> Iterator[None]:
         """Leave a finished job after the script's last hooks, which may replace the weights by an average."""
         session = self.session
         assert session is not None
         yield
-        worker.result.share_average(is_last_chance=True)
+        share.result.share_average(is_last_chance=True)
         if session.notice.reason is not None:  # A signal must still end the script.
-            self.leave_job(worker)
+            self.leave_job(share)
         self._end()
 
     def _end(self) -> None:

@@ -28,7 +28,7 @@ def predictions(model: torch.nn.Module, *, may_fail: bool = True) -> Callable[[M
             return _counted(labels)
         labels = inputs.get("labels")
         if isinstance(labels, torch.Tensor):
-            return _counted(labels, int(shifted and labels.ndim > 1))
+            return _counted(labels, skips_first=shifted and labels.ndim > 1)
         mask = inputs.get("attention_mask")
         if isinstance(mask, torch.Tensor) and mask.ndim == 2:
             return mask.sum()
@@ -46,18 +46,24 @@ def predictions(model: torch.nn.Module, *, may_fail: bool = True) -> Callable[[M
     return count
 
 
-def _counted(labels: torch.Tensor, first: int = 0) -> Count:
+def _counted(labels: torch.Tensor, *, skips_first: bool = False) -> Count:
     """On the host, numpy is quicker than torch, and never starts a pool of threads."""
     if type(labels) is torch.Tensor and labels.is_cpu and labels.dtype == torch.int64 and not labels.is_nested:
         values = labels.numpy()
-        return int(np.count_nonzero((values[..., first:] if first else values) != IGNORED))
-    return (labels[..., first:] if first else labels).ne(IGNORED).sum()
+        if skips_first:
+            values = values[..., 1:]
+        return int(np.count_nonzero(values != IGNORED))
+    if skips_first:
+        labels = labels[..., 1:]
+    return labels.ne(IGNORED).sum()
 
 
 def is_countable_on_host(batch: Any) -> bool:
     """Whether a loader's batch shows its predictions. Counting them before it moves saves a wait for the device."""
-    names = ("shift_labels", "labels", "attention_mask") if isinstance(batch, Mapping) else ()
-    return any(isinstance(values := batch.get(name), torch.Tensor) and values.is_cpu for name in names)
+    if not isinstance(batch, Mapping):
+        return False
+    candidates = (batch.get(name) for name in ("shift_labels", "labels", "attention_mask"))
+    return any(isinstance(values, torch.Tensor) and values.is_cpu for values in candidates)
 
 
 def _shifts_labels(model: torch.nn.Module) -> bool:

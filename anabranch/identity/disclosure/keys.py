@@ -43,7 +43,7 @@ class Key:
         return np.random.RandomState(np.frombuffer(bytes.fromhex(self.digest(name, 64)), "<u4"))
 
     def turned(self, name: str, sketch: Sequence[float]) -> list[float]:
-        """Rotate and scale a sketch (`experiment/data.py`). Relative distances between sketches stay as they are."""
+        """Rotate and scale a sketch (`identity/dataset.py`). Relative distances between sketches stay as they are."""
         draws = self._draws(name)
         norm, *projections = sketch or [0.0]
         scale = 10 ** draws.uniform(-6, 6)

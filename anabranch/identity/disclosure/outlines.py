@@ -1,4 +1,4 @@
-"""Seals a script's outline (`experiment/outline.py`), so that it can be compared but not read.
+"""Seals a script's outline (`identity/outline.py`), so that it can be compared but not read.
 
 The name of an argument, variable or module becomes an *alias* (`protocol/host.py`), and its value a keyed digest.
 The host's messages then contain aliases, which only the script's own worker can turn back into words.
@@ -26,9 +26,11 @@ _OF_DATA = re.compile(r"split|order|stream|content|any row")  # words by which t
 
 
 class Sealer:
-    """Attributes:
-    outline: The sealed outline.
-    glossary: The words for each alias, with this machine's value where that is short.
+    """Replaces the private names and values of an outline by aliases and keyed digests.
+
+    Attributes:
+        outline: The sealed outline.
+        glossary: The words for each alias, with this machine's value where that is short.
     """
 
     def __init__(self, outline: Outline, users_key: str = "", *, machine: Key | None = None) -> None:

@@ -20,8 +20,10 @@ _UNREADABLE = (InvalidTag, pickle.PickleError, zlib.error, AttributeError, Runti
 
 
 class Cipher:
-    """Attributes:
-    name: Workers have the same name exactly if they can read each other's messages.
+    """Encrypts the results of an evaluation for the workers that can derive the same secret.
+
+    Attributes:
+        name: Workers have the same name exactly if they can read each other's messages.
     """
 
     def __init__(self, secret: object) -> None:

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 from anabranch.workers.sampling.examples import digest, leaves
 from anabranch.workers.sampling.generators import seeded
 from anabranch.workers.sampling.order import is_stream
-from anabranch.workers.sampling.sources import Planned, following
+from anabranch.workers.sampling.sources import PlannedSampler, loader_following
 
 LEAST_CONTENT = 256  # bytes of the examples from which a key is derived
 
@@ -33,8 +33,10 @@ class HeldOut:
             self._items = [list(items) for items in islice(loader.batch_sampler, limit)]
         self._original = loader
         self.dataset = loader.dataset
-        self._planned = Planned(len(self._items))
-        self._loader = following(loader, self._planned, persistent_workers=loader.num_workers > 0, pin_memory=False)
+        self._planned = PlannedSampler(len(self._items))
+        self._loader = loader_following(
+            loader, self._planned, persistent_workers=loader.num_workers > 0, pin_memory=False
+        )
 
     def __len__(self) -> int:
         return len(self._items)
@@ -47,12 +49,12 @@ class HeldOut:
 
     def secret(self) -> str:
         """Return a digest of the order and of two batches, or "" if they show too little to keep it secret."""
-        planned = Planned(2)
+        planned = PlannedSampler(2)
         content = hashlib.sha256(digest(self._items).encode())
         size = 0
         planned.waiting.extend([self._items[0], self._items[-1]])
         with seeded(0):
-            batches = list(following(self._original, planned, num_workers=0, timeout=0, pin_memory=False))
+            batches = list(loader_following(self._original, planned, num_workers=0, timeout=0, pin_memory=False))
         for data in map(_bytes, leaves(batches)):
             content.update(data)
             size += len(data)

@@ -141,16 +141,16 @@ class BatchOrder:
         """Return the items at these positions, without the empty ones."""
         found = []
         for position in positions.tolist():
-            order, place = self._locate(recipe, seed, position)
-            if order.has(place):
-                found.append(order[place])
+            order, index = self._locate(recipe, seed, position)
+            if order.has(index):
+                found.append(order[index])
         return found
 
     def _locate(self, recipe: JobRecipe, seed: int, position: int) -> tuple[Pass, int]:
         if self._passes.is_one_pass:
             return self._passes.get(seed, 0), position
-        epoch, place = divmod(position, recipe.epoch_steps * recipe.batch)
-        return self._passes.get(seed, epoch), place
+        epoch, index = divmod(position, recipe.epoch_steps * recipe.batch)
+        return self._passes.get(seed, epoch), index
 
     def filled(self, recipe: JobRecipe, positions: Indices, least: int, micro: int) -> list[Any]:
         """Return the items of one micro-batch. If fewer than `least` are left at the end of a lease or an epoch,
@@ -158,12 +158,13 @@ class BatchOrder:
         items = self.at(recipe, recipe.seed, positions)
         if not 0 < len(items) < least:
             return items
-        order, place = self._locate(recipe, recipe.seed, int(positions[0]))
-        if not order.has(place + len(items)):
+        order, index = self._locate(recipe, recipe.seed, int(positions[0]))
+        if not order.has(index + len(items)):
             least = min(least, len(order) % micro or micro)
-        return [
-            order[(min(place, len(order)) - back) % len(order)] for back in range(least - len(items), 0, -1)
-        ] + items
+        stop = min(index, len(order))
+        missing = least - len(items)
+        earlier = [order[before % len(order)] for before in range(stop - missing, stop)]
+        return earlier + items
 
     def first(self, count: int) -> list[Any]:
         """Return the first items of the order that `check` drew."""
@@ -205,10 +206,10 @@ class BatchOrder:
         return {f"order of {len(order)}": digest(plain(order))}
 
     def _examples(self) -> list[Any]:
-        places = np.linspace(0, len(self.dataset) - 1, COMPARED).astype(int).tolist()
+        indices = np.linspace(0, len(self.dataset) - 1, COMPARED).astype(int).tolist()
         try:
             with seeded(0):
-                return [self.dataset[place] for place in places]
+                return [self.dataset[index] for index in indices]
         except Exception as error:  # A custom sampler may use other keys, and a loop may fill its dataset later.
             log.debug("the dataset's examples cannot be compared: %r", error)
             return []

@@ -27,6 +27,8 @@ Plan = list[list[Any]]  # the items of each micro-batch; empty if the positions 
 
 
 class BatchSource(Protocol):
+    """The data of a job's worker. Call `begin` once, and for each step `expect` and later `load` or `drop`."""
+
     micro: int  # items in one micro-batch of all ranks
     ahead: int  # steps to plan beyond the next one
     size: int  # examples in the dataset, or 1 for a stream
@@ -62,12 +64,12 @@ class BatchSource(Protocol):
 
 
 def without(positions: Indices, skipped: Iterable[range]) -> Indices:
-    for one in skipped:
-        positions = positions[(positions < one.start) | (positions >= one.stop)]
+    for span in skipped:
+        positions = positions[(positions < span.start) | (positions >= span.stop)]
     return positions
 
 
-class Planned:
+class PlannedSampler:
     """A sampler of the planned micro-batches. It ends whenever it runs dry, because it must never block a loader."""
 
     def __init__(self, length: int) -> None:
@@ -82,7 +84,7 @@ class Planned:
         return self._length
 
 
-def following(original: DataLoader[Any], planned: Planned, **options: Any) -> DataLoader[Any]:
+def loader_following(original: DataLoader[Any], planned: PlannedSampler, **options: Any) -> DataLoader[Any]:
     """Copy a loader with its class and options, and let it load the planned batches."""
     loader = copy.copy(original)
     if loader.batch_sampler is None:
@@ -133,10 +135,12 @@ class DatasetSource:
         self._least = 1
         self._skipped: list[range] = []
         self._steps: deque[_Step] = deque()
-        self._planned = Planned(len(loader))
-        self._loader = following(loader, self._planned, persistent_workers=loader.num_workers > 0)
+        self._planned = PlannedSampler(len(loader))
+        self._loader = loader_following(loader, self._planned, persistent_workers=loader.num_workers > 0)
         if loader.num_workers and loader.pin_memory and not loader.persistent_workers:
-            vars(self._loader)["_get_iterator"] = partial(_processes_for_an_epoch, following(loader, self._planned))
+            vars(self._loader)["_get_iterator"] = partial(
+                _processes_for_an_epoch, loader_following(loader, self._planned)
+            )
         self._batches: Iterator[Any] | None = None  # None: the loader has to start over
         if type(loader).__iter__ is not DataLoader.__iter__:
             self._try_loader(2)
@@ -146,14 +150,11 @@ class DatasetSource:
 
     def _try_loader(self, count: int) -> list[Any]:
         """Load the first micro-batch `count` times, and refuse a loader that does not follow its sampler."""
-        planned = Planned(len(self._original))
+        planned = PlannedSampler(len(self._original))
         planned.waiting.extend([self._own_part(self.order.first(self.micro))] * count)
         with seeded(0):
-            loaded = list(
-                islice(
-                    following(self._original, planned, num_workers=0, persistent_workers=False, timeout=0), count + 1
-                )
-            )
+            loader = loader_following(self._original, planned, num_workers=0, persistent_workers=False, timeout=0)
+            loaded = list(islice(loader, count + 1))
         if len(loaded) != count or planned.waiting:
             raise self._unfaithful()
         return loaded
@@ -266,7 +267,8 @@ class DatasetSource:
         if self._own is None:
             self.order.forget()
             for step in self._steps:
-                step.plan = step.plan and (self._plan(step.positions, step.shape) or step.plan)
+                if step.plan:  # A step that had items must not become empty.
+                    step.plan = self._plan(step.positions, step.shape) or step.plan
 
     def sample(self) -> Any:
         return self._try_loader(1)[0]

@@ -17,7 +17,8 @@ import transformers
 from safetensors.numpy import load_file
 
 from anabranch.errors import LayoutMismatch, UsageError
-from anabranch.frontends.huggingface.callback import AnabranchCallback, _Counter
+from anabranch.frontends.huggingface.callback import AnabranchCallback
+from anabranch.frontends.huggingface.step_counter import StepCounter
 from anabranch.frontends.trainers import membership
 from anabranch.frontends.trainers.token_count import predictions
 from anabranch.spec import RunSpec
@@ -386,7 +387,9 @@ def test_a_model_may_be_called_in_any_way(how: str) -> None:
     model: Any = (Batched() if "mapping" in how else Toy()).train()
     if how == "*args":
         model.forward = lambda *args: Toy.forward(model, *args)
-    counter = _Counter(model, lambda inputs: next(v.numel() for v in inputs.values() if isinstance(v, torch.Tensor)))
+    counter = StepCounter(
+        model, lambda inputs: next(v.numel() for v in inputs.values() if isinstance(v, torch.Tensor))
+    )
     if how == "half in order":
         model(ids, labels=ids)
     elif "mapping" in how:
@@ -401,7 +404,7 @@ def test_a_model_may_be_called_in_any_way(how: str) -> None:
 def test_predictions_in_one_mapping_are_counted() -> None:
     ids = torch.arange(16).repeat(3, 1)
     model = Batched().train()
-    counter = _Counter(model, predictions(model))
+    counter = StepCounter(model, predictions(model))
     model({"input_ids": ids, "labels": ids})
     assert counter.take()[0] == 48
 
@@ -409,7 +412,7 @@ def test_predictions_in_one_mapping_are_counted() -> None:
 @pytest.mark.parametrize("compiled", [False, True])
 def test_tokens_and_loss_are_summed_over_a_step_and_not_over_evaluation(compiled: bool) -> None:
     model = Toy().train()
-    counter = _Counter(model, predictions(model))
+    counter = StepCounter(model, predictions(model))
     called: Any = torch.compile(model, backend="eager") if compiled else model
     batches = [torch.arange(16).reshape(2, 8), torch.arange(8).reshape(1, 8)]
     means = [called(input_ids=x, labels=x)["loss"].item() for x in batches]
@@ -502,7 +505,7 @@ def test_a_step_that_fp16_skipped_is_none() -> None:
     callback.session = SimpleNamespace(
         step=lambda tokens, loss: steps.append(tokens), skip=lambda: steps.append("adopts"), stopped=None
     )
-    callback._counter = _Counter(model, predictions(model))
+    callback._counter = StepCounter(model, predictions(model))
     for rows, skipped in ((1, False), (2, True), (3, False)):
         ids = torch.arange(8).repeat(rows, 1)
         model(input_ids=ids, labels=ids)
@@ -552,7 +555,7 @@ def test_where_a_model_returns_no_loss_what_was_logged_counts(nobody: str) -> No
     model, steps = torch.nn.Linear(2, 2).train(), list[Any]()
     callback: Any = AnabranchCallback(nobody)
     callback.session = SimpleNamespace(step=lambda *told: steps.append(told), stopped=None, log=lambda _: None)
-    callback._counter = _Counter(model, lambda inputs: 0)
+    callback._counter = StepCounter(model, lambda inputs: 0)
     for logs in ({"loss": 2.5}, {"eval_loss": 9.0}, None):
         model(torch.ones(1, 2))
         callback.on_log(None, None, None, logs=logs)
