@@ -82,8 +82,9 @@ LONGEST = 4.0
 
 _DELICATE = 1 / 32  # below this ratio the direction is computed in float64, lest float32's rounding shows
 _EVEN = 1e-9  # halves that differ by less weigh the same: sums are rounded
+# The float32 path may meet coefficients and norms between these.
 _SAFE_LOW = 2.0**-60
-_SAFE_HIGH = 2.0**60  # coefficients and norms the float32 path may meet
+_SAFE_HIGH = 2.0**60
 
 
 @dataclass(frozen=True)

@@ -127,10 +127,11 @@ class Layout:
         for ours in self.tensors:
             theirs = there.pop(ours.name, None)
             if theirs is None:
-                versions = "; transformers 4 and 5 store experts differently: install the same version everywhere" * (
-                    "experts" in ours.name
-                )
-                return f"tensor {ours.name!r} exists here but not in the run{versions}"
+                difference = f"tensor {ours.name!r} exists here but not in the run"
+                if "experts" in ours.name:
+                    difference += "; transformers 4 and 5 store experts differently"
+                    difference += ": install the same version everywhere"
+                return difference
             if ours.shape != theirs.shape:
                 return f"tensor {ours.name!r} has shape {ours.shape} here, {theirs.shape} in the run"
             if ours.kind != theirs.kind:

@@ -49,10 +49,12 @@ class PackedUpdate:
         groups = slice(-(-start // SHARING), min(stop, self._weights) // SHARING)
         low = groups.start * SHARING
         high = groups.stop * SHARING
+        ragged = [(start, stop)]  # the ranges that are not whole groups
         if low < high:
+            ragged = [(start, low), (high, stop)]
             whole = total[low - start : high - start].reshape(-1, SHARING)
             self._kernels.accumulate(self._scales[groups], self._codes[groups], coefficient, whole)
-        for first, last in ((start, low), (high, stop)) if low < high else ((start, stop),):
+        for first, last in ragged:
             if first < last:
                 total[first - start : last - start] += self[first:last] * coefficient
 

@@ -35,8 +35,9 @@ Terms = Iterable[tuple[float, Float32]]
 
 Spectral = Callable[[Float32, Terms], None]
 
+# Float32 can hold the squares of the norms between these.
 LEAST_NORM = 2.0**-60
-MOST_NORM = 2.0**60  # norms whose squares float32 can hold
+MOST_NORM = 2.0**60
 
 
 def flatten(matrix: Float32) -> None:

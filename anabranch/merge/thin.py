@@ -21,8 +21,9 @@ from anabranch.merge.spectrum import CHECKED, CONTESTED, MOST_GAIN, one_thread
 
 THIN = 64  # the longest short side
 STACK = 4 * BLOCK  # elements that are handled together
+# Between these sums of squares, float32 needs no rescaling.
 _LEAST_SQUARES = 2.0**-60
-_MOST_SQUARES = 2.0**60  # sums of squares for which float32 needs no rescaling
+_MOST_SQUARES = 2.0**60
 
 
 class Matrix(NamedTuple):
@@ -55,7 +56,8 @@ def lift_stack(
     wide = stack.mT if is_tall else stack
     gram = wide @ wide.mT
     total = np.trace(gram, axis1=1, axis2=2)
-    usable = (trained.sum(axis=1) >= min(shape) + is_tall) & (total > _LEAST_SQUARES) & (total < _MOST_SQUARES)
+    needed_rows = min(shape) + 1 if is_tall else min(shape)
+    usable = (trained.sum(axis=1) >= needed_rows) & (total > _LEAST_SQUARES) & (total < _MOST_SQUARES)
     gram[~usable] = np.eye(min(shape))
     squares, vectors = np.linalg.eigh(gram)
     to_rms = np.maximum(squares / squares.mean(axis=1, keepdims=True), MOST_GAIN**-2) ** -0.5

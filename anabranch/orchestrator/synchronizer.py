@@ -195,7 +195,9 @@ class Synchronizer:
             if not await self._unless_ending(make_room(), "make room for the next run"):
                 return
             self._open_logs()
-            self.spec, self.saw_model, self.replicas = None, False, Replicas()
+            self.spec = None
+            self.saw_model = False
+            self.replicas = Replicas()
             self.stopped.clear()
             if self.checkpoints is not None:
                 self.checkpoints.forget()

@@ -116,7 +116,8 @@ def _slope(histories: Sequence[Sequence[Look]]) -> float:
     for look in itertools.chain.from_iterable(histories):
         if not look.synchronizing and look.pressure is not None:
             band = bands.setdefault(int(10 * look.pressure), [0, 0])
-            band[0], band[1] = band[0] + look.late, band[1] + look.requests
+            band[0] += look.late
+            band[1] += look.requests
     above = 0.0
     weight = 0.0
     for look in itertools.chain.from_iterable(histories):

@@ -61,7 +61,8 @@ class Engine:
 
     def succeed(self, state: State) -> list[Instruction]:
         """Simulate a failover: a new leader starts from this state with fresh timers."""
-        self.core, self._timers = self._make_core(state), Timers()
+        self.core = self._make_core(state)
+        self._timers = Timers()
         return self.start(fresh=False)
 
     def feed(self, *events: Event) -> list[Instruction]:

@@ -102,7 +102,9 @@ def elastic(chips: Sequence[float], failures: Failures, *, hours: float = 16.0, 
     """Simulate each worker size `_REPEATS` times for `hours`."""
     count = len(chips) * _REPEATS
     step_s = failures.step_s
-    took, stepped, useful = (np.zeros(count) for _ in range(3))
+    took = np.zeros(count)
+    stepped = np.zeros(count)
+    useful = np.zeros(count)
     alike = [each for each in chips for _ in range(_REPEATS)]
     number = int((_WARM_UP_S + 3600 * hours) / step_s)
     for step in islice(steps(alike, failures, np.random.default_rng(seed)), number):

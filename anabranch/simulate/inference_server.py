@@ -102,7 +102,8 @@ class Server:
             took_s = self._now - at
             self.first_token_s.append((at, took_s))
             self._latency_s += took_s
-            self._late += took_s > self._objective_s
+            if took_s > self._objective_s:
+                self._late += 1
         else:
             self._spent_s += self._now - heapq.heappop(self._running).request.at
             self._admit()

@@ -158,8 +158,8 @@ def _decimals(published: float) -> int:
 
 
 LEARNERS = 8
-SLOWEST = 0.82
-SPREAD = 0.10  # speed of the slowest, of the fastest's; standard deviation of every step
+SLOWEST = 0.82  # speed of the slowest worker, relative to the fastest
+SPREAD = 0.10  # relative standard deviation of a step's time
 STEPS = 600.0  # steps of the fastest worker
 JOIN = 0.2  # delay between joins, because concurrent model downloads are limited
 QUORUMS: dict[str, tuple[dict[str, Any], int]] = {

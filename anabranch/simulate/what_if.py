@@ -69,8 +69,8 @@ class Recording:
         self.state = state
         self.first = now
         self.last = now
-        self.merged = state.tokens
-        self.rounds = state.merges  # before it
+        self.merged = state.tokens  # before the term
+        self.rounds = state.merges  # before the term
         self.incarnations: dict[int, Seen] = {}
         self.merges_s: list[float] = []
         self._called: dict[int, float] = {}  # by round
@@ -102,7 +102,8 @@ class Recording:
         if isinstance(message, messages.Progress):
             seen.transfer_s = message.transfer_s
             if message.steps:
-                seen.step_s, seen.tokens = message.step_s, round(message.processed / message.steps)
+                seen.step_s = message.step_s
+                seen.tokens = round(message.processed / message.steps)
         elif message.round in self._called:
             seen.answers_s.append(now - self._called[message.round])
 

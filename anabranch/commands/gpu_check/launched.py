@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from anabranch.commands.gpu_check.bench import Bench, Figures, Outcome
 from anabranch.commands.gpu_check.runs import SCRIPT
-from anabranch.workers.member.steps.shapes import FEWEST
+from anabranch.workers.member.steps.shapes import MIN_SHAPES
 
 TITLES = {"trainer": "Trainer script", "share": "loop with anabranch.share"}
 # Each of the six runs trains for about this long, within these limits on its steps.
@@ -73,5 +73,5 @@ def faults(alone: Figures, one: Figures, two: list[Figures]) -> Iterator[str]:
         yield "the two workers have ended with different weights"
     if one["shapes"] != alone["shapes"]:
         yield f"a single worker has used the batch sizes {one['shapes']}"
-    if any(len(result["shapes"]) > FEWEST for result in two):
-        yield f"a worker has used more than {FEWEST} batch sizes"
+    if any(len(result["shapes"]) > MIN_SHAPES for result in two):
+        yield f"a worker has used more than {MIN_SHAPES} batch sizes"

@@ -87,9 +87,10 @@ def record(state: State, by: Register, tokens: int, loss: float | None, score: f
     scores = state.scores
     improved = scores.best is None or score < scores.best
     if improved:
-        scores.best, scores.since_best = (score, 0)
+        scores.best = score
+        scores.since_best = 0
     else:
-        scores.best, scores.since_best = (scores.best, scores.since_best + 1)
+        scores.since_best += 1
     scores.tokens = tokens
     scores.by = by.name
     scores.quantization = by.quantization
@@ -127,14 +128,16 @@ def review(state: State, now: float) -> Iterator[Instruction]:
     if asked is not None and asked.incarnation:
         member = state.members.get(asked.incarnation)
         if member is None or not member.live:
+            # Another member takes over.
             state.evaluating = None
-            state.scores.ranges = None  # Another member takes over.
+            state.scores.ranges = None
         elif now - asked.since > LIMIT_S:
             yield _give_up(state, member, f"it gave no result within {LIMIT_S:.0f} s")
     if state.evaluating is not None or state.stopped or state.draining or state.data is None:
         return
     if _is_milestone(state) and choose(state) is not None:
-        state.evaluating, state.scores.ranges = EvaluationRequest(now), state.data.done
+        state.evaluating = EvaluationRequest(now)
+        state.scores.ranges = state.data.done
         yield Checkpoint("a milestone of data.epochs")
 
 

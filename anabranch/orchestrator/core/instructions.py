@@ -107,7 +107,9 @@ class Merge(Instruction):
         """`last` and `averaged` for journals and archives. Released ones have no trailing false values."""
         if self.averaged:
             return [self.last, True]
-        return [True] * self.last
+        if self.last:
+            return [True]
+        return []
 
 
 # --- in the write -----------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from anabranch.orchestrator.core.instructions import Checkpoint, Consume, Instru
 from anabranch.orchestrator.core.members import agreement, joining
 from anabranch.orchestrator.core.rounds import closing, judgement
 from anabranch.orchestrator.core.state import COMMANDS_KEPT, DROPPED_KEPT, State, keep
-from anabranch.orchestrator.core.status.findings import several
+from anabranch.orchestrator.core.status.findings import plural, several
 from anabranch.queue.protocol.messages import Command, Leave, Pause, Resume, Setting
 from anabranch.spec import SCHEDULE, check_mutable
 
@@ -27,7 +27,8 @@ def commanded(state: State, event: Received, message: Command, now: float) -> It
     by = f" (by {message.by})" if message.by else ""
     match message.action:
         case "pause":
-            state.paused, state.paused_for = True, message.value if isinstance(message.value, str) else ""
+            state.paused = True
+            state.paused_for = message.value if isinstance(message.value, str) else ""
             yield Send(f"paused{by}", Pause(), "announced", {"what": "pause", "command": message.id})
         case "resume":
             state.paused = False
@@ -58,7 +59,7 @@ def _set(state: State, message: Command, by: str, now: float) -> Iterator[Instru
     quorum = state.spec.rounds.quorum
     live = sum(m.live and m.is_worker for m in state.members.values())
     if message.key == "rounds.quorum" and quorum != "all" and quorum > live:
-        reason += f"; only {live} live worker{'s' * (live != 1)}: no round opens until there are {quorum}"
+        reason += f"; only {live} live {plural(live, 'worker')}: no round opens until there are {quorum}"
     if message.key in SCHEDULE and (deaf := _own_schedule(state)):
         reason += f"; no effect on {several(deaf)}: custom training loops and older releases keep their own schedule"
     yield Send(reason, Setting(key=message.key, value=message.value), "set", {"command": message.id})

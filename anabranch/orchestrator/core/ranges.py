@@ -26,8 +26,8 @@ from anabranch.orchestrator.core.state import DataQueue, LeasedRange, Member, St
 from anabranch.queue.protocol.messages import Farewell, Lease, Leases, RangeProgress, RangeRequest
 
 RANGES_WANTED = 512  # per epoch, unless `data.range_items` is set
-LEAST_ITEMS = 16
-MOST_ITEMS = 65_536  # bounds of the automatic range size
+LEAST_ITEMS = 16  # the smallest automatic range size
+MOST_ITEMS = 65_536  # the largest
 MOST_WANTED = 64  # ranges per message (`messages.Leased`)
 FEWEST = 16  # minimum number of ranges, so that every worker gets part of a small dataset
 
@@ -123,7 +123,9 @@ def _cut(state: State, message: RangeRequest) -> DataQueue:
 
 def _switch_dataset(state: State, before: DataQueue, message: RangeRequest) -> Iterator[Instruction]:
     """Switch to the requester's dataset. `reading` is kept, because a later worker may have the right files."""
-    begun = before.epoch + (before.next > 0)
+    begun = before.epoch
+    if before.next > 0:
+        begun += 1
     settled = begun * before.ranges - sum(before.left.values())
     data = _cut(state, message)
     state.data = data
@@ -221,7 +223,8 @@ def reported(state: State, member: Member, leased: int, held: list[RangeProgress
             lease.delivered = max(lease.delivered, min(item.delivered, lease.stop))
             lease.settled = max(lease.settled, min(item.settled, lease.stop))
         elif number <= leased:
-            lease.settled = lease.delivered = lease.stop
+            lease.delivered = lease.stop
+            lease.settled = lease.stop
         if lease.settled == lease.stop:
             del member.leases[number]
             progress.count(state, lease.stop - lease.start)

@@ -327,7 +327,9 @@ class Member:
     def size_for(self, fragments: int) -> None:
         """Reset the per-fragment state for this number of fragments."""
         self.account = Account.empty(fragments)
-        self.report, self.lately, self.serving = None, Lately(), None
+        self.report = None
+        self.lately = Lately()
+        self.serving = None
         self.adopted = [-1] * fragments
         self.held = [0] * fragments
         self.known = [(0, 0)] * fragments

@@ -74,10 +74,10 @@ class PayloadQuotas:
             message = (
                 f"{name} had {held.size / 1e6:,.0f} MB on the server, and a member's quota is {allowed / 1e6:,.0f} MB"
             )
-            ended = self._times[name] >= PATIENCE and await self._end(name)
-            self._events.put_nowait(
-                Troubled(f"{message}: its data was deleted{', and its invitation was revoked' * ended}")
-            )
+            message += ": its data was deleted"
+            if self._times[name] >= PATIENCE and await self._end(name):
+                message += ", and its invitation was revoked"
+            self._events.put_nowait(Troubled(message))
 
     async def _end(self, name: str) -> bool:
         """Revoke a member's invitations and return whether it had any. The run's password cannot be revoked."""

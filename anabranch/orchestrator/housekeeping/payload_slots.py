@@ -34,8 +34,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("anabranch.synchronizer")
 
+# With the status snapshot's age, these two times let an outage be reported within 3 s.
 LOOK_EVERY_S = 0.5
-QUIET_S = 1.5  # With the status snapshot's age, an outage is reported within 3 s.
+QUIET_S = 1.5
 KEEP_EVERY_S = 60.0
 SWEEP_EVERY_S = 600.0
 ORPHAN_S = 600.0  # TTL of unreferenced payloads
@@ -130,10 +131,14 @@ class PayloadSlots:
                     outages.note(silent, message, is_reason=True)
                 else:
                     outages.note(silent, None)
-                    node, self._run_ids[slot] = node_of(redis), str(info.get("run_id", ""))
+                    node = node_of(redis)
+                    self._run_ids[slot] = str(info.get("run_id", ""))
                     has_replica = int(info.get("connected_slaves", 1)) > 0
                     alone = self._context.writer.alone
-                    (alone.discard if has_replica else alone.add)(slot)
+                    if has_replica:
+                        alone.discard(slot)
+                    else:
+                        alone.add(slot)
                     share = _share(info)
                     self._full[slot] = share
                     if share >= FULL:
@@ -157,7 +162,8 @@ class PayloadSlots:
             with suppress(AnabranchError, *STALL):  # `_watch` reports errors.
                 if run_id is not None and (run_id != last_id or now >= keep_at):
                     await self._keep(slot)
-                    last_id, keep_at = run_id, now + KEEP_EVERY_S
+                    last_id = run_id
+                    keep_at = now + KEEP_EVERY_S
                 released = [
                     payload for payload in self._context.writer.released if blob_slot(payload.claim.id) == slot
                 ]

@@ -17,6 +17,7 @@ from anabranch.orchestrator.core.events import Event
 from anabranch.orchestrator.core.instructions import Instruction
 from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.state import State
+from anabranch.orchestrator.core.status.findings import plural
 from anabranch.orchestrator.core.stored_state import from_image, image, pack_record
 from anabranch.orchestrator.replay import journal
 from anabranch.queue.protocol.messages import REASON_LIMIT, VERDICT_REASON_LIMIT, unpack
@@ -41,7 +42,7 @@ class Replayed(ReplayResult):
             note = f" (wording was not compared: it differs in {self.reworded:,} of the reasons)"
         else:
             note = ""
-        return f"{what}, {self.terms} term{'s' * (self.terms != 1)}{note}"
+        return f"{what}, {self.terms} {plural(self.terms, 'term')}{note}"
 
 
 Watch = Callable[[Core, Event | Decisions, float], None]
@@ -79,7 +80,8 @@ def _replay_segment(path: Path, before: Core | None, total: Replayed, watch: Wat
             core = Core(begins)
             same_term = before is not None and before.state.nonce == core.state.nonce
             total.segments += 1
-            total.terms += not same_term
+            if not same_term:
+                total.terms += 1
             gap = len(frame) > 3 and frame[3]
             # Both in the form of this release: the recording one may have had fewer fields.
             if before is not None and same_term and not gap and _comparable(before.state) != _comparable(begins):
@@ -156,7 +158,8 @@ def _compare(batch: Decisions | None, recorded: list[list[Any]], now: float, tot
                 f"{where}, decision {index + 1}: {kind} “{reason}” has different content in the replay: "
                 f"{instruction!r:.400}"
             )
-        total.reworded += reason != recorded[index][1]
+        if reason != recorded[index][1]:
+            total.reworded += 1
     if len(recorded) > len(batch.instructions):
         kind, reason, _ = recorded[len(batch.instructions)]
         return f"{where}: the journal has {kind} “{reason}”, which the replay does not decide"

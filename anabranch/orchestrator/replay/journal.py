@@ -46,7 +46,10 @@ DecisionRecord = tuple[str, str, int]  # kind, reason, checksum
 
 
 def image_frame(state: State, note: str, *, gap: bool = False) -> bytes:
-    frame: bytes = _pack((IMAGE, note, image(state), *([True] * gap)))
+    values: tuple[object, ...] = (IMAGE, note, image(state))
+    if gap:
+        values += (True,)
+    frame: bytes = _pack(values)
     return frame
 
 

@@ -33,8 +33,9 @@ MEMBER_EVERY_S = 2.0
 MEMBERS_A_SECOND = 50  # Larger runs sample each member less often.
 NAMES_KEPT = 1024  # the most recently seen
 WRITE_EVERY_S = 10.0  # history that a crash can lose
+# The window for rates is the longer of these two.
 LATELY_S = 30.0
-LATELY_STEPS = 6  # The window for rates is the longer of the two.
+LATELY_STEPS = 6
 ADVANCES = 300  # changes of the progress from which the time remaining is estimated
 COUNTED = ("trained", "bytes", "worker_s")  # counted here; the other values come from the core
 _RUN_FIELD = "run"

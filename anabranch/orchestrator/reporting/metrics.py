@@ -170,7 +170,9 @@ class Metrics(Collector):
 
     def collect(self) -> Iterator[GaugeMetricFamily | CounterMetricFamily]:
         shown = self._shown
-        for figure in FIGURES if shown is not None and "members" in shown else FIGURES[:2]:
+        is_leading = shown is not None and "members" in shown
+        figures = FIGURES if is_leading else FIGURES[:2]
+        for figure in figures:
             kind = GaugeMetricFamily if figure.kind == "gauge" else CounterMetricFamily
             family = kind(PREFIX + figure.name, figure.help, labels=figure.labels)
             counts = figure.kind == "counter"

@@ -6,8 +6,9 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+# The window has at least this many of each, because a sample is not taken right at a merge.
 CYCLES = 2
-SAMPLES = 5  # The window has at least this many of each, because a sample is not taken right at a merge.
+SAMPLES = 5
 
 _AWAY = ("gone", "left", "stuck", "set aside", "deferred")
 

@@ -159,8 +159,8 @@ class _Filling:
     def __init__(self, kind: str, where: str) -> None:
         self.sink: TrackerSink | None = None
         self._make = partial(SINKS[kind], where)
-        self._tokens = 0
-        self._measured = -1  # token counts of the last export and the last held-out loss
+        self._tokens = 0  # at the last export
+        self._measured = -1  # the token count of the last held-out loss
         self._job = 1
 
     def write(self, shown: dict[str, Any]) -> None:

@@ -98,7 +98,9 @@ def export_command(synchronizer: Synchronizer) -> str | None:
     best = any(checkpoint.best for checkpoint in listed) and not (
         synchronizer.host and synchronizer.host.ends_on_newest
     )
-    return f"anabranch export {where} weights{' --best' * best}"
+    if best:
+        return f"anabranch export {where} weights --best"
+    return f"anabranch export {where} weights"
 
 
 def health(synchronizer: Synchronizer) -> dict[str, Any]:

@@ -277,7 +277,8 @@ class _Frames:
         """Return the snapshot as JSON, rebuilt twice per refresh interval unless that exceeds `MOST_BUSY`."""
         if now - self._made_at >= max(REFRESH_S / 2, self._took_s / MOST_BUSY):
             began = time.perf_counter()
-            self._made_at, self._frame = now, self.current()
+            self._frame = self.current()
+            self._made_at = now
             self._took_s = time.perf_counter() - began
         return self._frame
 
@@ -316,7 +317,9 @@ async def _stream(request: web.Request) -> web.StreamResponse:
                 sent = 0
             events = answers.latest_events(synchronizer, sent)
             sent = events[-1]["number"] if events else sent
-            identity, parts, known = f"{synchronizer.owner}-{sent}", [], _names(synchronizer)
+            identity = f"{synchronizer.owner}-{sent}"
+            parts = []
+            known = _names(synchronizer)
             if known != names:
                 names = known
                 parts.append(_sse("names", answers.to_json(names).encode(), identity))

@@ -180,7 +180,8 @@ class Island(Participation):
         self._leader: Session | None = None  # rank 0 has one
         self.notice = ShutdownNotice(self.hurry)  # rank 0 replaces it with its session's
         self._others = _Others()
-        self._selection = self._others.selection = select(model, self._optimizers, also_sync)
+        self._selection = select(model, self._optimizers, also_sync)
+        self._others.selection = self._selection
         self._offload_base = offload_base
         self._make_leader = partial(
             Session, url, model, optimizer, companion=self._others, on_adopt=on_adopt, offload_base=offload_base,
@@ -338,18 +339,20 @@ class Island(Participation):
         on its rank and `IslandBroken` on the others."""
         refused: UsageError | None = None
         try:
-            count, loss = whole("tokens", tokens, most=STEP_TOKENS), one_value("loss", loss)
+            count = whole("tokens", tokens, most=STEP_TOKENS)
+            loss = one_value("loss", loss)
         except UsageError as raised:  # the others would wait for this rank
             refused = raised
             count = 0
             loss = None
-        has_loss = self._wants_loss and loss is not None
+        tokens_with_loss = 0
         mean = 0.0
-        if has_loss and loss is not None:
+        if self._wants_loss and loss is not None:
+            tokens_with_loss = count
             mean = float(loss if isinstance(loss, (int, float)) else loss.detach())
         asked = self.notice.reason is not None
         everybody, known, total, wrong, asked_to_end = self._ranks.sum(
-            [count, count * has_loss, mean * count * has_loss, float(refused is not None), float(asked)]
+            [count, tokens_with_loss, mean * tokens_with_loss, float(refused is not None), float(asked)]
         )
         if refused is not None:
             raise refused
@@ -463,7 +466,8 @@ class Island(Participation):
         error: UsageError | None = None
         try:
             parameters = {name: p for name, p in trainable(self._selection) if p.requires_grad}
-            self._adopter = self._others.adopter = adopter_for(parameters, self._optimizers, self._on_adopt)
+            self._adopter = adopter_for(parameters, self._optimizers, self._on_adopt)
+            self._others.adopter = self._adopter
         except UsageError as raised:
             error = raised
         if self._ranks.sum([float(error is not None)])[0] > 0:

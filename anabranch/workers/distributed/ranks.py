@@ -71,9 +71,15 @@ class Ranks:
             return False
         limit = timedelta(seconds=max(0.1, within_s))
         group: Any = self.group
+        if self.rank == 0:
+            transfers = (group.recv, group.send)
+            peers = list(range(1, self.size))
+        else:
+            transfers = (group.send, group.recv)
+            peers = [0]
         try:
-            for transfer in (group.recv, group.send) if self.rank == 0 else (group.send, group.recv):
-                for peer in range(1, self.size) if self.rank == 0 else [0]:
+            for transfer in transfers:
+                for peer in peers:
                     transfer([torch.zeros(1, device="cpu")], peer, _MEETING_TAG).wait(limit)
         except RuntimeError:
             return False

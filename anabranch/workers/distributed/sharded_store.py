@@ -77,8 +77,9 @@ class _Prefetch(IntEnum):
     OTHERS = 2  # the prefetched vectors are obsolete
 
 
+# The tags of background transfers.
 _VERSION = 1
-_DELTA = 2  # tags of background transfers
+_DELTA = 2
 _UNDER_WAY = 2  # maximum Δ transfers in flight per rank
 
 
@@ -497,7 +498,9 @@ class ShardedStore(PackedParameters):
 
 def _forms(count: int, packed: bool) -> list[Form]:
     """A packed command has a version and its differences, and any other has float32 vectors."""
-    return ["fp32" if not packed else "int4" if number else "bf16" for number in range(count)]
+    if not packed:
+        return ["fp32"] * count
+    return ["bf16" if number == 0 else "int4" for number in range(count)]
 
 
 def _bytes(vector: _Vector) -> Bytes:

@@ -22,10 +22,10 @@ from anabranch.workers.member.updates.outgoing import finite
 log = logging.getLogger("anabranch.worker")
 
 FACTOR = 0.25  # smoothing factor of the step time
-LEAST_S = 0.1  # reports are usually coalesced to 10 per second
-CALM_S = 1.0  # or to one per second if no round needs them, since each is written to the append-only file
-PER_ROUND = 2
-FASTEST_S = 0.025  # Only a report opens a round, so frequent rounds need more reports than that.
+LEAST_S = 0.1  # Reports are usually coalesced to ten per second.
+CALM_S = 1.0  # This applies if no round needs them, since each is written to the append-only file.
+PER_ROUND = 2  # Only a report opens a round, so frequent rounds get more reports,
+FASTEST_S = 0.025  # but never more than one in this time.
 EARLY = 0.9  # fraction of the heartbeat interval after which the next one is sent
 _KEPT = 16  # entries of the stream
 _TTL_S = 3600  # expires abandoned streams
@@ -53,7 +53,10 @@ class Vitals:
 
     def stepped(self, whole_s: float) -> None:
         """Update the average step time with the full duration of the last step."""
-        self.step_s += (whole_s - self.step_s) * (FACTOR if self.step_s else 1.0)
+        if self.step_s:
+            self.step_s += (whole_s - self.step_s) * FACTOR
+        else:
+            self.step_s = whole_s
 
     def message(self, incarnation: int, learner: Learner, **figures: Any) -> Progress:
         """Build a heartbeat with the process's additional `figures`. Runs in the I/O thread."""

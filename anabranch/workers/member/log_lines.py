@@ -21,7 +21,8 @@ class Waiting:
 
     def __init__(self) -> None:
         self.what = ""
-        self._since = self._logged_at = time.monotonic()
+        self._since = time.monotonic()
+        self._logged_at = self._since
 
     @property
     def due(self) -> bool:

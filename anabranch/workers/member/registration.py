@@ -86,9 +86,9 @@ class Identity:
 
 log = logging.getLogger("anabranch.worker")
 
-REPEAT_S = 0.25
-RARER = 1.5
-RAREST_S = 2.0  # backoff between knocks, since thousands of members may be waiting
+REPEAT_S = 0.25  # the first delay between two attempts
+RARER = 1.5  # The delay between knocks grows by this factor, since thousands of members may be waiting.
+RAREST_S = 2.0
 REFUSED_HEARTBEATS = 6.0  # how long a temporary refusal is retried
 FULL_HEARTBEATS = 60.0  # retry interval for a full run; long, because all members read every refusal
 JITTER = 0.75, 1.25  # spreads the retries of members that started together

@@ -217,7 +217,8 @@ class SyntheticWorker:
             wake = client.range_requests.wake
             self._feed = DataFeed(self._data.items, self._data.fingerprint, seed, incarnation.ledger, wake)
             client.feed(self._feed)
-        self._began = self._last = time.monotonic()
+        self._began = time.monotonic()
+        self._last = self._began
         while not ending() and client.over is None:
             incarnation = client.current
             if incarnation is not None and client.joined.is_set():

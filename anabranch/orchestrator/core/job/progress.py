@@ -25,15 +25,15 @@ from anabranch.queue.protocol.messages import (
 
 RANGES = 1024  # per job, up to twice as many; a range has a whole number of the recipe's steps
 AHEAD_SHARE = 1 / 16  # of a worker's remaining work that it may hold, so that all workers end together
-AHEAD_STEPS = 2
-AHEAD_S = 0.5  # It may always hold this much, to hide the time that a request takes.
+AHEAD_STEPS = 2  # It may always hold so many steps, to hide the time that a request takes,
+AHEAD_S = 0.5  # and the work of so many seconds.
 MOST_WORKERS = 2048  # as many as one announcement can list; later ones wait for a place
 LAST_STEPS = 2  # Reports of the trained items may trail the updates by a step.
 LITTLE_GAIN = 0.2  # Below this power of the oversize, the user is told. Noisy gradients reach 0.5.
-SETTLED_STEPS = 30
-SETTLED_SHARE = 0.1  # until either of which gradients have unusually little noise
-REST_CYCLES = 4
-REST_S = 1.0  # A model's second half takes so many cycles to download, which matters from this time.
+SETTLED_STEPS = 30  # Gradients have unusually little noise for so many steps,
+SETTLED_SHARE = 0.1  # or for this share of a shorter job.
+REST_CYCLES = 4  # The second half of a model's bits takes as long to download as so many updates.
+REST_S = 1.0  # That download matters from this time.
 
 
 def declare_script(state: State, member: Member, request: RangeRequest, recipe: JobRecipe) -> Iterator[Instruction]:
@@ -42,7 +42,8 @@ def declare_script(state: State, member: Member, request: RangeRequest, recipe: 
     data = DataQueue(recipe.steps * recipe.batch, request.fingerprint, range_steps * recipe.batch, in_order=True)
     data.epoch, data.next = divmod(recipe.start // range_steps, data.ranges)
     before = float(data.epoch * data.items + data.next * data.range_items)
-    state.data, state.job = data, JobState(recipe, request.items, before, before)
+    state.data = data
+    state.job = JobState(recipe, request.items, before, before)
     state.initial = None if state.initialized else request.initial
     if state.revision >= 9 and recipe.averaged:
         state.job.larger_parts = False

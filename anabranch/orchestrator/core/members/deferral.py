@@ -34,8 +34,8 @@ from anabranch.orchestrator.core.state import Member, Serving, State
 from anabranch.queue.protocol.messages import Load, Recall
 from anabranch.spec import ServingSpec
 
-PARTS = 32
-DECADES = 5  # The pressure histogram is logarithmic, because a server may be lightly loaded all day.
+PARTS = 32  # of the pressure histogram
+DECADES = 5  # The histogram is logarithmic, because a server may be lightly loaded all day.
 USUAL_S = 300.0  # half-life of the histogram
 IDLE_PERIODS = 10  # budgets without a request, after which a worker is treated like any other
 

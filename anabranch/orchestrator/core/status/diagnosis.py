@@ -12,7 +12,7 @@ from anabranch.orchestrator.core.ledger import weighted
 from anabranch.orchestrator.core.rounds import eligibility, short_interval, standstill
 from anabranch.orchestrator.core.state import Departed, Member, State
 from anabranch.orchestrator.core.status import data_findings, goodput, job_findings
-from anabranch.orchestrator.core.status.findings import FINISHED, JOIN_WITH_SCRIPT, KINDS, Finding, several
+from anabranch.orchestrator.core.status.findings import FINISHED, JOIN_WITH_SCRIPT, KINDS, Finding, plural, several
 from anabranch.spec import SYNTHETIC, TaskSpec
 
 PATIENCE_S = 60.0  # a first step may compile the model
@@ -69,7 +69,9 @@ def standing(state: State, now: float) -> Finding | None:
     """Return the finding that blocks the next version, if any."""
     if _is_finished(state):
         best = state.scores.best is not None and state.job_end.best != "unwanted"  # as the scripts have ended
-        export = f"export the model: anabranch export URL weights{' --best' * best}"
+        export = "export the model: anabranch export URL weights"
+        if best:
+            export += " --best"
         return Finding("stopped" if state.stopped else "no data left", FINISHED, export)
     if state.stopped:
         return Finding("stopped", "stopped", "restart the synchronizer to continue, or export the model")
@@ -127,10 +129,8 @@ def _lacks_workers(state: State, now: float) -> Finding | None:
     new = [member for member in workers if _may_yet_step(member, state, now)]
     if new and (not advancing or (quorum != "all" and advancing < quorum <= advancing + len(new))):
         names = several([member.name for member in new])
-        one = len(new) == 1
-        return Finding(
-            "joining", f"{names} join{'s' * one}", "a new worker downloads the global model before its first step"
-        )
+        verb = "joins" if len(new) == 1 else "join"
+        return Finding("joining", f"{names} {verb}", "a new worker downloads the global model before its first step")
     if not advancing:
         return Finding(
             "no steps",
@@ -142,7 +142,7 @@ def _lacks_workers(state: State, now: float) -> Finding | None:
         return Finding(
             "below quorum",
             f"quorum {advancing}/{quorum}",
-            f"needs {few} more worker{'s' * (few > 1)} to merge: start {'some' if few > 1 else 'one'}, "
+            f"needs {few} more {plural(few, 'worker')} to merge: start {'some' if few > 1 else 'one'}, "
             f"or anabranch set URL rounds.quorum={advancing}",
         )
     return None
@@ -301,12 +301,10 @@ def _refused_work(state: State, now: float) -> Finding | None:
     members = [member for member in _live(state) if member.refused_for]
     if not members:
         return None
-    return Finding(
-        "refused work",
-        f"{_whose(members)} contributions are refused: {members[0].refused_for}",
-        "the other workers continue; " * (len(members) < len(_live(state)))
-        + "check the worker's log and learning rate, then restart it",
-    )
+    remedy = "check the worker's log and learning rate, then restart it"
+    if len(members) < len(_live(state)):
+        remedy = f"the other workers continue; {remedy}"
+    return Finding("refused work", f"{_whose(members)} contributions are refused: {members[0].refused_for}", remedy)
 
 
 def _doubtful_work(state: State, now: float) -> Finding | None:
@@ -314,11 +312,7 @@ def _doubtful_work(state: State, now: float) -> Finding | None:
     if not found:
         return None
     member, message = found[0]
-    others = len(found) - 1
-    if others:
-        more = f" (and {others} other{'s' * (others > 1)})"
-    else:
-        more = ""
+    more = _and_others(len(found) - 1)
     if member.standing.aside:
         remedy = f"check its data; anabranch admit URL {member.name} releases it immediately"
     else:
@@ -337,11 +331,7 @@ def _wasted_work(state: State, now: float) -> Finding | None:
     if not found or _rounds_too_fast(state, now) is not None:
         return None
     message, remedy = found[0][1]
-    others = len(found) - 1
-    if others:
-        more = f" (and {others} other{'s' * (others > 1)})"
-    else:
-        more = ""
+    more = _and_others(len(found) - 1)
     return Finding("wasted work", message + more, remedy)
 
 
@@ -386,8 +376,14 @@ def _unsettled_work(state: State, now: float) -> Finding | None:
     if not found or standing(state, now) is not None:
         return None
     message, remedy = found[0]
-    others = len(found) - 1
-    return Finding("unsettled work", message + f" (and {others} other{'s' * (others > 1)})" * (others > 0), remedy)
+    return Finding("unsettled work", message + _and_others(len(found) - 1), remedy)
+
+
+def _and_others(count: int) -> str:
+    """Return the end of a message that names only the first of several workers."""
+    if not count:
+        return ""
+    return f" (and {count} {plural(count, 'other')})"
 
 
 def unsettled(member: Member, state: State) -> tuple[str, str] | None:
@@ -410,11 +406,7 @@ def _slow_network(state: State, now: float) -> Finding | None:
     if not found:
         return None
     message, remedy = _too_late(found[0], state)
-    others = len(found) - 1
-    if others:
-        more = f" (and {others} other{'s' * (others > 1)})"
-    else:
-        more = ""
+    more = _and_others(len(found) - 1)
     return Finding("slow network", message + more, remedy)
 
 

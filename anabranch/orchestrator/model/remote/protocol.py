@@ -20,8 +20,9 @@ SILENT_S = 2.5  # heartbeat timeout, chosen so that a lost merger is reported wi
 KEPT = 1000  # approximate maximum length of a stream
 STREAM_TTL_S = 60
 FIELD = b"m"
+# These are sent in the place of a request number.
 _HEARTBEAT = 0
-_LEAVING = -1  # sent in the place of a request number
+_LEAVING = -1
 
 
 class FetchRequest(NamedTuple):

@@ -17,8 +17,8 @@ from anabranch.workers.member.steps.step_sizes import StepSizes
 
 LAG_S = 0.25  # by which an announcement may trail the training
 UNCONFIRMED = 3  # such lags of the other workers' work count without an announcement
-BOOST_POWER = 0.25
-MOST_BOOST = 2.0  # measured on up to eight workers
+BOOST_POWER = 0.25  # measured on up to eight workers, as is the limit below
+MOST_BOOST = 2.0
 UNEVEN = 1.3  # by which rounded parts may lengthen a worker's stride
 MOST_OWED = 8  # steps of the recipe that later strides make up for
 

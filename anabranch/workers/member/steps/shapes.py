@@ -13,10 +13,11 @@ import math
 from collections.abc import Iterator
 from functools import lru_cache
 
-FEWEST = 3
-MOST = 5  # shapes, with the script's own. Torch compiles a function for eight, evaluations included.
+MIN_SHAPES = 3  # shapes that a worker may always use, with the script's own
+MAX_SHAPES = 5  # Torch compiles a function for eight, evaluations included.
 ABOVE = 1.3  # A step may exceed its part by the factor that the run tolerates (`core/tuning.py`).
-KEPT = (0.55, 1.45)  # A shape stays while it is within these factors of the part, since speeds are noisy.
+MIN_KEPT_RATIO = 0.55  # A shape stays while it is at least this multiple of the part, since speeds are noisy,
+MAX_KEPT_RATIO = 1.45  # and at most this.
 PATIENCE = 6  # steps for which the part must ask for a further shape. Parts move while workers join.
 
 
@@ -29,8 +30,8 @@ class Shapes:
         self._micro = micro
         self._current = micro
         self._ladder = _ladder(least, grain, micro)
-        self._wish = micro
-        self._wished = 0
+        self._preferred = micro
+        self._preferred_steps = 0
 
     def _with(self, shape: int) -> set[int]:
         if shape in self.known:
@@ -39,7 +40,7 @@ class Shapes:
 
     def available(self, least: int = 1) -> Iterator[int]:
         """Yield the shapes that are in use or may still be added, from the smallest."""
-        allowed = max(FEWEST, len(self.known), min(MOST, 1 + math.ceil(math.log2(self.workers))))
+        allowed = max(MIN_SHAPES, len(self.known), min(MAX_SHAPES, 1 + math.ceil(math.log2(self.workers))))
         return (shape for shape in self._ladder if shape >= least and len(self._with(shape)) <= allowed)
 
     def add(self, shape: int) -> None:
@@ -49,18 +50,21 @@ class Shapes:
         """Round a part of at `least` so many items to the size of a step."""
         if part >= self._micro:
             self._current = self._micro
-            self._wished = 0
+            self._preferred_steps = 0
             return self._micro * min(round(part / self._micro), int(ABOVE * part / self._micro))
-        if self._current >= least and KEPT[0] <= self._current / part <= KEPT[1]:
-            self._wished = 0
+        if self._current >= least and MIN_KEPT_RATIO <= self._current / part <= MAX_KEPT_RATIO:
+            self._preferred_steps = 0
             return self._current
         available = list(self.available(least))
-        wish = _nearest(available, part)
-        self._wish, self._wished = wish, 1 + self._wished * (wish == self._wish)
-        if len(self.known) == 1 or self._wished >= PATIENCE:
-            self.add(wish)
-        if wish in self.known:
-            self._current = wish
+        preferred = _nearest(available, part)
+        if preferred != self._preferred:
+            self._preferred = preferred
+            self._preferred_steps = 0
+        self._preferred_steps += 1
+        if len(self.known) == 1 or self._preferred_steps >= PATIENCE:
+            self.add(preferred)
+        if preferred in self.known:
+            self._current = preferred
         else:
             self._current = _nearest([s for s in available if s in self.known], part)
         return self._current

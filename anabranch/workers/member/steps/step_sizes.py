@@ -18,8 +18,8 @@ from statistics import median
 from anabranch.queue.protocol.messages import Capacity
 from anabranch.workers.member.steps.shapes import Shapes
 
-LARGE_LEAD = 5
-SMALL_LEAD = 3  # pairs by which a size must be ahead of the other to win a trial
+LARGE_LEAD = 5  # pairs by which the larger size must be ahead to win a trial
+SMALL_LEAD = 3  # likewise for the smaller size
 MOST_PAIRS = 20  # An undecided trial keeps the smaller size.
 FLAT = 0.35  # The larger size wins if the time grows by less than this power of the size. 0.5 would be a tie.
 CLEAR = 1.8  # A pair that exceeds that growth by this factor earns the small size its whole lead.
@@ -29,8 +29,8 @@ REPEAT_FACTOR = 4
 WIDEST = 4  # ratio of a trial's sizes. Up to it, a known shape is preferred to a new one.
 WINDOW = 32  # steps that give the speed
 MEASURE_S = 0.25  # of training between two evaluations of a full window
-OUTLIER = 4.0
-OUTLIERS = 2  # Of steps that take this many times the usual, so many are left out of the window.
+OUTLIER = 4.0  # A step that takes this many times the usual is an outlier.
+OUTLIERS = 2  # So many of those are left out of the window.
 
 _capacity = lru_cache(maxsize=1)(Capacity)  # Most steps change nothing, and validating a message takes time.
 
@@ -85,7 +85,9 @@ class StepSizes:
 
     def keep_whole(self) -> None:
         """Divide no further micro-batch."""
-        self._safe = self._least = self._grain = self.micro
+        self._safe = self.micro
+        self._least = self.micro
+        self._grain = self.micro
         self.shapes = Shapes(self.micro, self.micro, self.micro)
         self._trial = None
 
@@ -142,7 +144,7 @@ class StepSizes:
             trial.ratios.append(seconds / trial.small_s)
             trial.small_s = 0.0
             flat = (trial.large / trial.small) ** FLAT
-            lead = sum(1 if ratio < flat else -1 if ratio < CLEAR * flat else -SMALL_LEAD for ratio in trial.ratios)
+            lead = sum(_lead_of(ratio, flat) for ratio in trial.ratios)
             if not -SMALL_LEAD < lead < LARGE_LEAD or len(trial.ratios) >= MOST_PAIRS:
                 self._decide(trial, median(trial.ratios), is_flat=lead >= LARGE_LEAD)
 
@@ -169,3 +171,12 @@ class StepSizes:
         elif not trial.rising:
             self._least = self._safe
             self._tested = small
+
+
+def _lead_of(ratio: float, flat: float) -> int:
+    """Return what a pair of steps adds to the larger size's lead. Up to the ratio `flat`, that size is better."""
+    if ratio < flat:
+        return 1
+    if ratio < CLEAR * flat:
+        return -1
+    return -SMALL_LEAD

@@ -62,8 +62,7 @@ class CallForecast:
         spacing_s = max(self._spacing_s, 1e-6)
         calls = (self._clock() + step_s - self._called_at) / spacing_s + EARLY  # since the last one
         due = min(count, int(calls), math.ceil(step_s / spacing_s) + 1)  # calls may stop, as in a pause
-        if (
-            len(self._per_step) == STEPS_KEPT
-        ):  # With a small H, calls come in bursts, and their spacing overestimates.
+        # With a small H, calls come in bursts, and their spacing overestimates how many are due.
+        if len(self._per_step) == STEPS_KEPT:
             due = min(due, max(self._per_step) + 1)
         return [(self._next_fragment + offset) % count for offset in range(due)]

@@ -121,7 +121,8 @@ class Fetcher:
                 if own is not None:
                     # This is not measured: it would make a slow link look fast.
                     repair = partial(self.connection.blobs.repair, record.theta, own, self.superseded_ttl_s)
-                    followed, data = None, await self.connection.persist(repair, "fetch a fragment", bounded=False)
+                    data = await self.connection.persist(repair, "fetch a fragment", bounded=False)
+                    followed = None
                     break
                 with self.transfers.measured("down", size):
                     followed = await self._follow(fragment, record)

@@ -146,7 +146,9 @@ async def _from_halves(
         remainder = await blobs.repair(rest, implied_rest(rounded, held.difference, size, exact))
     else:
         remainder = await blobs.get(rest, 4 * size)
-    return (complete if rest.codec == LACK else join)(rounded, remainder, size, exact)
+    if rest.codec == LACK:
+        return complete(rounded, remainder, size, exact)
+    return join(rounded, remainder, size, exact)
 
 
 async def _fetch_published(listing: Claim, fragment: Fragment, connection: RunConnection) -> Float32:
