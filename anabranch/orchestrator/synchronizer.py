@@ -172,13 +172,19 @@ class Synchronizer:
     @property
     def receiving(self) -> bool:
         """Whether the server answers."""
-        return self.clock.receiving and self.outages.why != NO_ANSWER
+        return self.clock.receiving and not self.outages.is_unanswered
 
     @property
     def trouble(self) -> Finding | None:
         """The finding that keeps this process from leading or standing by, if any."""
-        why = self.outages.why or (None if self.clock.receiving else NO_ANSWER)
-        return self._standing_still or (findings.server(why) if why is not None else None)
+        if self._standing_still is not None:
+            return self._standing_still
+        why = self.outages.why
+        if why:
+            return findings.server(why)
+        if not self.clock.receiving:
+            return findings.server(NO_ANSWER)
+        return None
 
     async def run(self) -> None:
         """Stand by, lead, stand by again …, until `end` or a stop.

@@ -9,7 +9,7 @@ from functools import partial
 
 from anabranch.errors import ServerError
 from anabranch.orchestrator.context import Context
-from anabranch.queue.client.access import end_expired
+from anabranch.queue.client.access import UsersNotManaged, end_expired
 from anabranch.queue.client.connection import at_slot, extra_slots_of
 from anabranch.queue.client.retries import REPLY_S, STALL
 
@@ -23,15 +23,14 @@ async def end_expired_invitations(context: Context) -> None:
     run = context.keys.run
     second = context.open_second("expiry")
     others = [at_slot(context.redis, slot) for slot in extra_slots_of(context.redis)]  # Users are per node.
-    others += [second] if second is not None else []
+    if second is not None:
+        others.append(second)
     while True:
         try:
             over = await context.persist(partial(end_expired, context.redis, run), "check invitations")
         except ServerError as error:
-            log.info(
-                "invitations cannot expire automatically, so use `anabranch revoke`: %s",
-                str(error).partition(": use one")[0],
-            )
+            problem = error.problem if isinstance(error, UsersNotManaged) else str(error)
+            log.info("invitations cannot expire automatically, so use `anabranch revoke`: %s", problem)
             return
         for invitation in over:
             log.info("the invitation of %s has expired", invitation.name)

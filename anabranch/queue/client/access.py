@@ -132,15 +132,23 @@ async def keep_users(redis: Redis) -> bool:
     return False
 
 
+class UsersNotManaged(ServerError):
+    """The URL may not run `ACL` commands. `problem` is the message without its remedy."""
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(
+            f"{problem}: use one that may, or add them in your provider's console as `anabranch acl` prints them; "
+            "otherwise all members must share one URL"
+        )
+        self.problem = problem
+
+
 async def _acl(redis: Redis, *words: str) -> Any:
     try:
         return await redis.execute_command("ACL", *words)  # type: ignore[no-untyped-call]
     except CommandRefused as error:
         reason = str(error).partition(": ")[2].partition(";")[0]
-        raise ServerError(
-            f"this URL may not manage the server's users (ACL {words[0]}: {reason}): use one that may, or add them "
-            "in your provider's console as `anabranch acl` prints them; otherwise all members must share one URL"
-        ) from None
+        raise UsersNotManaged(f"this URL may not manage the server's users (ACL {words[0]}: {reason})") from None
 
 
 def new_password() -> str:

@@ -13,7 +13,7 @@ from typing import TypeVar
 from redis.exceptions import ResponseError
 
 from anabranch.queue.client.connection import OUTAGE
-from anabranch.queue.client.server_errors import is_passing, words
+from anabranch.queue.client.server_errors import is_passing, is_unanswered, words
 
 FIRST_S = 0.05
 LONGEST_S = 2.0
@@ -31,6 +31,7 @@ class Outages:
     def __init__(self, log: logging.Logger) -> None:
         self._log = log
         self._failing: dict[object, str] = {}
+        self._unanswered: set[object] = set()  # the keys of `_failing` that got no answer at all
         self._noted: dict[str, str] = {}
         self._reasons = set[str]()  # the keys of `_noted` that are root causes
 
@@ -42,6 +43,13 @@ class Outages:
         """The most informative current problem, or None."""
         reasons = [trouble for what, trouble in self._noted.items() if what in self._reasons]
         return next(iter([*reasons, *self._failing.values(), *self._noted.values()]), None)
+
+    @property
+    def is_unanswered(self) -> bool:
+        """Whether the problem in `why` is that the server does not answer at all."""
+        if not self._failing or not self._reasons.isdisjoint(self._noted):
+            return False
+        return next(iter(self._failing)) in self._unanswered
 
     @property
     def noted(self) -> str | None:
@@ -65,6 +73,10 @@ class Outages:
             reason = str(error).rstrip(".") or silent
             self._log.warning("cannot %s: %s; trying again", what, reason)
         self._failing[who] = words(error)
+        if is_unanswered(error):
+            self._unanswered.add(who)
+        else:
+            self._unanswered.discard(who)
 
     @contextmanager
     def waiting(self, who: object, what: str) -> Iterator[None]:
@@ -86,12 +98,14 @@ class Outages:
     def end(self, who: object, what: str) -> None:
         if who in self._failing:
             self._failing.pop(who)
+            self._unanswered.discard(who)
             if not self._failing:
                 self._log.info("can %s again", what)
 
     def forget(self, who: object) -> None:
         """Silently drop the outage of a finished task, or a named problem."""
         self._failing.pop(who, None)
+        self._unanswered.discard(who)
         if isinstance(who, str):
             self._noted.pop(who, None)
 

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from anabranch.errors import ServerError
 from anabranch.orchestrator.core.events import Troubled
 from anabranch.orchestrator.housekeeping import expiry, payload_quotas
 from anabranch.orchestrator.housekeeping.payload_quotas import LEAST_BYTES, PATIENCE, PayloadQuotas
+from anabranch.queue.client.access import UsersNotManaged
 from anabranch.queue.client.runs import MemberUsage
 from anabranch.queue.client.url import Invitation
 from anabranch.queue.protocol.keys import Keys
@@ -114,7 +114,7 @@ async def test_where_nobody_may_manage_users_invitations_end_by_hand(caplog):
     caplog.set_level("INFO", "anabranch")
 
     async def persist(action, what):
-        raise ServerError("this URL may not manage the server's users: use one that may")
+        raise UsersNotManaged("this URL may not manage the server's users")
 
     context = SimpleNamespace(redis=None, keys=Keys("run"), open_second=lambda name: None, persist=persist)
     await expiry.end_expired_invitations(context)

@@ -160,3 +160,19 @@ async def test_the_pauses_grow_up_to_a_limit(monkeypatch: pytest.MonkeyPatch) ->
     assert all(0.5 * base <= pause <= 1.5 * base for base, pause in zip([0.05, 0.1, 0.2, 0.4], pauses, strict=False))
     assert max(pauses) <= 3.0
     assert len(set(pauses)) == len(pauses), "with jitter"
+
+
+def test_silence_is_told_apart_from_a_refusal_and_from_a_known_cause():
+    outages = Outages(logging.getLogger("anabranch.test"))
+    assert not outages.is_unanswered
+    outages.begin("reader", "read", TimeoutError(), 1.0)
+    assert outages.is_unanswered
+    outages.note("slot", "a node is silent", is_reason=True)
+    assert not outages.is_unanswered
+    outages.note("slot", None)
+    assert outages.is_unanswered
+    outages.begin("reader", "read", ResponseError("LOADING the dataset"), 1.0)
+    assert not outages.is_unanswered
+    outages.begin("reader", "read", TimeoutError(), 1.0)
+    outages.end("reader", "read")
+    assert not outages.is_unanswered
