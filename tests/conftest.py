@@ -180,7 +180,7 @@ def run_url(valkey_server: EmbeddedServer, run_name: str) -> str:
 @pytest.fixture
 def no_push_mode(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a synchronizer in this process from taking a busy machine's slow transfers for a slow link."""
-    monkeypatch.setattr("anabranch.orchestrator.core.members.distance.LEAST_S", 1e9)
+    monkeypatch.setattr("anabranch.orchestrator.core.members.distance.MIN_TRANSFER_S", 1e9)
 
 
 @pytest.fixture(autouse=True)

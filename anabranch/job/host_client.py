@@ -184,14 +184,14 @@ class HostClient:
         self._await_model()
         controls = self._controls
         deadline = time.monotonic() + MERGE_TIMEOUT_S
-        while (incarnation := controls.client.current) and incarnation.ledger.most_held():
+        while (incarnation := controls.client.current) and incarnation.ledger.max_tokens_since_base():
             if controls.stopped() or controls.client.paused or time.monotonic() > deadline:
                 break
             controls.await_data(True)
             time.sleep(POLL_S)
         self._vitals.idle = False
         self._vitals.waiting_for_data = False
-        return incarnation is not None and not incarnation.ledger.most_held()
+        return incarnation is not None and not incarnation.ledger.max_tokens_since_base()
 
     def set_paused(self, paused: bool) -> None:
         """Keep an evaluation or a save out of the speed, and tell the run that this worker is not stuck."""

@@ -18,14 +18,14 @@ from anabranch.merge.codecs import SHARING
 from anabranch.merge.fragments import Fragment
 from anabranch.merge.packed import PackedUpdate, Update
 
-SAMPLED = 1 << 14  # elements: chance alone then gives cosines of 0.008
-LEAST = 1 << 10  # minimum fragment size for meaningful cosines
+SAMPLE_ELEMENTS = 1 << 14  # elements: chance alone then gives cosines of 0.008
+MIN_FRAGMENT_ELEMENTS = 1 << 10  # minimum fragment size for meaningful cosines
 RUN = SHARING  # contiguous elements per draw, because scattered reads are slow
-SENDERS = 64  # senders whose last sample is kept
-NOTHING = 1e-6  # norm below which a sum of samples has cancelled
-SAME = 0.99  # cosine of a contribution that repeats the one before
-STRAIGHT = 0.9  # cosine with recent merges that indicates noise-free training
-RECENT = 0.1  # share of the newest merge in the running mean
+SENDERS_KEPT = 64  # senders whose last sample is kept
+NEGLIGIBLE_NORM = 1e-6  # norm below which a sum of samples has cancelled
+REPEATED_COSINE = 0.99  # cosine of a contribution that repeats the one before
+NOISE_FREE_COSINE = 0.9  # cosine with recent merges that indicates noise-free training
+DIRECTION_SMOOTHING = 0.1  # share of the newest merge in the running mean
 
 
 class RecentDirection:
@@ -36,13 +36,15 @@ class RecentDirection:
         count = fragment.weights
         self._runs: NDArray[np.intp] | None = None  # None: all
         ends = [stop for _, _, stop in fragment.segments if stop <= count]
-        if count > SAMPLED:
-            chosen = np.random.default_rng([seed, fragment.index]).choice(count // RUN, SAMPLED // RUN, replace=False)
+        if count > SAMPLE_ELEMENTS:
+            chosen = np.random.default_rng([seed, fragment.index]).choice(
+                count // RUN, SAMPLE_ELEMENTS // RUN, replace=False
+            )
             self._runs = np.sort(chosen)
             places = (self._runs[:, None] * RUN + np.arange(RUN)).ravel()
             ends = np.searchsorted(places, ends).tolist()
         self._spans = list(pairwise([0, *ends]))  # each tensor's range in a sample
-        self._large_enough = count >= LEAST
+        self._large_enough = count >= MIN_FRAGMENT_ELEMENTS
         self._recent: Float32 | None = None  # running mean of merged steps
         self._last: dict[str, Float32] = {}  # by sender
 
@@ -71,12 +73,16 @@ class RecentDirection:
     def agreement(self, sender: str, sample: Float32 | None) -> float | None:
         """Return the cosine with recent merges, if any. They include the sender's own updates, because its data may
         differ. A repeated update scores 0.0, unless the whole model keeps moving in that direction."""
-        if sample is None or self._recent is None or (norm := math.sqrt(_dot(self._recent, self._recent))) < NOTHING:
+        if (
+            sample is None
+            or self._recent is None
+            or (norm := math.sqrt(_dot(self._recent, self._recent))) < NEGLIGIBLE_NORM
+        ):
             return None
         cosine = _dot(sample, self._recent) / norm
         last = self._last.get(sender)
-        repeats = last is not None and _dot(sample, last) > SAME
-        if repeats and abs(cosine) < STRAIGHT:
+        repeats = last is not None and _dot(sample, last) > REPEATED_COSINE
+        if repeats and abs(cosine) < NOISE_FREE_COSINE:
             return 0.0
         return cosine
 
@@ -89,15 +95,15 @@ class RecentDirection:
                 total += np.float32(weight / largest) * sample
                 self._last.pop(sender, None)
                 self._last[sender] = sample
-        for sender in list(self._last)[:-SENDERS]:
+        for sender in list(self._last)[:-SENDERS_KEPT]:
             del self._last[sender]
         norm = math.sqrt(_dot(total, total))
-        if norm > NOTHING:
+        if norm > NEGLIGIBLE_NORM:
             step = total / np.float32(norm)
             if self._recent is None:
                 self._recent = step
             else:
-                self._recent = self._recent + np.float32(RECENT) * (step - self._recent)
+                self._recent = self._recent + np.float32(DIRECTION_SMOOTHING) * (step - self._recent)
 
 
 def _dot(one: Float32, other: Float32) -> float:

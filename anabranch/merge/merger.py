@@ -53,6 +53,8 @@ def total_norm(fragment: Fragment, norms: Sequence[float]) -> float:
 
 @dataclass(frozen=True)
 class Merger:
+    """Merges the workers' outer gradients by `rules`, and applies the result with the `outer` optimizer."""
+
     rules: MergeRules
     outer: OuterOptimizer
 

@@ -44,8 +44,18 @@ def next_version(
 ) -> VersionData | str:
     """Return the version after `old`, or the reason why there is none. No argument is changed.
 
-    `broadcast` is the setting `workers.broadcast`. A `last` version is rounded, so that workers can compute its
-    second half. `MergeRules` describes `averaged`, and `merge_fragment` the other arguments.
+    Args:
+        merger: The merge rule and the outer optimizer.
+        fragment: The tensors that the flat vectors consist of.
+        old: The version on which the workers have trained.
+        deltas: The workers' outer gradients, Θ_base − θ. Without any, the same weights are published again.
+        weights: The merge weight of each.
+        broadcast: The setting `workers.broadcast`. With `"int4"`, the result has a difference for the workers.
+        norms: See `merge_fragment`.
+        bounded: See `merge_fragment`.
+        last: Whether to round the version, so that workers can compute its second half without a download.
+        averaged: See `MergeRules`.
+        map_blocks: Maps a function over blocks of elements, possibly in several threads.
     """
     if averaged:
         merger = replace(merger, rules=replace(merger.rules, averaged=True))

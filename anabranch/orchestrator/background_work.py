@@ -20,16 +20,21 @@ from anabranch.orchestrator.model.version import ModelVersions
 
 log = logging.getLogger("anabranch.synchronizer")
 
-FETCHES = 8  # payloads fetched at the same time
+CONCURRENT_FETCHES = 8  # payloads fetched at the same time
 
 
 @dataclass(eq=False, repr=False)
 class BackgroundWork:
+    """Runs the instructions that take time, each in a task of its own, so that the term can go on deciding.
+
+    `Term` passes each of them to `begin`. Its result, or its failure, returns to the core as an event on the queue.
+    """
+
     context: Context
     events: asyncio.Queue[Event]
     global_model: GlobalModel
     state: State  # only read, to skip obsolete work
-    _slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FETCHES), init=False)
+    _slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(CONCURRENT_FETCHES), init=False)
 
     def begin(self, work: Instruction) -> None:
         match work:

@@ -29,6 +29,16 @@ from anabranch.spec import ID_PATTERN
 if TYPE_CHECKING:
     from redis.asyncio import Redis
 
+log = logging.getLogger("anabranch.synchronizer")
+
+MAX_ENTRIES_PER_S = 200.0  # of one stream: a heartbeat comes ten times a second, a contribution with a round
+MAX_REPLY_BYTES = 8 * 2**20  # Larger replies are read in pieces or skipped.
+BLOCK_S = 0.2  # maximum delay before a blocking read includes new streams
+PAUSE_ABOVE_STREAMS = 500  # With more streams, listing them costs more than their entries, so a pause follows a read.
+PAUSE_PER_STREAM_S = 1e-5
+CHECK_SERVER_EVERY_S = 1.0
+SILENT_S = 10.0  # idle time before the join channel's connection is pinged
+
 #: The messages allowed per stream. Nothing consumes progress: the stream is trimmed by its owner.
 ALLOWED: dict[str, tuple[type[messages.Message], ...]] = {
     "inbox": (
@@ -65,16 +75,13 @@ def read_entry(entry: StreamEntry, stream: str, sender: str, run: str) -> Receiv
     return Received(sender, number, message, data)
 
 
-MOST_PER_S = 200.0  # entries of one stream: a heartbeat comes ten times a second, a contribution with a round
-
-
 class InboxReader:
-    """Tracks streams and their senders. Up to `most` non-members are read too, so that they can get a refusal."""
+    """Tracks streams and their senders. Up to `max_strangers` non-members are read too, to refuse them."""
 
-    def __init__(self, keys: Keys, most: int) -> None:
+    def __init__(self, keys: Keys, max_strangers: int) -> None:
         self._keys = keys
-        self._most = most
-        self._reader = StreamReader(MOST_PER_S)
+        self._max_strangers = max_strangers
+        self._reader = StreamReader(MAX_ENTRIES_PER_S)
         self._names: set[str] = set()
         self._senders: dict[str, tuple[str, str]] = {keys.control: ("control stream", "")}  # stream: kind, sender
         self._reader.follow(keys.control)
@@ -84,7 +91,7 @@ class InboxReader:
         if name in self._names:
             return
         others = self._names - members
-        if len(others) >= self._most:
+        if len(others) >= self._max_strangers:
             for silent in others:  # announced itself and never registered; an honest one does so again
                 self.forget(silent)
         self._names.add(name)
@@ -123,29 +130,25 @@ class InboxReader:
         return [self._senders.pop(stream, ("", stream))[1] for stream in await self._reader.forget_damaged(redis)]
 
 
-log = logging.getLogger("anabranch.synchronizer")
-
-MOST_BYTES = 8 * 2**20  # reply size limit; larger replies are read in pieces or skipped
-BLOCK_S = 0.2  # maximum delay before a blocking read includes new streams
-MANY = 500
-REST_S = 1e-5  # Above this many streams, pause this long per stream after a read.
-LOOK_EVERY_S = 1.0
-SILENT_S = 10.0  # idle time before the join channel's connection is pinged
-
-
 @dataclass(eq=False, repr=False)
 class Inbox:
-    """Feeds the event queue from tasks in the term's task group."""
+    """Turns everything that the leader reads into events on the term's queue.
+
+    `Term` calls `begin` once, which starts three tasks: one reads the members' streams and the operators', one
+    listens for joiners, and one watches the server. Before a timer fires, `Term` awaits `drain`. It also tells
+    `inboxes` which members to `follow` and to `forget`. Entries stay in their streams until the core decides to
+    `Consume` them.
+    """
 
     context: Context
     events: asyncio.Queue[Event]
     members: Callable[[], set[str]]  # returns the registered names
-    most: int
+    max_strangers: int
     fullest: Callable[[], float]  # returns the highest memory share among payload-only nodes
 
     def __post_init__(self) -> None:
-        self._reading = self.context.open("reader", MOST_BYTES)
-        self.inboxes = InboxReader(self.context.keys, self.most)
+        self._reading = self.context.open("reader", MAX_REPLY_BYTES)
+        self.inboxes = InboxReader(self.context.keys, self.max_strangers)
         for name in self.members():
             self.inboxes.follow(name, self.members())
 
@@ -153,16 +156,16 @@ class Inbox:
         context = self.context
         context.clock.set_receiving(True)  # the run has just been loaded
         context.spawn(self._read(), "read streams")
-        context.spawn(self._listen(context.open("joiners", MOST_BYTES)), "listen for joiners")
+        context.spawn(self._listen(context.open("joiners", MAX_REPLY_BYTES)), "listen for joiners")
         context.spawn(self._watch_server(), "watch the server")
 
     async def drain(self) -> None:
         """Read all waiting entries before a timer fires."""
         with suppress(CommandRefused, *STALL):  # the reading task deals with those
             async with asyncio.timeout(REPLY_S):
-                self._take(await self.inboxes.read(self._reading, None))
+                self._enqueue(await self.inboxes.read(self._reading, None))
 
-    def _take(self, entries: list[StreamEntry]) -> None:
+    def _enqueue(self, entries: list[StreamEntry]) -> None:
         for event in self.inboxes.events(entries):
             self.events.put_nowait(event)
 
@@ -177,10 +180,10 @@ class Inbox:
                 await self._drop_damaged(error)
                 continue
             fail_at("after read")
-            self._take(entries)
-            many = self.inboxes.count
-            if many > MANY:  # Listing thousands of streams costs more than their entries.
-                await asyncio.sleep(REST_S * many)
+            self._enqueue(entries)
+            streams = self.inboxes.count
+            if streams > PAUSE_ABOVE_STREAMS:
+                await asyncio.sleep(PAUSE_PER_STREAM_S * streams)
 
     async def _drop_damaged(self, error: CommandRefused) -> None:
         """Stop reading a stream that its member replaced by something else; all others are read on."""
@@ -209,7 +212,7 @@ class Inbox:
                     elif message["type"] == "message":
                         self.inboxes.announced(message["data"].decode(errors="replace"), self.members)
             except ReplyTooLong:
-                log.warning("a message of more than %d bytes on the join channel was skipped", MOST_BYTES)
+                log.warning("a message of more than %d bytes on the join channel was skipped", MAX_REPLY_BYTES)
             except STALL as error:
                 if isinstance(error, ResponseError) and not is_passing(error):
                     raise refused(error, ("SUBSCRIBE", self.context.keys.knock)) from None
@@ -234,8 +237,9 @@ class Inbox:
             context.replicas.look(info, context.clock.now)
             limit = int(info.get("maxmemory", 0))
             used = int(info.get("used_memory", 0)) - int(info.get("mem_not_counted_for_evict", 0))
-            self.events.put_nowait(MemorySeen(max(used / limit if limit else 0.0, self.fullest())))
+            share = used / limit if limit else 0.0
+            self.events.put_nowait(MemorySeen(max(share, self.fullest())))
             with suppress(CommandRefused):
                 await context.persist(self._count_entries, "count stream entries")
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(CHECK_SERVER_EVERY_S)
         log.info("INFO is not permitted, so the server's memory use and eviction policy cannot be monitored")

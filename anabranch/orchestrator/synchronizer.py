@@ -366,13 +366,13 @@ class Synchronizer:
                 raise leaf(group) from group
             if self.term is not None:
                 self._memory = self.term.memory()
-                await self.term.part()
+                await self.term.record_shutdown()
 
     async def _end_term(self) -> None:
         await self._ending.wait()
         if self.term is not None:
             await self._unless(self._hurried, self.term.drain(self._drain_s), "drain")
-            await self.term.rest()
+            await self.term.stop_deciding()
         raise _Ended
 
     async def _keep_lease(self, context: Context, lease_s: float) -> None:

@@ -55,19 +55,33 @@ from anabranch.queue.protocol import messages
 
 log = logging.getLogger("anabranch.synchronizer")
 
-STORE_EVERY_S = 1.0
-STORE_RAREST_S = 3.0  # heartbeat data, for `anabranch status` and the next leader
+# Heartbeat data is stored for `anabranch status` and the next leader, at an interval between these two.
+MIN_STORE_INTERVAL_S = 1.0
+MAX_STORE_INTERVAL_S = 3.0
 STORED_PER_S = 500  # members per second; larger runs are stored less often
-PART_S = 2.0  # timeout for a term's last writes, without which a new timeline may start
-BATCH = 256  # events handled in one transaction
+LAST_WRITE_TIMEOUT_S = 2.0  # timeout for a term's last writes, without which a new timeline may start
+MAX_EVENTS_PER_BATCH = 256  # events handled in one transaction
 
 
 def store_every(members: int) -> float:
     """Return the interval between writes of heartbeat data."""
-    return max(STORE_EVERY_S, min(STORE_RAREST_S, members / STORED_PER_S))
+    return max(MIN_STORE_INTERVAL_S, min(MAX_STORE_INTERVAL_S, members / STORED_PER_S))
 
 
 class Term:
+    """Drives the decision core for as long as this process holds the leader's lease.
+
+    `Synchronizer` builds it from the loaded run and calls `begin`, which starts its tasks. To end in order, it then
+    awaits `drain`, `stop_deciding` and `record_shutdown`.
+
+    `_act` is the loop that `core/port.py` describes. It passes the waiting events to the core, and `_carry_out` takes
+    the resulting batch through three stages:
+
+    1. `_start_at_once` sets timers, and hands fetches and merges to `BackgroundWork`, whose results return as events.
+    2. `_store` writes the batch as one transaction, which `BatchWriter` has built. Only now do members see it.
+    3. `_follow_up` applies its effects in this process, such as installing a new version.
+    """
+
     def __init__(self, context: Context, loaded: Loaded) -> None:
         self.core = _core(context, loaded.state)
         self.global_model = loaded.global_model
@@ -109,8 +123,8 @@ class Term:
         self._context.spawn(self._act(), "act")
         self._inbox.begin()
         self._context.spawn(end_expired_invitations(self._context), "end expired invitations")
-        shares = PayloadQuotas(self._context, self._events, self.parameters)
-        self._context.spawn(shares.watch(), "watch payload shares")
+        quotas = PayloadQuotas(self._context, self._events, self.parameters)
+        self._context.spawn(quotas.watch(), "watch payload shares")
         self._context.spawn(CheckpointService(self._context).serve(), "serve checkpoints")
         self._slots.begin()
         self._checkpoints.keep(self.checkpoint_every_s)
@@ -132,16 +146,16 @@ class Term:
                 await self._drained.wait()
                 await self.checkpoint()
 
-    async def rest(self) -> None:
+    async def stop_deciding(self) -> None:
         """Stop deciding, once the batch in flight has reached the journal and event log or has timed out."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(PART_S):
+            async with asyncio.timeout(LAST_WRITE_TIMEOUT_S):
                 await self._deciding.acquire()
 
-    async def part(self) -> None:
+    async def record_shutdown(self) -> None:
         """Record a clean shutdown, so that the next leader need not suspect data loss after a server restart."""
         with suppress(LeadershipLost, WriteRefused, ServerError, *STALL):
-            async with asyncio.timeout(PART_S):
+            async with asyncio.timeout(LAST_WRITE_TIMEOUT_S):
                 await self._context.writer.write(self._batch_writer.parting())
                 await self._slots.part()
 
@@ -155,7 +169,9 @@ class Term:
         if versions is None:
             return None
         stored = pack_stored(state, self._broadcast, self._clock.now, self.history)
-        return take_snapshot(state, global_model.layout, versions, stored, global_model.description, self._bring())
+        return take_snapshot(
+            state, global_model.layout, versions, stored, global_model.description, self._tensor_fetcher()
+        )
 
     def _single_use_snapshot(self) -> RunSnapshot | None:
         if self.core.state.initialized:
@@ -172,7 +188,7 @@ class Term:
             return None
         return snapshot.restored(MEMORY)
 
-    def _bring(self) -> Callable[[int, Version], Version]:
+    def _tensor_fetcher(self) -> Callable[[int, Version], Version]:
         """Return a function with which a checkpoint thread fetches remote tensors."""
         loop = asyncio.get_running_loop()
         global_model = self.global_model
@@ -195,6 +211,28 @@ class Term:
     # --- acting -------------------------------------------------------------------------------------------
 
     async def _act(self) -> None:
+        await self._open()
+        core = self.core
+        stored_at = self._clock.now
+        while True:
+            events = await self._next_events()
+            async with self._deciding:
+                now = self._clock.tick()
+                for event in events:
+                    core.step(event, now)
+                    if isinstance(event, Received) and isinstance(event.message, messages.Progress):
+                        self._context.metrics.receive(event.message, now)
+                self._checkpoints.hold(core.state)
+                is_last = any(isinstance(event, Saved) and event.last for event in events)  # Nothing follows it.
+                stores_everything = is_last or now - stored_at >= store_every(len(core.state.members))
+                if stores_everything:
+                    stored_at = now
+                await self._carry_out(everything=stores_everything)
+            if core.state.draining and not any(r.stage == "merging" for r in core.state.rounds.values()):
+                self._drained.set()
+
+    async def _open(self) -> None:
+        """Tell the core how the term has begun, and make the term's first write."""
         core = self.core
         loaded = self._loaded
         context = self._context
@@ -215,22 +253,6 @@ class Term:
             self._checkpoints.begin(last=True)
         if context.init is not None and not core.state.initialized:
             self._background.initialize_from_file(context.init)
-        stored_at = self._clock.now
-        while True:
-            events = await self._next_events()
-            async with self._deciding:
-                now = self._clock.tick()
-                for event in events:
-                    core.step(event, now)
-                    if isinstance(event, Received) and isinstance(event.message, messages.Progress):
-                        context.metrics.receive(event.message, now)
-                self._checkpoints.hold(core.state)
-                last = any(isinstance(event, Saved) and event.last for event in events)  # nothing is stored after it
-                due = last or now - stored_at >= store_every(len(core.state.members))
-                stored_at = now if due else stored_at
-                await self._carry_out(everything=due)
-            if core.state.draining and not any(r.stage == "merging" for r in core.state.rounds.values()):
-                self._drained.set()
 
     async def _next_events(self) -> list[Event]:
         """All events that wait. If a timer is due, the streams are read to their end first."""
@@ -243,13 +265,14 @@ class Term:
         if self._events.empty() and wait_s > 0:
             with suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
-                    return self._waiting(await self._events.get())
+                    return self._queued_events(await self._events.get())
         fired = self._timers.pop_due(self._clock.tick())
-        if fired:
-            await self._inbox.drain()
-        return [*self._waiting(None, most=None if fired else BATCH), *fired]  # before a timer, all that was read
+        if not fired:
+            return self._queued_events(None)
+        await self._inbox.drain()
+        return [*self._queued_events(None, most=None), *fired]
 
-    def _waiting(self, first: Event | None, most: int | None = BATCH) -> list[Event]:
+    def _queued_events(self, first: Event | None, most: int | None = MAX_EVENTS_PER_BATCH) -> list[Event]:
         events = [first] if first is not None else []
         while (most is None or len(events) < most) and not self._events.empty():
             events.append(self._events.get_nowait())
@@ -264,7 +287,7 @@ class Term:
             return
         now = self._clock.now
         for instruction in batch.instructions:
-            self._begin(instruction, now)
+            self._start_at_once(instruction, now)
         if not batch.writes:
             self.core.stored(batch, self._broadcast, now)
             return
@@ -285,7 +308,7 @@ class Term:
         self._follow_up(batch, time.monotonic() - began)
         self.core.stored(batch, self._broadcast, now)
 
-    def _begin(self, instruction: do.Instruction, now: float) -> None:
+    def _start_at_once(self, instruction: do.Instruction, now: float) -> None:
         match instruction:
             case do.SetTimer():
                 self._timers.set(instruction, now)
@@ -323,7 +346,8 @@ class Term:
                     self._inbox.inboxes.follow(name, self._members())
                 case do.Checkpoint(command=command, last=last):
                     self._checkpoints.begin(command, last=last)
-                    if last and not command and self._context.stay and (job := self.core.state.job) and job.closed:
+                    job = self.core.state.job
+                    if last and not command and self._context.stay and job is not None and job.closed:
                         self._events.put_nowait(Reopened())
                 case do.Note(what="evaluated", details=details):
                     self._checkpoints.score(details["tokens"], details["loss"], details.get("score"))
@@ -336,7 +360,6 @@ class Term:
         """Write until it is stored. Payloads that expired during an outage are uploaded again. `names_versions`: the
         transaction names the current versions for the first time, as for the initial model."""
         context = self._context
-        global_model = self.global_model
         while True:
             try:
                 with context.metrics.writing.time():
@@ -345,15 +368,22 @@ class Term:
                 if not isinstance(error, PayloadMissing):
                     raise ServerChanged(f"another process wrote to the run ({error})") from None
                 log.warning("%s: uploading again", error)
-                # Upload only versions that a commit will persist: a TTL on a current one would delete the model.
-                initial = global_model.uncommitted
-                own = [*global_model.versions, *(initial.versions if initial is not None else [])]
-                versions = [*global_model.prepared.values(), *(own if names_versions else [])]
-                claims = [claim for version in versions for claim in version.claims.values()]
-                async with global_model.blobs.keeping(claims, global_model.spec.limits.blob_ttl_s):
-                    for version in versions:
-                        await context.persist(partial(global_model.upload_again, version), "upload", bounded=False)
-                context.writer.lasting.clear()  # They have a TTL again.
+                await self._upload_again(with_current=names_versions)
+
+    async def _upload_again(self, *, with_current: bool) -> None:
+        """Upload only the versions that the transaction will keep: a TTL on any other would delete the model."""
+        context = self._context
+        global_model = self.global_model
+        versions = list(global_model.prepared.values())
+        if with_current:
+            versions += global_model.versions
+            if global_model.uncommitted is not None:
+                versions += global_model.uncommitted.versions
+        claims = [claim for version in versions for claim in version.claims.values()]
+        async with global_model.blobs.keeping(claims, global_model.spec.limits.blob_ttl_s):
+            for version in versions:
+                await context.persist(partial(global_model.upload_again, version), "upload", bounded=False)
+        context.writer.lasting.clear()  # They have a TTL again.
 
 
 def _core(context: Context, state: State) -> Core:

@@ -378,7 +378,7 @@ class World:
             for worker in self.workers:
                 for verdict in verdicts:
                     if verdict.incarnation == worker.incarnation:
-                        worker.ledger.outcome(verdict)
+                        worker.ledger.record_outcome(verdict)
                 worker.ledger.read(number)
 
         self.engine.at(self.now + self.latency_s, arrive)

@@ -11,7 +11,7 @@ from anabranch._util.shuffle import Indices
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.messages import JobRecipe, JobStatus
 from anabranch.simulate.world import SimulatedWorker, World
-from anabranch.workers.member.heartbeat import EARLY, Vitals
+from anabranch.workers.member.heartbeat import HEARTBEAT_SHARE, Vitals
 from anabranch.workers.member.steps.data_ranges import DataFeed, Items, JobRequest
 from anabranch.workers.member.steps.planner import StepPlanner
 from anabranch.workers.member.steps.step_sizes import StepSizes
@@ -73,7 +73,7 @@ class JobWorld(World):
     def _beat(self, worker: SimulatedWorker) -> None:
         if not worker.over:
             self._report(worker)
-            self.engine.at(self.now + EARLY * self.spec.workers.heartbeat_s, partial(self._beat, worker))
+            self.engine.at(self.now + HEARTBEAT_SHARE * self.spec.workers.heartbeat_s, partial(self._beat, worker))
 
     def _begin_step(self, worker: SimulatedWorker) -> None:
         if (own := self.sharing.get(worker.name)) is None or worker.over:

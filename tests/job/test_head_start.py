@@ -292,7 +292,7 @@ async def test_weights_from_half_precision_are_uploaded_in_it(run_url, run_name,
 
 
 def test_one_weight_outside_the_sample_keeps_float32_and_buffers_stay_exact():
-    weights = np.ones(3 * initial_model.SAMPLE, np.float32)
+    weights = np.ones(3 * initial_model.SAMPLE_ELEMENTS, np.float32)
     weights[-1] = 0.1
     assert initial_model.smallest(weights, 0)[1] == "fp32"
     data, codec = initial_model.smallest(weights, 1)

@@ -18,7 +18,7 @@ from anabranch.orchestrator.core.instructions import SetTimer
 from anabranch.orchestrator.core.rounds.eligibility import EXPIRY_HEARTBEATS
 from anabranch.orchestrator.core.timers import Timers
 from anabranch.orchestrator.inbox import Inbox
-from anabranch.orchestrator.term import STORE_EVERY_S, STORE_RAREST_S, Term, store_every
+from anabranch.orchestrator.term import MAX_STORE_INTERVAL_S, MIN_STORE_INTERVAL_S, Term, store_every
 from anabranch.queue.client.retries import Outages
 from anabranch.spec import RunSpec
 
@@ -154,6 +154,6 @@ def test_when_the_next_timer_is_due() -> None:
 
 
 def test_figures_of_thousands_are_stored_more_rarely():
-    assert store_every(500) == STORE_EVERY_S
+    assert store_every(500) == MIN_STORE_INTERVAL_S
     assert store_every(1000) == 2.0
-    assert store_every(8000) == STORE_RAREST_S
+    assert store_every(8000) == MAX_STORE_INTERVAL_S

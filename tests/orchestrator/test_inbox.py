@@ -121,7 +121,7 @@ class Stage:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, **context: Any) -> None:
         self.told: list[Any] = []
-        for name in ("LOOK_EVERY_S", "LONGEST_S"):
+        for name in ("CHECK_SERVER_EVERY_S", "LONGEST_S"):
             monkeypatch.setattr(module, name, 0.0)
         outages = SimpleNamespace(note=lambda *said: self.told.append(said))
         queue: Any = SimpleNamespace(put_nowait=self.told.append)

@@ -208,6 +208,7 @@ async def test_what_ran_out_before_it_was_kept_is_uploaded_again(names_versions,
     term = SimpleNamespace(
         _context=SimpleNamespace(writer=writer, persist=persist, metrics=metrics), global_model=model
     )
+    term._upload_again = lambda **how: Term._upload_again(term, **how)
     assert (await Term._store(term, "all of it", names_versions=names_versions)).broadcast == 7
     assert uploaded == list(again)
     assert kept == [(list(again), 70.0)]
@@ -231,7 +232,7 @@ def test_what_follows_from_a_batch_once_it_is_stored():
         _bottleneck=SimpleNamespace(committed=note("timed")),
         _inbox=SimpleNamespace(inboxes=SimpleNamespace(forget=note("forget"), follow=note("follow"))),
         _checkpoints=SimpleNamespace(begin=note("checkpoint")), _context=SimpleNamespace(stopped=stopped),
-        _members=lambda: {"a"},
+        _members=lambda: {"a"}, core=SimpleNamespace(state=SimpleNamespace(job=None)),
     )  # fmt: skip
     welcome = messages.Welcome(name="d", nonce=bytes(16), incarnation=4)
     decided = [
@@ -308,6 +309,8 @@ class Acting:
         assert self._deciding.locked()
         self.done.append(("store", everything, *([begun, unlogged] if begun else [])))
 
+    _open = Term._open
+
     async def act(self):
         with pytest.raises(Over):
             await Term._act(self)
@@ -365,7 +368,7 @@ async def test_what_is_decided_is_stored_before_anything_follows_from_it(decided
     tape = SimpleNamespace(unstored=None)
     term = SimpleNamespace(
         core=SimpleNamespace(take=note("take", batch), stored=note("stored")), _clock=SimpleNamespace(now=5.0),
-        _begin=note("begin"), _broadcast=3, _loaded=SimpleNamespace(restored=restored), _store=store,
+        _start_at_once=note("begin"), _broadcast=3, _loaded=SimpleNamespace(restored=restored), _store=store,
         _batch_writer=SimpleNamespace(describe=note("describe", ("all of it", ["event"])), shown="picture"),
         _context=SimpleNamespace(tape=tape, metrics=SimpleNamespace(stored=note("measure"))), _record=note("record"),
         _follow_up=lambda batch, write_s: done.append(("follow up", batch)), global_model=SimpleNamespace(),

@@ -478,7 +478,7 @@ async def test_streams_and_books_of_the_departed_are_cleared_away(run_url: str, 
 
 def test_names_that_never_registered_make_room_for_others() -> None:
     keys = Keys("run")
-    inboxes = InboxReader(keys, most=2)
+    inboxes = InboxReader(keys, max_strangers=2)
     for name in ("member", "silent", "silent too", "joiner"):
         inboxes.announced(name.replace(" ", "-"), lambda: {"member"})
     assert {sender for _, sender in inboxes._senders.values()} == {"", "member", "joiner"}
@@ -486,7 +486,7 @@ def test_names_that_never_registered_make_room_for_others() -> None:
 
 def test_who_joins_a_full_run_is_heard() -> None:
     """Else nobody would tell it that the run is full."""
-    inboxes = InboxReader(Keys("run"), most=2)
+    inboxes = InboxReader(Keys("run"), max_strangers=2)
     for name in ("one", "two", "late"):
         inboxes.announced(name, lambda: {"one", "two"})
     assert {sender for _, sender in inboxes._senders.values()} == {"", "one", "two", "late"}

@@ -60,7 +60,7 @@ def mother(processes: None) -> Iterator[Zygote]:
 @pytest.fixture(autouse=True)
 def _frequent_reports(monkeypatch: pytest.MonkeyPatch) -> None:
     """Rounds follow reports: ten a second would make most of the time of these tests."""
-    monkeypatch.setattr("anabranch.workers.member.heartbeat.LEAST_S", 0.02)
+    monkeypatch.setattr("anabranch.workers.member.heartbeat.USUAL_INTERVAL_S", 0.02)
 
 
 def test_every_point_of_the_synchronizer_is_killed_at() -> None:

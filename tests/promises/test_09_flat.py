@@ -79,7 +79,7 @@ def flat_spec(run: str) -> RunSpec:
 @pytest.fixture(autouse=True)
 def _frequent_reports(monkeypatch: pytest.MonkeyPatch) -> None:
     """Rounds follow reports."""
-    monkeypatch.setattr("anabranch.workers.member.heartbeat.LEAST_S", 0.02)
+    monkeypatch.setattr("anabranch.workers.member.heartbeat.USUAL_INTERVAL_S", 0.02)
 
 
 @pytest.fixture(autouse=True)

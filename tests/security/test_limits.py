@@ -38,7 +38,7 @@ async def test_a_long_entry_in_an_inbox_is_set_aside_unread(run_url, run_name):
 async def test_nobody_fills_the_reader_whatever_he_writes(run_url, run_name):
     """Neither by one entry nor by many, nor where joiners give their names."""
     url = RunUrl.parse(run_url)
-    redis = connect(url, name="test", most_bytes=inbox.MOST_BYTES)
+    redis = connect(url, name="test", most_bytes=inbox.MAX_REPLY_BYTES)
     try:
         reader, (long, many, few) = StreamReader(), [Keys(run_name).contributions(name) for name in ("a", "b", "c")]
         for stream in (long, many, few):
@@ -51,7 +51,7 @@ async def test_nobody_fills_the_reader_whatever_he_writes(run_url, run_name):
         with pytest.raises(ReplyTooLong):
             await redis.xrange(long)
         entries = await reader.read(redis, None)
-        assert sum(len(entry.fields.get(b"m", b"")) for entry in entries) < inbox.MOST_BYTES
+        assert sum(len(entry.fields.get(b"m", b"")) for entry in entries) < inbox.MAX_REPLY_BYTES
         assert [entry.too_long for entry in entries if entry.stream == long] == [LONG + 1, 0]
         assert [entry.fields for entry in entries if entry.stream == few] == [{b"m": b"honest"}]
         while len(entries) < 203:
@@ -65,7 +65,7 @@ async def test_nobody_fills_the_reader_whatever_he_writes(run_url, run_name):
 
 async def test_a_long_name_of_a_joiner_is_not_read(run_url, run_name, caplog):
     async with bench(run_url, make_spec(run_name)) as run:
-        await run.redis.publish(Keys(run_name).knock, b"x" * (inbox.MOST_BYTES + 1))
+        await run.redis.publish(Keys(run_name).knock, b"x" * (inbox.MAX_REPLY_BYTES + 1))
         await wait_until(lambda: "on the join channel was skipped" in caplog.text, "it is said")
         run.add("honest")
         await run.reach(1)
@@ -96,7 +96,7 @@ async def test_who_fills_the_server_is_held_back_and_rounds_go_on(tmp_path, monk
             with pytest.raises(InvitationOver):
                 await greedy.ping()
             reasons = [event["reason"] for event in synchronizer.tape.recent if event["kind"] == "trouble"]
-            assert len(reasons) >= payload_quotas.PATIENCE
+            assert len(reasons) >= payload_quotas.VIOLATIONS_UNTIL_REVOKED
             assert all(reason.startswith("guest had ") for reason in reasons)
             assert any(reason.endswith("its data was deleted, and its invitation was revoked") for reason in reasons)
             before = [fragment.version for fragment in synchronizer.core.state.fragments]

@@ -17,7 +17,7 @@ from anabranch.merge.fragments import Fragment, TensorSpec
 from anabranch.merge.merger import Merger, inspect
 from anabranch.merge.outer import OuterOptimizer
 from anabranch.orchestrator.core import instructions as do
-from anabranch.orchestrator.core.members.agreement import KNOWN, PAUSE
+from anabranch.orchestrator.core.members.agreement import MIN_COMPARISONS, QUARANTINE_PERIODS
 from anabranch.orchestrator.core.rounds import credit
 from anabranch.orchestrator.core.status.diagnosis import findings
 from anabranch.orchestrator.core.status.view import view
@@ -64,7 +64,7 @@ def test_what_is_not_finite_never_enters(value: float) -> None:
 @pytest.fixture
 def settled(monkeypatch: pytest.MonkeyPatch) -> None:
     """Everybody has trained for long enough to say what is usual."""
-    monkeypatch.setattr(credit, "SETTLED", 1)
+    monkeypatch.setattr(credit, "WARM_UP_STEPS", 1)
 
 
 @pytest.mark.usefixtures("settled")
@@ -86,7 +86,7 @@ def test_the_first_steps_of_newcomers_do_not_say_what_is_usual(veterans):
     for name in (*HONEST[veterans:], LIAR):
         crew.fetched(crew.contributed(name), 0.01)
     for name in HONEST[:veterans]:
-        crew.member(name).steps = credit.SETTLED
+        crew.member(name).steps = credit.WARM_UP_STEPS
         crew.fetched(crew.contributed(name), 1.0)
     assert len(crew.state.fragments[0].in_hand) == 5
 
@@ -203,7 +203,7 @@ def test_more_weight_is_for_who_earned_it_and_agrees(cosine: float, weight: floa
 def test_who_goes_against_the_others_is_set_aside_and_said() -> None:
     crew = Crew()
     crew.cosines[LIAR] = -0.1
-    crew.cycles(KNOWN // 2 - 1)
+    crew.cycles(MIN_COMPARISONS // 2 - 1)
     assert not notes("set aside", crew.log), "few contributions decide nothing"
     crew.cycles(2)
     aside = note("set aside", crew.log)
@@ -222,15 +222,15 @@ def test_who_goes_against_the_others_is_set_aside_and_said() -> None:
 
 def test_who_has_nothing_in_common_with_the_others_is_set_aside() -> None:
     crew = Crew()
-    crew.cycles(KNOWN)
+    crew.cycles(MIN_COMPARISONS)
     crew.cosines[LIAR] = 0.001
-    crew.cycles(KNOWN // 2 + 1)
+    crew.cycles(MIN_COMPARISONS // 2 + 1)
     assert "uncorrelated" in note("set aside", crew.log).reason
 
 
 def test_who_disagrees_now_and_then_is_not() -> None:
     crew = Crew()
-    for turn in range(2 * KNOWN):
+    for turn in range(2 * MIN_COMPARISONS):
         crew.cosines[LIAR] = -0.2 if turn % 3 == 0 else 0.15
         crew.cycles(1)
     assert not notes("set aside", crew.log)
@@ -241,25 +241,25 @@ def test_a_slow_machine_whose_few_steps_show_little_is_not():
     usual."""
     crew = Crew()
     crew.cosines[LIAR] = 0.025
-    for _ in range(2 * KNOWN):
+    for _ in range(2 * MIN_COMPARISONS):
         for call in told(Call, crew.steps(**dict.fromkeys(HONEST, 4), **{LIAR: 1})):
             answers = [crew.contribute(name, call.fragment) for name in HONEST]
             answers.append(crew.contribute(LIAR, call.fragment, tokens=TOKENS // 16, steps=1))
             for order in only(do.Merge, [i for answer in answers for i in answer]):
                 crew.merge(order)
-    assert crew.member().standing.measured > KNOWN
+    assert crew.member().standing.measured > MIN_COMPARISONS
     assert not notes("set aside", crew.log)
 
 
 def test_it_is_let_in_again_once_it_agrees_and_longer_set_aside_if_not() -> None:
     crew = Crew()
     crew.cosines[LIAR] = -0.1
-    crew.cycles(KNOWN // 2 + 1 + PAUSE)
+    crew.cycles(MIN_COMPARISONS // 2 + 1 + QUARANTINE_PERIODS)
     standing = crew.member().standing
     assert (standing.aside, standing.times) == (True, 2)
-    assert standing.until - crew.state.merges > PAUSE * 2
+    assert standing.until - crew.state.merges > QUARANTINE_PERIODS * 2
     crew.cosines[LIAR] = 0.2
-    crew.cycles(2 * PAUSE + 1)
+    crew.cycles(2 * QUARANTINE_PERIODS + 1)
     assert "agree with the others' again" in note("let in", crew.log).reason
     assert crew.weight() == 1.0
 
@@ -267,7 +267,7 @@ def test_it_is_let_in_again_once_it_agrees_and_longer_set_aside_if_not() -> None
 def test_an_operator_lets_it_in_at_once() -> None:
     crew = Crew()
     crew.cosines[LIAR] = -0.1
-    crew.cycles(KNOWN // 2 + 1)
+    crew.cycles(MIN_COMPARISONS // 2 + 1)
     assert crew.member().standing.aside
     crew.command("admit", LIAR, by="eve")
     again = note("let in", crew.log)
@@ -280,7 +280,7 @@ def test_an_operator_lets_it_in_at_once() -> None:
 def test_a_new_life_does_not_help() -> None:
     crew = Crew()
     crew.cosines[LIAR] = -0.1
-    crew.cycles(KNOWN // 2 + 1)
+    crew.cycles(MIN_COMPARISONS // 2 + 1)
     crew.leave(LIAR)
     del crew.puppets[LIAR]
     crew.cycles(2)
@@ -292,10 +292,10 @@ def test_a_new_life_does_not_help() -> None:
 def test_half_of_the_workers_are_never_set_aside() -> None:
     crew = Crew()
     crew.cosines |= dict.fromkeys(("cid", "dot", LIAR), -0.1)
-    crew.cycles(KNOWN)
+    crew.cycles(MIN_COMPARISONS)
     assert not notes("set aside", crew.log), "those who disagree are the most"
     crew.cosines |= {"cid": 0.2}
-    crew.cycles(2 * KNOWN)
+    crew.cycles(2 * MIN_COMPARISONS)
     assert {said.details["name"] for said in notes("set aside", crew.log)} == {"dot", LIAR}
     for name in ("ann", "bob"):
         crew.leave(name)
@@ -307,12 +307,12 @@ def test_half_of_the_workers_are_never_set_aside() -> None:
 def test_a_quorum_is_always_left() -> None:
     crew = Crew()
     crew.cosines[LIAR] = -0.1
-    crew.cycles(KNOWN)
+    crew.cycles(MIN_COMPARISONS)
     assert crew.member().standing.aside
     crew.command("set", "rounds.quorum", 5)
     crew.elapse(1.0)
     assert not crew.member().standing.aside
-    crew.cycles(KNOWN)
+    crew.cycles(MIN_COMPARISONS)
     assert len(notes("set aside", crew.log)) == 1
 
 
@@ -322,7 +322,7 @@ def test_all_of_it_is_decided_again_from_the_journal(tmp_path: Path) -> None:
     crew = Crew(lambda state: JournaledCore(state, journal, "a test"))
     crew.cosines[LIAR] = -0.1
     claim(crew, MILLION)
-    crew.cycles(KNOWN)
+    crew.cycles(MIN_COMPARISONS)
     crew.lengths[LIAR] = 99.0
     crew.cycles(1)
     journal.close()

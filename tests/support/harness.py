@@ -296,14 +296,14 @@ def change_line(client: Client, method: str, other: Callable[..., Any]) -> None:
 
 def each_life(client: Client, change: Callable[[Incarnation], None]) -> None:
     """Have every incarnation of a client changed as it is made."""
-    begin = client._begin
+    begin = client._new_incarnation
 
     def changed(*parts: Any) -> Incarnation:
         life = begin(*parts)
         change(life)
         return life
 
-    client._begin = changed
+    client._new_incarnation = changed
 
 
 def life_of(client: Client) -> Incarnation:

@@ -131,6 +131,8 @@ class InitReady:
 
 @dataclass(frozen=True)
 class InitFailed:
+    """An initial model could not be fetched, or is unusable."""
+
     incarnation: int
     reason: str
     entry: bytes
@@ -139,6 +141,8 @@ class InitFailed:
 
 @dataclass(frozen=True)
 class TimerFired:
+    """The time of a `SetTimer` has passed."""
+
     name: TimerName
     round: int = 0
 

@@ -75,6 +75,8 @@ class SetTimer(Instruction):
 
 @dataclass(frozen=True)
 class Fetch(Instruction):
+    """Download and verify a contribution. The result is `Fetched` or `FetchFailed`."""
+
     offer: Offer
 
 
@@ -88,6 +90,8 @@ class Drop(Instruction):
 
 @dataclass(frozen=True)
 class FetchInit(Instruction):
+    """Download and verify a worker's initial model. The result is `InitReady` or `InitFailed`."""
+
     incarnation: int
     entry: bytes
     message: Init
@@ -95,6 +99,8 @@ class FetchInit(Instruction):
 
 @dataclass(frozen=True)
 class Merge(Instruction):
+    """Compute and upload a fragment's next version. The result is `MergeFinished`."""
+
     round: int
     fragment: int
     base: int
@@ -125,6 +131,8 @@ class Consume(Instruction):
 
 @dataclass(frozen=True)
 class Book(Instruction):
+    """Add tokens to one column of an incarnation's ledger."""
+
     incarnation: int
     fragment: int
     column: Column

@@ -16,6 +16,8 @@ COLUMNS: tuple[Column, ...] = ("applied", "rejected", "lost")
 
 @dataclass
 class Account:
+    """One incarnation's settled tokens. Each list has one count per fragment."""
+
     applied: list[int] = field(default_factory=list)
     rejected: list[int] = field(default_factory=list)
     lost: list[int] = field(default_factory=list)

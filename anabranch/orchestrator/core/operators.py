@@ -15,7 +15,7 @@ from anabranch.orchestrator.core.status.findings import plural, several
 from anabranch.queue.protocol.messages import Command, Leave, Pause, Resume, Setting
 from anabranch.spec import SCHEDULE, check_mutable
 
-NAMED = 12  # members listed in an error message
+MAX_MEMBERS_LISTED = 12  # members listed in an error message
 
 
 def commanded(state: State, event: Received, message: Command, now: float) -> Iterator[Instruction]:
@@ -124,12 +124,12 @@ def _nobody(state: State, message: Command) -> Note:
     live = [member.name for member in state.members.values() if member.live]
     aside = {member.name for member in state.members.values() if member.standing.aside}
     names = sorted({*state.dropped, *state.doubted, *aside} if message.action == "admit" else live)
-    if len(names) > NAMED:
-        more = f" and {len(names) - NAMED} more"
+    if len(names) > MAX_MEMBERS_LISTED:
+        more = f" and {len(names) - MAX_MEMBERS_LISTED} more"
     else:
         more = ""
     if names:
-        choice = f"choose one of {', '.join(names[:NAMED])}{more}"
+        choice = f"choose one of {', '.join(names[:MAX_MEMBERS_LISTED])}{more}"
     else:
         choice = "there are no candidates"
     reason = f"{message.action}: no member named {message.key!r}; {choice}"

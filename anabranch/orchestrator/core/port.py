@@ -77,13 +77,20 @@ class Decisions:
 
 
 class Core:
+    """The state machine that makes a run's decisions. Its driver repeats `step`, `take` and `stored`, as above.
+
+    It has no rules of its own: `_dispatch` passes each event to a function in `rounds/`, `members/` or `job/`, which
+    changes the `State` and yields instructions.
+    """
+
     def __init__(self, state: State) -> None:
         self.state = state
         self._decided: list[Instruction] = []
-        self._taken = 0
+        self._batch_number = 0
         self._out: Decisions | None = None
 
     def step(self, event: Event, now: float) -> None:
+        """Decide on one event, and open the rounds that are due afterwards. `take` returns the decisions."""
         self._decided += self._dispatch(event, now)
         if isinstance(event, Started):
             return  # The inboxes have not been read yet.
@@ -92,21 +99,29 @@ class Core:
 
     def take(self, *, everything: bool = False) -> Decisions | None:
         """Return the decisions since the last call. `everything` forces a batch that also stores heartbeat data."""
-        assert self._out is None, f"batch {self._taken} is not stored yet"
+        assert self._out is None, f"batch {self._batch_number} is not stored yet"
         state = self.state
         decided = tuple(self._decided)
         if not decided and not everything:
             return None
         self._decided = []
-        self._taken += 1
+        self._batch_number += 1
         writes = everything or any(not isinstance(i, AT_ONCE) for i in decided)
         if writes:
-            marks = frozenset(state.changed), frozenset(state.removed), tuple(state.unmarked), tuple(state.committing)
+            self._out = Decisions(
+                self._batch_number,
+                decided,
+                writes=True,
+                everything=everything,
+                changed=frozenset(state.changed),
+                removed=frozenset(state.removed),
+                outcomes=tuple(state.unmarked),
+                closed_at=tuple(state.committing),
+            )
             state.changed.clear()
             state.removed.clear()
-            self._out = Decisions(self._taken, decided, True, everything, *marks)
         else:
-            self._out = Decisions(self._taken, decided, False)
+            self._out = Decisions(self._batch_number, decided, writes=False)
         return self._out
 
     def stored(self, batch: Decisions, number: int, now: float) -> None:
@@ -233,25 +248,30 @@ class Core:
         elif event.name == "round deadline":
             yield from closing.deadline_over(state, event.round, now)
         else:
-            yield from leaving.expire(state, now)
-            yield from initial_model.ask_another(state, now)
-            yield from agreement.review(state)
-            yield from distance.look(state, now)
-            yield from deferral.fill_quorum(state, now)
-            yield from opening.call_able(state, state.members.values(), now)
-            yield from closing.review_all(state, now)
-            yield from leaving.close_finished(state)
-            if head_start.is_abandoned(state):
-                yield head_start.forget(state)
-                yield from leaving.ask_for_init(state)
-            yield from head_start.review(state)
-            yield from lifecycle.review(state, now)
-            yield from short_interval.adapt(state, now)
-            yield from ranges.serve_waiting(state)
-            yield from evaluations.review(state, now)
-            yield from ending.review(state)
-            standstill.watch(state, now)
-            yield SetTimer("sweep", "sweep", self._sweep_s)
+            yield from self._sweep(now)
+
+    def _sweep(self, now: float) -> Iterator[Instruction]:
+        """Make the decisions that depend on time alone, and those that are too costly after every message."""
+        state = self.state
+        yield from leaving.expire(state, now)
+        yield from initial_model.ask_another(state, now)
+        yield from agreement.review(state)
+        yield from distance.look(state, now)
+        yield from deferral.fill_quorum(state, now)
+        yield from opening.call_able(state, state.members.values(), now)
+        yield from closing.review_all(state, now)
+        yield from leaving.close_finished(state)
+        if head_start.is_abandoned(state):
+            yield head_start.forget(state)
+            yield from leaving.ask_for_init(state)
+        yield from head_start.review(state)
+        yield from lifecycle.review(state, now)
+        yield from short_interval.adapt(state, now)
+        yield from ranges.serve_waiting(state)
+        yield from evaluations.review(state, now)
+        yield from ending.review(state)
+        standstill.watch(state, now)
+        yield SetTimer("sweep", "sweep", self._sweep_s)
 
     @property
     def _sweep_s(self) -> float:

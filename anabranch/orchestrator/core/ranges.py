@@ -29,7 +29,7 @@ RANGES_WANTED = 512  # per epoch, unless `data.range_items` is set
 LEAST_ITEMS = 16  # the smallest automatic range size
 MOST_ITEMS = 65_536  # the largest
 MOST_WANTED = 64  # ranges per message (`messages.Leased`)
-FEWEST = 16  # minimum number of ranges, so that every worker gets part of a small dataset
+MIN_RANGES = 16  # minimum number of ranges, so that every worker gets part of a small dataset
 
 
 def asked(state: State, event: Received, request: RangeRequest) -> Iterator[Instruction]:
@@ -116,7 +116,7 @@ def _share(state: State, data: DataQueue) -> int:
 def _cut(state: State, message: RangeRequest) -> DataQueue:
     length = state.spec.data.range_items
     if length is None:
-        least = min(LEAST_ITEMS, max(1, message.items // FEWEST))
+        least = min(LEAST_ITEMS, max(1, message.items // MIN_RANGES))
         length = min(MOST_ITEMS, max(least, message.items // RANGES_WANTED))
     return DataQueue(message.items, message.fingerprint, length, reading=_reading(state))
 

@@ -512,6 +512,8 @@ class Scores:
 
 @dataclass
 class State:
+    """Everything that the core knows about a run. `stored_state.py` says which fields a new leader gets."""
+
     spec: RunSpec
     nonce: str  # identifies this leader and names the timelines that it starts
     revision: int = REVISION

@@ -26,12 +26,12 @@ if TYPE_CHECKING:
 log = logging.getLogger("anabranch.synchronizer")
 
 LOOK_EVERY_S = 1.0
-CROWDED = 0.5  # share of server memory above which quotas are enforced
+ENFORCED_FROM_SHARE = 0.5  # share of server memory above which quotas are enforced
 #: The quota. Per parameter, optimizer state for a peer takes 8 bytes, the initial model and a contribution take 4
 #: each, and several contributions may be pending.
 LEAST_BYTES = 64 * 2**20
 BYTES_PER_PARAMETER = 32
-PATIENCE = 3  # violations within `FORGIVEN_S`
+VIOLATIONS_UNTIL_REVOKED = 3  # violations within `FORGIVEN_S`
 FORGIVEN_S = 60.0
 
 
@@ -63,7 +63,7 @@ class PayloadQuotas:
 
     async def _look(self, redis: Redis) -> None:
         parameters = self._parameters()
-        if not parameters or _full(await redis.info("memory")) < CROWDED:
+        if not parameters or _full(await redis.info("memory")) < ENFORCED_FROM_SHARE:
             return
         allowed = LEAST_BYTES + BYTES_PER_PARAMETER * parameters
         for name, held in (await held_by_members(redis, self._context.keys)).items():
@@ -75,7 +75,7 @@ class PayloadQuotas:
                 f"{name} had {held.size / 1e6:,.0f} MB on the server, and a member's quota is {allowed / 1e6:,.0f} MB"
             )
             message += ": its data was deleted"
-            if self._times[name] >= PATIENCE and await self._end(name):
+            if self._times[name] >= VIOLATIONS_UNTIL_REVOKED and await self._end(name):
                 message += ", and its invitation was revoked"
             self._events.put_nowait(Troubled(message))
 

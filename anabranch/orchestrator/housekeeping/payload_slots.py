@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from anabranch.errors import AnabranchError, CommandRefused
 from anabranch.orchestrator.context import Context
-from anabranch.orchestrator.core.rounds.opening import FULL, ROOM
+from anabranch.orchestrator.core.rounds.opening import FULL_MEMORY_SHARE, RESUME_MEMORY_SHARE
 from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.queue.client.connection import at_once, at_slot, extra_slots_of, node_of
 from anabranch.queue.client.retries import REPLY_S, STALL
@@ -141,9 +141,12 @@ class PayloadSlots:
                         alone.add(slot)
                     share = _share(info)
                     self._full[slot] = share
-                    if share >= FULL:
-                        outages.note(full, f"{node} is {FULL:.0%} full or more: no round opens; raise its maxmemory")
-                    elif share < ROOM:
+                    if share >= FULL_MEMORY_SHARE:
+                        outages.note(
+                            full,
+                            f"{node} is {FULL_MEMORY_SHARE:.0%} full or more: no round opens; raise its maxmemory",
+                        )
+                    elif share < RESUME_MEMORY_SHARE:
                         outages.note(full, None)
                 await asyncio.sleep(LOOK_EVERY_S)
         finally:  # the next term looks itself

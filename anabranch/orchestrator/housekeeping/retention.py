@@ -24,6 +24,8 @@ class _Blob(NamedTuple):
 
 
 class Retention:
+    """`BatchWriter` calls `add` at each commit, and deletes what `take_unneeded` returns."""
+
     def __init__(self) -> None:
         self._blobs: dict[str, _Blob] = {}
 

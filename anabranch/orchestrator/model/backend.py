@@ -35,7 +35,7 @@ from anabranch.queue.protocol.messages import Claim
 from anabranch.spec import RunSpec
 
 ABSURD_NORM = 1e30  # Training never produces this norm, and a few such updates would overflow float32.
-THREADED_FROM = 1 << 17  # elements of an average tensor
+THREADED_FROM = 1 << 17  # A merge uses several threads if the average tensor has more elements.
 
 
 class PartsUnread(Exception):
@@ -47,7 +47,11 @@ class PartsUnread(Exception):
 
 
 class MergeBackend(Protocol):
-    """Holds and merges the tensors of fragments, in this process or in mergers (`remote/backend.py`)."""
+    """Holds and merges the tensors of fragments, in this process or in mergers (`remote/backend.py`).
+
+    The leader calls it in its event loop, as the core instructs. It calls `fetch` for each contribution, `merge` when
+    the round closes, and `committed` once the new version is stored. `drop` discards a contribution before that.
+    """
 
     async def fetch(self, fragment: Fragment, offer: Offer) -> Fetched:
         """Download, verify and buffer a contribution. Raise `PayloadError` if it is unusable."""
@@ -69,6 +73,8 @@ class MergeBackend(Protocol):
 
 
 class Verified(NamedTuple):
+    """A contribution that was downloaded and checked, and waits for its merge."""
+
     offer: Offer
     delta: Update  # [size]
     norms: tuple[float, ...] = ()  # per tensor
@@ -77,22 +83,24 @@ class Verified(NamedTuple):
 
 
 class LocalBackend(MergeBackend):
+    """The `MergeBackend` of one process. Its numerics run in threads, so that the event loop stays free."""
+
     def __init__(self, spec: RunSpec, blobs: RedisBlobs, archive: Archive | None = None) -> None:
         self.spec = spec
         self.archive = archive
         self.payloads: Payloads | None = None  # set if contributions use a separate server
         self.buffered: dict[tuple[str, bytes], Verified] = {}  # by sender and entry
-        self._courses: dict[int, RecentDirection] = {}
+        self._directions: dict[int, RecentDirection] = {}
         self._duplicates: defaultdict[int, Duplicates] = defaultdict(Duplicates)  # by fragment
         self._histories: defaultdict[int, BufferHistory] = defaultdict(BufferHistory)  # by fragment
         self._seed = secrets.randbits(64)  # Workers must not know which elements are sampled.
-        self._threads = ThreadPoolExecutor(2, thread_name_prefix="merge")
-        self._checks = ThreadPoolExecutor(os.cpu_count(), thread_name_prefix="verify")
-        self._parts = ThreadPoolExecutor(os.cpu_count(), thread_name_prefix="part of a merge")
-        self.store = VersionStore(spec, blobs, self._parts.map)
+        self._merge_threads = ThreadPoolExecutor(2, thread_name_prefix="merge")
+        self._verify_threads = ThreadPoolExecutor(os.cpu_count(), thread_name_prefix="verify")
+        self._block_threads = ThreadPoolExecutor(os.cpu_count(), thread_name_prefix="part of a merge")
+        self.store = VersionStore(spec, blobs, self._block_threads.map)
 
     def close(self) -> None:
-        for pool in (self._threads, self._checks, self._parts):
+        for pool in (self._merge_threads, self._verify_threads, self._block_threads):
             pool.shutdown(wait=False, cancel_futures=True)
         self.buffered.clear()
 
@@ -114,21 +122,21 @@ class LocalBackend(MergeBackend):
         def verify() -> Verified:
             flat = open_update(codec, data, fragment.size, exact)
             norms = inspect(fragment, flat, max_norm=self.spec.limits.max_delta_norm or ABSURD_NORM)
-            sample = self._course(fragment).sample(flat)
+            sample = self._recent_direction(fragment).sample(flat)
             return Verified(offer, flat, norms, data if self.archive is not None else b"", sample)
 
-        verified = await asyncio.get_running_loop().run_in_executor(self._checks, verify)
+        verified = await asyncio.get_running_loop().run_in_executor(self._verify_threads, verify)
         self.buffered[offer.sender, offer.entry] = verified
-        agreement = self._course(fragment).agreement(offer.sender, verified.sample)
-        whole = total_norm(fragment, verified.norms)
+        agreement = self._recent_direction(fragment).agreement(offer.sender, verified.sample)
+        update_norm = total_norm(fragment, verified.norms)
         twin = self._duplicates[fragment.index].twin(offer.sender)
-        return Fetched(offer.message.incarnation, offer.sender, offer.entry, whole, agreement, twin)
+        return Fetched(offer.message.incarnation, offer.sender, offer.entry, update_norm, agreement, twin)
 
-    def _course(self, fragment: Fragment) -> RecentDirection:
-        course = self._courses.get(fragment.index)
-        if course is None:  # Racing threads create equal objects.
-            course = self._courses.setdefault(fragment.index, RecentDirection(fragment, self._seed))
-        return course
+    def _recent_direction(self, fragment: Fragment) -> RecentDirection:
+        direction = self._directions.get(fragment.index)
+        if direction is None:  # Racing threads create equal objects.
+            direction = self._directions.setdefault(fragment.index, RecentDirection(fragment, self._seed))
+        return direction
 
     def drop(self, sender: str, entry: bytes) -> None:
         self.buffered.pop((sender, entry), None)
@@ -146,10 +154,14 @@ class LocalBackend(MergeBackend):
         before[order.fragment] = old
         parts = await self._gather(fragment, [offer for offer, _ in order.parts])
         if fragment.exact:
-            await off_loop(4 * fragment.exact * len(parts), self._restate, fragment, old.theta, order, parts)
+            await off_loop(
+                4 * fragment.exact * len(parts), self._restate_pushed_buffers, fragment, old.theta, order, parts
+            )
         weights = [weight for _, weight in order.parts]
         bounded = [offer.message.parcel > 0 for offer, _ in order.parts]
 
+        # With small tensors, such as adapters, threads would only wait for the interpreter's lock.
+        is_threaded = fragment.size > THREADED_FROM * len(fragment.tensors)
         merger = merger_for(self.spec, model.description)
         advance = partial(
             next_version,
@@ -162,11 +174,10 @@ class LocalBackend(MergeBackend):
             norms=[part.norms for part in parts],
             bounded=bounded,
             last=order.last,
-            # With small tensors, such as adapters, threads would only wait for the interpreter's lock.
-            map_blocks=self._parts.map if fragment.size > THREADED_FROM * len(fragment.tensors) else map,
+            map_blocks=self._block_threads.map if is_threaded else map,
             averaged=order.averaged,
         )
-        result = await asyncio.get_running_loop().run_in_executor(self._threads, advance)
+        result = await asyncio.get_running_loop().run_in_executor(self._merge_threads, advance)
         if isinstance(result, str):
             return result
         fail_at("after merge")
@@ -176,13 +187,15 @@ class LocalBackend(MergeBackend):
             data = [part.data for part in parts]
             write = partial(self.archive.merged, self.spec, model.layout, merger.rules)
             await off_loop(sum(map(len, data)), write, order, data, before, new)
-        self._course(fragment).merged(
+        self._recent_direction(fragment).merged(
             [(part.offer.sender, part.sample, weight) for part, weight in zip(parts, weights, strict=True)]
         )
         self._duplicates[fragment.index].merged((part.offer.sender, part.sample) for part in parts)
         return new
 
-    def _restate(self, fragment: Fragment, theta: Float32, order: Merge, parts: list[Verified]) -> None:
+    def _restate_pushed_buffers(
+        self, fragment: Fragment, theta: Float32, order: Merge, parts: list[Verified]
+    ) -> None:
         """Replace the buffers of the pushed `parts`, also for the archive, whose replay then needs no history."""
         bases = [offer.message.base if offer.message.parcel else None for offer, _ in order.parts]
         deltas = [part.delta for part in parts]

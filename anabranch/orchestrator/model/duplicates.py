@@ -4,7 +4,8 @@ The plain cosine cannot tell: with large batches or a small learning rate, worke
 What they have in common changes slowly, however, so each update is first made orthogonal to its sender's previous
 ones. The residual is mostly batch noise, which is shared only if the batches are.
 
-At most `TRACKED` workers are compared. That bounds the cost, and still exposes a script that a whole fleet runs.
+At most `MAX_WORKERS_TRACKED` workers are compared. That bounds the cost, and still exposes a script that a whole
+fleet runs.
 """
 
 from __future__ import annotations
@@ -18,13 +19,13 @@ import numpy as np
 
 from anabranch.model import Float32
 
-TRACKED = 32  # workers
+MAX_WORKERS_TRACKED = 32  # workers
 ELEMENTS = 2048  # kept of a sample, approximately
 HISTORY = 3  # previous updates that are projected out
-NEWEST = 0.2  # share of the newest cosine in a pair's running mean, which starts at zero
-ALIKE = 0.7  # running mean above which a pair is reported; small models on different batches reach 0.55
-ABSENT = 32  # merges without a worker, after which its place is free
-NOTHING = 1e-3  # relative norm below which a residual is rounding error
+COSINE_SMOOTHING = 0.2  # share of the newest cosine in a pair's running mean, which starts at zero
+DUPLICATE_COSINE = 0.7  # running mean above which a pair is reported; small models on different batches reach 0.55
+MERGES_UNTIL_FORGOTTEN = 32  # merges without a worker, after which its place is free
+NEGLIGIBLE_NORM = 1e-3  # relative norm below which a residual is rounding error
 
 
 @dataclass
@@ -46,7 +47,7 @@ class Duplicates:
         sender = self._senders.get(name)
         if sender is None or not sender.similarity:
             return None
-        alike = [other for other, mean in sender.similarity.items() if mean > ALIKE]
+        alike = [other for other, mean in sender.similarity.items() if mean > DUPLICATE_COSINE]
         return max(alike, key=lambda other: self._senders[other].last_merge, default="")
 
     def merged(self, samples: Iterable[tuple[str, Float32 | None]]) -> None:
@@ -55,7 +56,7 @@ class Duplicates:
         self._forget_absent()
         residuals = {}
         for name, sample in samples:
-            if sample is None or (name not in self._senders and len(self._senders) >= TRACKED):
+            if sample is None or (name not in self._senders and len(self._senders) >= MAX_WORKERS_TRACKED):
                 continue
             sender = self._senders.setdefault(name, _Sender())
             kept = sample[:: max(1, sample.size // ELEMENTS)].copy()
@@ -65,12 +66,16 @@ class Duplicates:
             sender.last_merge = self._merges
         for first, other in combinations(residuals, 2):
             mean = self._senders[first].similarity.get(other, 0.0)
-            mean += NEWEST * (float(residuals[first] @ residuals[other]) - mean)
+            mean += COSINE_SMOOTHING * (float(residuals[first] @ residuals[other]) - mean)
             self._senders[first].similarity[other] = mean
             self._senders[other].similarity[first] = mean
 
     def _forget_absent(self) -> None:
-        for name in [name for name, sender in self._senders.items() if self._merges - sender.last_merge > ABSENT]:
+        for name in [
+            name
+            for name, sender in self._senders.items()
+            if self._merges - sender.last_merge > MERGES_UNTIL_FORGOTTEN
+        ]:
             for other in self._senders.pop(name).similarity:
                 del self._senders[other].similarity[name]
 
@@ -83,6 +88,6 @@ def _orthonormal(vectors: Iterable[Float32]) -> list[Float32]:
         for unit in basis:
             rest -= (rest @ unit) * unit
         norm = np.linalg.norm(rest)
-        rest *= 1 / norm if norm > NOTHING * np.linalg.norm(vector) else 0
+        rest *= 1 / norm if norm > NEGLIGIBLE_NORM * np.linalg.norm(vector) else 0
         basis.append(rest)
     return basis

@@ -32,6 +32,13 @@ Upload = Callable[[Version], Awaitable[Version]]
 
 @dataclass
 class GlobalModel:
+    """Holds the versions of the model for the leader, and passes the work on tensors to a `MergeBackend`.
+
+    In a round, `BackgroundWork` calls `fetch` for each contribution and then `merge`, which leaves the new version in
+    `prepared`. Once its commit is stored, `Term` calls `install`. The initial model takes the same two steps:
+    `take_init` or `take_file` prepares it, and `install_initial` follows its commit.
+    """
+
     spec: RunSpec
     blobs: RedisBlobs
     layout: Layout | None = None  # None before version 0

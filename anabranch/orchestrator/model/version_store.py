@@ -25,6 +25,8 @@ from anabranch.spec import RunSpec
 
 @dataclass
 class VersionStore:
+    """Turns a version's tensors into blobs on the server (`upload`), and back (`download`)."""
+
     spec: RunSpec
     blobs: RedisBlobs
     map_blocks: MapBlocks = map

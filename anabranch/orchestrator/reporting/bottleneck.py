@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections import defaultdict, deque
 
 from anabranch._util.values import brief
-from anabranch.orchestrator.core.rounds.grace import SPARE
+from anabranch.orchestrator.core.rounds.grace import GRACE_HEADROOM
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.status.findings import Finding
 from anabranch.orchestrator.core.tuning import H_CHOICES
 
-KEPT = 2  # samples per fragment; the fastest counts, which filters out stalls
+SAMPLES_KEPT = 2  # samples per fragment; the fastest counts, which filters out stalls
 LEAST_S = 0.1  # Faster rounds are dominated by fixed costs, which the remedies do not lower.
-SHARE = 0.25  # With a smaller share of the round or of H, the cause lies elsewhere.
+MIN_SHARE = 0.25  # With a smaller share of the round or of H, the cause lies elsewhere.
 
 
 class Bottleneck:
     def __init__(self) -> None:
-        self._samples = defaultdict[int, deque[tuple[float, float]]](lambda: deque(maxlen=KEPT))
+        self._samples = defaultdict[int, deque[tuple[float, float]]](lambda: deque(maxlen=SAMPLES_KEPT))
 
     def committed(self, fragment: int, merging_s: float, storing_s: float) -> None:
         self._samples[fragment].append((merging_s, storing_s))
@@ -25,17 +25,20 @@ class Bottleneck:
     def finding(self, state: State) -> Finding | None:
         rounds = state.pacing
         step_s = state.averages.step_s
-        best = [min(samples, key=sum) for samples in self._samples.values() if len(samples) == KEPT]
+        best = [min(samples, key=sum) for samples in self._samples.values() if len(samples) == SAMPLES_KEPT]
         training = not (state.paused or state.stopped) and any(m.live and m.is_worker for m in state.members.values())
         if not step_s or not training or len(best) < rounds.fragments:
             return None
         merging_s, storing_s = (sum(column) / len(best) for column in zip(*best, strict=True))
         steps = rounds.fragments * (merging_s + storing_s) / (rounds.in_flight * step_s)
-        if merging_s + storing_s < max(LEAST_S, SHARE * state.averages.takes_s):
+        if merging_s + storing_s < max(LEAST_S, MIN_SHARE * state.averages.takes_s):
             return None
         if steps > rounds.inner_steps:
             effect = f"stretches a cycle to at least {steps:.0f} steps (H = {rounds.inner_steps})"
-        elif rounds.adaptive and H_CHOICES[0] < min(rounds.inner_steps, SPARE * steps) >= SHARE * rounds.inner_steps:
+        elif (
+            rounds.adaptive
+            and H_CHOICES[0] < min(rounds.inner_steps, GRACE_HEADROOM * steps) >= MIN_SHARE * rounds.inner_steps
+        ):
             effect = f"forces H up to {rounds.inner_steps}"
         else:
             return None

@@ -34,8 +34,8 @@ MEMBERS_A_SECOND = 50  # Larger runs sample each member less often.
 NAMES_KEPT = 1024  # the most recently seen
 WRITE_EVERY_S = 10.0  # history that a crash can lose
 # The window for rates is the longer of these two.
-LATELY_S = 30.0
-LATELY_STEPS = 6
+RATE_WINDOW_S = 30.0
+RATE_WINDOW_STEPS = 6
 ADVANCES = 300  # changes of the progress from which the time remaining is estimated
 COUNTED = ("trained", "bytes", "worker_s")  # counted here; the other values come from the core
 _RUN_FIELD = "run"
@@ -166,7 +166,7 @@ class RunHistory:
         row = [time, shown["tokens"], *self._figures(shown)]
         at = self._lately[-1][0] + passed_s if self._lately else 0.0
         self._lately.append((at, row))
-        window_s = max(LATELY_S, LATELY_STEPS * (shown.get("averages", {}).get("step_s") or 0.0))
+        window_s = max(RATE_WINDOW_S, RATE_WINDOW_STEPS * (shown.get("averages", {}).get("step_s") or 0.0))
         while at - self._lately[0][0] > window_s:
             self._lately.popleft()
         self._note_advance(at, shown.get("progress"), idle=not shown["live"] or shown.get("phase") == "paused")
@@ -213,7 +213,7 @@ class RunHistory:
                 self.counted["trained"] += max(0.0, now[0] - before[0])
                 self.counted["bytes"] += max(0.0, now[1] - before[1])
         self._known = here
-        self.counted["worker_s"] += shown["live"] * min(LATELY_S, passed_s)
+        self.counted["worker_s"] += shown["live"] * min(RATE_WINDOW_S, passed_s)
 
     def _figures(self, shown: Mapping[str, Any]) -> Row:
         rounds = shown["rounds"]

@@ -8,8 +8,8 @@ from typing import Any
 from anabranch.orchestrator.core.status import findings
 from anabranch.orchestrator.core.status.findings import Finding
 
-LATELY_S = 900.0
-MORE = 2  # resyncs beyond one per replica; attaching each and restarting one is normal
+RESYNC_WINDOW_S = 900.0
+TOLERATED_RESYNCS = 2  # resyncs beyond one per replica; attaching each and restarting one is normal
 
 
 class Replicas:
@@ -30,10 +30,10 @@ class Replicas:
         if self._counted is not None:
             self._copies.extend([now] * (counted - self._counted))
         self._counted = counted
-        while self._copies and now - self._copies[0] > LATELY_S:
+        while self._copies and now - self._copies[0] > RESYNC_WINDOW_S:
             self._copies.popleft()
-        again = len(self._copies) >= max(1, int(info.get("connected_slaves", 0))) + MORE
+        again = len(self._copies) >= max(1, int(info.get("connected_slaves", 0))) + TOLERATED_RESYNCS
         if again:
-            self.trouble = findings.lagging_replica(len(self._copies), LATELY_S)
+            self.trouble = findings.lagging_replica(len(self._copies), RESYNC_WINDOW_S)
         else:
             self.trouble = None

@@ -24,8 +24,8 @@ from anabranch.queue.protocol.messages import Claim
 log = logging.getLogger("anabranch.synchronizer")
 
 FILE_NAME = "tape.jsonl"
-PARTS = 4  # files kept; the one that is written among them
-NAMES = [FILE_NAME, *(f"tape.{number}.jsonl" for number in range(1, PARTS))]  # newest first
+FILES_KEPT = 4  # files kept; the one that is written among them
+NAMES = [FILE_NAME, *(f"tape.{number}.jsonl" for number in range(1, FILES_KEPT))]  # newest first
 _RECENT = 200  # events the page can show
 _LINE_BYTES = 8192  # generous for one event: a merge has a verdict for each worker
 
@@ -94,7 +94,7 @@ class Tape:
         self.last_id = 0  # id of the newest stored event
         self._next_id = 1
         self._directory = directory
-        self._part_bytes = limit_bytes // PARTS
+        self._part_bytes = limit_bytes // FILES_KEPT
         self._written = 0  # bytes in the current file
         self._file: FileIO | None = None
         self._waiting = bytearray()  # to be written

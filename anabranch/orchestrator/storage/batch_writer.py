@@ -45,6 +45,15 @@ from anabranch.queue.protocol.record_changes import RecordChanges
 
 @dataclass(eq=False, repr=False)
 class BatchWriter:
+    """Builds the transactions of a term. `Term` executes them, so building one changes nothing on the server.
+
+    `opening` begins the term's first transaction. `describe` then builds one for each batch of decisions, in this
+    order: the effects of its instructions (`_write`), its entries in the event log, the deletion of old versions, and
+    the changed records of the state (`_store_state`). `parting` builds the last one.
+
+    A new version and the `Merged` that announces it are in one transaction, so no member sees only one of them.
+    """
+
     keys: Keys
     core: Core
     global_model: GlobalModel
@@ -84,7 +93,7 @@ class BatchWriter:
         if booked:
             transaction.hset(self.keys.ledger, booked)
         for index, version in enumerate(self.global_model.versions):
-            self._keep(transaction, index, self.core.state.fragments[index].version, version)
+            self._keep_version(transaction, index, self.core.state.fragments[index].version, version)
         for claim in replaced:
             transaction.drop_blob(claim)
         if broadcast > 0:
@@ -172,11 +181,10 @@ class BatchWriter:
         if isinstance(message, messages.Setting):
             self.run = replace(self.run, spec=state.spec)
             transaction.set(self.keys.spec, self.run.pack())
-        if (
-            isinstance(message, messages.Merged)
-            and (new := self.global_model.prepared.get(message.round)) is not None
-        ):
-            message = message.model_copy(update={"difference": new.claims.get("difference")})
+        if isinstance(message, messages.Merged):
+            new = self.global_model.prepared.get(message.round)
+            if new is not None:
+                message = message.model_copy(update={"difference": new.claims.get("difference")})
         for part in in_envelopes(message, self.keys.run):
             envelope = messages.encode(part, self.keys.run, self.run.schema)
             transaction.broadcast(envelope, state.spec.limits.broadcast_length)
@@ -185,7 +193,7 @@ class BatchWriter:
         """Keep the new version's blobs, and let those of the superseded one expire."""
         new = self.global_model.prepared[commit.round]
         old = self.global_model.versions[commit.fragment]
-        self._keep(transaction, commit.fragment, commit.version, new)
+        self._keep_version(transaction, commit.fragment, commit.version, new)
         for part, claim in old.claims.items():
             if part in MEMBERS or self.global_model.store.being_read[claim.id]:  # It may be being fetched.
                 transaction.expire_blob(claim, state.spec.limits.superseded_ttl_s)
@@ -200,16 +208,16 @@ class BatchWriter:
         self.run = replace(self.run, layout=layout, description=description)
         transaction.set(self.keys.spec, self.run.pack())
         for index, version in enumerate(versions):
-            self._keep(transaction, index, 0, version)
+            self._keep_version(transaction, index, 0, version)
 
-    def _keep(self, transaction: Transaction, fragment: int, number: int, version: Version) -> None:
+    def _keep_version(self, transaction: Transaction, fragment: int, number: int, version: Version) -> None:
         """Make a version the stored one, provided that every chunk of it is there."""
         for part, claim in version.claims.items():
             if part != "difference":  # It may expire, because late members fetch the whole version.
                 transaction.require_blob(claim)
                 transaction.keep_blob(claim)
         head = messages.FragmentHead(version=number, claim=version.theta_claim)
-        transaction.hset(self.keys.state, {fragment_field(fragment): self._for_members(head)})
+        transaction.hset(self.keys.state, {fragment_field(fragment): self._encode_for_members(head)})
         for part in LEADERS:
             name = leaders_field(part, fragment)
             if part in version.claims:
@@ -217,7 +225,7 @@ class BatchWriter:
             else:
                 transaction.hdel(self.keys.state, [name])
 
-    def _for_members(self, message: messages.Message) -> bytes:
+    def _encode_for_members(self, message: messages.Message) -> bytes:
         return messages.encode(message, self.keys.run, self.run.schema, messages.STATE_LIMIT)
 
     def _close_ledger(self, closing: do.CloseBooks, transaction: Transaction) -> None:
@@ -238,18 +246,20 @@ class BatchWriter:
         put = self._records.fields
         # The previous release reads only whole records, which must agree with each other about data ranges.
         decided = bool(batch.changed) or any(not isinstance(i, do.AT_ONCE) for i in batch.instructions)
-        since = self._decided or decided
-        self._decided = since
-        fields: dict[str, bytes | str | int] = {HEAD_FIELD: self._for_members(announcements.head(state))}
+        decided_lately = self._decided or decided
+        self._decided = decided_lately
+        fields: dict[str, bytes | str | int] = {HEAD_FIELD: self._encode_for_members(announcements.head(state))}
         fields |= put(CORE_FIELD, stored_state.core_values(state, now), now, whole=decided)
         if batch.everything:
-            fields |= put(STATUS_FIELD, self._status_snapshot(transaction, now), now, whole=since)
+            fields |= put(STATUS_FIELD, self._status_snapshot(transaction, now), now, whole=decided_lately)
             self._decided = False
         for number in sorted(state.members if batch.everything else batch.changed):
             member = state.members.get(number)
             if member is not None:
-                fields |= put(member_field(number), stored_state.member_values(member, now), now, whole=since)
-                fields[own_field(number)] = self._for_members(announcements.own(member, state))
+                fields |= put(
+                    member_field(number), stored_state.member_values(member, now), now, whole=decided_lately
+                )
+                fields[own_field(number)] = self._encode_for_members(announcements.own(member, state))
         transaction.hset(self.keys.state, fields)
         transaction.hdel(self.keys.state, self._fields_of(sorted(batch.removed)))
 
@@ -263,7 +273,8 @@ class BatchWriter:
         )
         self.history.take(shown, time.time(), time.monotonic())
         self._write_history(transaction)
-        if self.outages is not None and (trouble := self.outages.noted) is not None:
+        trouble = self.outages.noted if self.outages is not None else None
+        if trouble is not None:
             findings.first(shown, findings.server(trouble))
         self.shown = {**shown, "pace": self.history.pace(), "began": self.history.began}  # as it is by now
         return self.shown

@@ -39,6 +39,8 @@ MEMORY = "this synchronizer's memory"  # the location of an in-memory copy
 
 @dataclass
 class Loaded:
+    """A run as a new leader has found it, on the server or in a copy. A `Term` begins from it."""
+
     state: State
     record: RunRecord
     global_model: GlobalModel

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 MEMBERS_SHOWN = 50  # at a time; those that need attention come first
 EVENTS_SHOWN = 100
 CHECKPOINTS_SHOWN = 8  # and the best
-MOST = 1000  # members or events in one answer
+MAX_ITEMS = 1000  # members or events in one answer
 
 
 def current_status(synchronizer: Synchronizer) -> dict[str, Any]:
@@ -241,7 +241,7 @@ async def _redis(synchronizer: Synchronizer) -> AsyncIterator[Redis]:
 # --- JSON ---------------------------------------------------------------------------------------------------
 
 
-def number(text: str | None, key: str, default: int, most: int = MOST) -> int:
+def number(text: str | None, key: str, default: int, most: int = MAX_ITEMS) -> int:
     """A whole number from a query; `UsageError` for anything else."""
     if text is None:
         return default

@@ -56,7 +56,17 @@ def read_run_record(url: RunUrl) -> RunRecord:
 
 
 class Client:
-    """One member. Use `open`, then `serve` until it returns."""
+    """One member of a run: a worker or an evaluator. It registers again whenever the run has lost it.
+
+    Its owner calls it in the I/O thread, in this order:
+
+    1. `open` connects, and returns the run's definition, from which the owner builds its parameter store.
+    2. `serve` registers, and runs one `Incarnation` after another, with heartbeats. It returns when the run stops.
+    3. `leave` may be called while `serve` runs, or after it. It sends the last contributions and the leave message.
+
+    The training thread may read the properties, `current` and `joined`, and it writes `vitals`. It reaches
+    `progressed` and `feed` only through the event loop.
+    """
 
     def __init__(
         self,
@@ -72,11 +82,20 @@ class Client:
         has_own_weights: bool = False,
         may_start_ahead: bool = False,
     ) -> None:
-        """`on_change` is called when a call, a version or a stop arrives, and `on_initialized` when the run gets its
-        initial model; both run in the I/O thread. `description` describes the model for exports.
-        `open` waits `server_wait_s` for a server that is not up yet. With `has_own_weights`, only the parts of
-        version 0 that differ from the store's weights are downloaded. `initial_model.py` explains
-        `may_start_ahead`."""
+        """Prepare a client without connecting.
+
+        Args:
+            url: The run's URL.
+            identity: What this member tells the run about itself.
+            on_change: Called in the I/O thread when a call, a version or the end of the run arrives.
+            warm_start: Whether to ask a peer for its optimizer state.
+            serving: The source of this machine's inference load.
+            description: Describes the model for comparisons and exports, if this member supplies it.
+            on_initialized: Called in the I/O thread when the run gets its initial model.
+            server_wait_s: How long `open` waits for a server that is not up yet.
+            has_own_weights: Whether to download only the parts of version 0 that differ from the store's weights.
+            may_start_ahead: Whether to train while the initial model is uploaded (`versions/initial_model.py`).
+        """
         self._server_wait_s = server_wait_s
         self.identity = identity
         self.connection = RunConnection.to(url, identity.name)
@@ -98,7 +117,7 @@ class Client:
         self.range_requests = self._lasting.range_requests
         self.facts = self._lasting.facts
         self.fact_pages = self._lasting.fact_pages
-        self._begin = partial(Incarnation, self.connection, self._lasting)
+        self._new_incarnation = partial(Incarnation, self.connection, self._lasting)
         self._heartbeats = Heartbeats(self.connection, self._progress, lambda: self.paused, self._round_spacing_s)
 
     @property
@@ -165,10 +184,10 @@ class Client:
         await check_server(connection.redis, connection.url, patient=True)
         while (record := await connection.read_run()) is None:
             if not self.waiting.what or self.waiting.due:  # list other runs only when the line will be logged
-                there = await connection.persist(
+                other_runs = await connection.persist(
                     partial(no_such_run, connection.redis, connection.keys.run), "look for runs"
                 )
-                self.waiting.on(f"{there}. Start it with `anabranch up` or `orchestrator`, or check ?run=")
+                self.waiting.on(f"{other_runs}. Start it with `anabranch up` or `orchestrator`, or check ?run=")
             await asyncio.sleep(REPEAT_S)
         self.waiting.over()
         return record
@@ -192,21 +211,25 @@ class Client:
         self._sizes = [fragment.size for fragment in layout.fragments]
         try:
             async with asyncio.TaskGroup() as tasks:
-                beating = tasks.create_task(self._beat(record.spec.workers.heartbeat_s), name="client: heart")
+                heartbeats = tasks.create_task(
+                    self._send_heartbeats(record.spec.workers.heartbeat_s), name="client: heart"
+                )
                 reporter = tasks.create_task(self._log_progress(), name="client: log progress")
-                looking = tasks.create_task(self._look(record.spec.workers.heartbeat_s), name="client: watch load")
-                while await self._live(record, store, layout):
+                load_watcher = tasks.create_task(
+                    self._watch_inference_load(record.spec.workers.heartbeat_s), name="client: watch load"
+                )
+                while await self._run_incarnation(record, store, layout):
                     pass
-                beating.cancel()
+                heartbeats.cancel()
                 reporter.cancel()
-                looking.cancel()
+                load_watcher.cancel()
         except BaseExceptionGroup as group:
             raise leaf(group) from group
         finally:
             if self.stopped is None:  # else a last step may be under way, and `leave` comes after it
-                self._sum_up("ended")
+                self._log_summary("ended")
 
-    async def _look(self, every_s: float) -> None:
+    async def _watch_inference_load(self, every_s: float) -> None:
         if self._serving is not None:
             from anabranch.serving.observer import watch
 
@@ -228,14 +251,14 @@ class Client:
             return logging.DEBUG
         return logging.INFO
 
-    def _sum_up(self, why: str) -> None:
+    def _log_summary(self, why: str) -> None:
         if self.current is not None and self.joined.is_set():
             ledger = self.current.ledger
         else:
             ledger = None
         self._member_log.summary(ledger, self._sizes, self.bytes_sent, why, self._totals_level)
 
-    async def _live(self, record: RunRecord, store: ParameterStore, layout: Layout) -> bool:
+    async def _run_incarnation(self, record: RunRecord, store: ParameterStore, layout: Layout) -> bool:
         """Run one incarnation from registration to its end. Returns False once the run has stopped."""
         # Settings may have changed since `record` was read, and a new leader may use another schema.
         record = await self._same_run(record)
@@ -246,7 +269,7 @@ class Client:
         await self._same_run(record)
         try:
             async with asyncio.TaskGroup() as tasks:
-                incarnation = self._begin(admission, store, layout, tasks)
+                incarnation = self._new_incarnation(admission, store, layout, tasks)
                 self.current = incarnation
                 await incarnation.follow()
                 raise IncarnationEnded("the run has stopped")
@@ -272,7 +295,8 @@ class Client:
         if await self._job_is_finished():
             return finished
         try:
-            identity = replace(self.identity, beside=record.layout is None and await is_beside(self.connection.url))
+            beside = record.layout is None and await is_beside(self.connection.url)
+            identity = replace(self.identity, beside=beside)
             answer = await Registration(self.connection, record, identity, layout, self.waiting).answer()
         except MemberRefused as error:
             if isinstance(error, LayoutMismatch) or not await self._job_is_finished():
@@ -332,7 +356,7 @@ class Client:
                 await incarnation.post(message)
         except (ServerError, *STALL) as error:
             log.warning("could not send the leave message: %s", str(error) or "the server does not answer")
-        self._sum_up(f"left ({reason})")
+        self._log_summary(f"left ({reason})")
 
     # --- heartbeats ---------------------------------------------------------------------------------------
 
@@ -350,7 +374,7 @@ class Client:
             return self.current.learner.round_spacing_s
         return math.inf
 
-    async def _beat(self, heartbeat_s: float) -> None:
+    async def _send_heartbeats(self, heartbeat_s: float) -> None:
         await self.joined.wait()
         await self._heartbeats.beat(heartbeat_s)
 

@@ -21,12 +21,12 @@ from anabranch.workers.member.updates.outgoing import finite
 
 log = logging.getLogger("anabranch.worker")
 
-FACTOR = 0.25  # smoothing factor of the step time
-LEAST_S = 0.1  # Reports are usually coalesced to ten per second.
-CALM_S = 1.0  # This applies if no round needs them, since each is written to the append-only file.
-PER_ROUND = 2  # Only a report opens a round, so frequent rounds get more reports,
-FASTEST_S = 0.025  # but never more than one in this time.
-EARLY = 0.9  # fraction of the heartbeat interval after which the next one is sent
+STEP_TIME_SMOOTHING = 0.25  # smoothing factor of the step time
+USUAL_INTERVAL_S = 0.1  # Reports are usually coalesced to ten per second.
+CALM_INTERVAL_S = 1.0  # This applies if no round needs them, since each is written to the append-only file.
+REPORTS_PER_ROUND = 2  # Only a report opens a round, so frequent rounds get more reports,
+MIN_INTERVAL_S = 0.025  # but never more than one in this time.
+HEARTBEAT_SHARE = 0.9  # fraction of the heartbeat interval after which the next one is sent
 _KEPT = 16  # entries of the stream
 _TTL_S = 3600  # expires abandoned streams
 
@@ -54,7 +54,7 @@ class Vitals:
     def stepped(self, whole_s: float) -> None:
         """Update the average step time with the full duration of the last step."""
         if self.step_s:
-            self.step_s += (whole_s - self.step_s) * FACTOR
+            self.step_s += (whole_s - self.step_s) * STEP_TIME_SMOOTHING
         else:
             self.step_s = whole_s
 
@@ -82,8 +82,8 @@ def pause_s(heartbeat_s: float, *, calm: bool, spacing_s: float = math.inf) -> f
     """The shortest time between two reports. It follows the time between rounds, `spacing_s`, instead of H, so
     that a synchronizer that cannot keep up gets no more reports."""
     if calm:
-        return min(CALM_S, heartbeat_s * EARLY)
-    return min(LEAST_S, heartbeat_s / 2, max(FASTEST_S, spacing_s / PER_ROUND))
+        return min(CALM_INTERVAL_S, heartbeat_s * HEARTBEAT_SHARE)
+    return min(USUAL_INTERVAL_S, heartbeat_s / 2, max(MIN_INTERVAL_S, spacing_s / REPORTS_PER_ROUND))
 
 
 class Heartbeats:
@@ -116,7 +116,7 @@ class Heartbeats:
             await self._connection.persist(lambda: self.report(), "send a heartbeat", longest_s=heartbeat_s)
             await asyncio.sleep(max(0.0, least_s - (time.monotonic() - started)))
             with suppress(TimeoutError):
-                async with asyncio.timeout(max(0.0, heartbeat_s * EARLY - least_s)):
+                async with asyncio.timeout(max(0.0, heartbeat_s * HEARTBEAT_SHARE - least_s)):
                     await self.due.wait()
             self.due.clear()
 

@@ -376,7 +376,7 @@ class Incarnation:
     def farewell(self, reason: str) -> messages.Farewell:
         """Build the leave message with the final counters. Unsent work counts as discarded."""
         figures = self.ledger.farewell()
-        leases = self.ledger.parting() if self.has_model else []
+        leases = self.ledger.final_range_progress() if self.has_model else []
         return messages.Farewell(
             incarnation=self.number, figures=figures, reason=reason[: messages.REASON_LIMIT], leases=leases
         )

@@ -36,23 +36,29 @@ class NewVersion:
 
 
 @dataclass(frozen=True)
-class _Copy:
+class _Snapshot:
     """A Δ taken ahead of its call."""
 
-    snapshot: UnmergedWork
+    work: UnmergedWork
     base_digest: bytes
     encoded: EncodedDelta
 
 
-def _unnoted(what: str, *details: object) -> None:
+def _no_trace(what: str, *details: object) -> None:
     """Discard a trace entry."""
 
 
 class Learner:
-    """One incarnation's parameters, token ledger, and work queued for the next step boundary.
+    """Adopts new versions into one incarnation's parameters, and turns their changes into contributions.
 
-    A worker with long steps would answer calls late and lose the work done meanwhile. So each boundary snapshots the
-    fragments that are likely to be called next, and the I/O thread answers from these snapshots.
+    The I/O thread only queues work. It calls `receive` for every call of the run, and then `call` if that addresses
+    this worker. For each downloaded version, it calls `expect` and then `offer`.
+
+    The training thread does that work in `boundary`, between two steps. It adopts the queued versions, answers the
+    queued calls, and takes snapshots for the calls that it expects. When it leaves, it calls `farewell`.
+
+    The snapshots help a worker with long steps, which would otherwise answer late and lose the work done meanwhile:
+    `call` answers from one at once, in the I/O thread.
 
     A worker in push mode (`distant`) has a link slower than the rounds and is not called. Whenever its link is idle,
     it pushes one fragment's new work (a `parcel` on the wire).
@@ -69,8 +75,9 @@ class Learner:
     ) -> None:
         """`exact` gives the number of trailing buffer elements in each fragment, which are not quantized."""
         self.store = store
-        packs = codec == "int4" and isinstance(adoption, Rebase)
-        self.packed = store if packs and isinstance(store, PackedParameters) and store.packs else None
+        self.packed: PackedParameters | None = None  # the store, if it quantizes and adopts on its device
+        if codec == "int4" and isinstance(adoption, Rebase) and isinstance(store, PackedParameters) and store.packs:
+            self.packed = store
         self.ledger = ledger
         self._adoption = adoption
         self._codec: Codec = codec
@@ -81,20 +88,20 @@ class Learner:
         self._versions: dict[int, NewVersion] = {}  # newest per fragment
         self._adopting: dict[int, NewVersion] = {}  # versions that the current boundary is applying
         self._digests: dict[int, bytes] = {}
-        self._copies: dict[int, _Copy] = {}
+        self._snapshots: dict[int, _Snapshot] = {}
         self._sent: dict[int, dict[int, EncodedDelta]] = {}  # by fragment and tokens, on its base: for `keeps` only
         self._pushes: dict[int, list[EncodedDelta]] = {}  # by fragment, while their work is in the parameters
-        self._free = True  # the uplink is idle
-        self._free_at = 0.0  # otherwise, when it is expected to be
+        self._is_uplink_idle = True  # the uplink is idle
+        self._uplink_idle_at = 0.0  # otherwise, when it is expected to be
         self.upload_s = 0.0  # upload time of a pushed update; 0 if unknown
         self.distant = False  # push mode, as set by the latest call
         self.pushes_buffers = True  # False if the synchronizer would add up pushed buffers, as before 0.8.0
-        self._coming: int | None = None  # fragment being downloaded
+        self._downloading: int | None = None  # fragment being downloaded
         self._forecast = CallForecast(clock)
         self._loss: float | None = None
         self._timeline = ""
         self.non_finite = False  # parameters were non-finite, so the optimizer state may be too
-        self.note: Callable[..., None] = _unnoted  # writes to the training trace
+        self.note: Callable[..., None] = _no_trace  # writes to the training trace
 
     # --- the I/O thread -----------------------------------------------------------------------------------
 
@@ -111,7 +118,7 @@ class Learner:
                 self._timeline = timeline
                 self._calls.clear()
                 self._versions.clear()
-                self._copies.clear()
+                self._snapshots.clear()
 
     def holds(self, fragment: int, version: int, digest: bytes) -> bool:
         """Whether the fragment's base has exactly these bits."""
@@ -132,26 +139,27 @@ class Learner:
             return self._forecast.spacing_s
 
     def call(self, call: messages.Call) -> Outgoing | None:
-        """Answer a call at once from a copy, or leave it for the next step boundary (None)."""
+        """Answer a call at once from a snapshot, or leave it for the next step boundary (None)."""
         with self._lock:
-            copy = self._copies.pop(call.fragment, None)
+            snapshot = self._snapshots.pop(call.fragment, None)
             loss = self._loss
-        if copy is not None and copy.snapshot.base == call.base and self._send(call.fragment, copy):
-            return self._outgoing(call.fragment, call.round, copy, loss)
+        if snapshot is not None and snapshot.work.base == call.base and self._record_sent(call.fragment, snapshot):
+            return self._outgoing(call.fragment, call.round, snapshot, loss)
         with self._lock:
             self._calls.append(call)
         return None
 
-    def network_free(self, coming: int | None) -> None:
-        """Mark the uplink as idle. `coming` is the fragment being downloaded."""
+    def network_free(self, downloading: int | None) -> None:
+        """Mark the uplink as idle. `downloading` is the fragment being downloaded."""
         with self._lock:
-            self._free = True
-            self._coming = coming
+            self._is_uplink_idle = True
+            self._downloading = downloading
 
     def expect(self, version: NewVersion) -> None:
         """Prepare for a version that is about to be offered. Thread-safe."""
         if not isinstance(version.theta, PackedVersion):
-            self.store.expect(version.fragment, version.theta, work_of(self._applied(version.fragment)[1]))
+            _, merged = self._merged_work(version.fragment)
+            self.store.expect(version.fragment, version.theta, work_of(merged))
         elif self.packed is not None:
             self.packed.expect_packed(version.fragment, version.theta)
 
@@ -166,6 +174,45 @@ class Learner:
             if waiting is None or waiting.version < version.version:
                 self._versions[version.fragment] = version
 
+    def lost_to(self, state: records.RunView, timeline: str) -> str | None:
+        """Return a reason if the run has lost this worker or rolled back past its state.
+
+        After None, call `switch_timeline` immediately, or versions of the old `timeline` would still be adopted.
+        """
+        if state.own is None:
+            return "unknown to the run"
+        new_timeline = state.head.timeline
+        if new_timeline == timeline:
+            return None
+        with self._lock:  # The training thread must not get the queued versions.
+            self._versions.clear()
+            adopting = dict(self._adopting)
+        for fragment, record in enumerate(state.fragments):
+            if self._lacks_base(fragment, record, adopting.get(fragment)):
+                return f"a new timeline ({new_timeline}) lacks the base version of fragment {fragment}"
+            for pushed in (False, True):
+                if self._lacks_outcome(fragment, state.own.outcomes, pushed=pushed):
+                    return f"a new timeline ({new_timeline}) lost an outcome of fragment {fragment}"
+        return None
+
+    def _lacks_base(self, fragment: int, record: records.FragmentRecord, adopting: NewVersion | None) -> bool:
+        """Whether the run's version is older than one that this worker builds on, or has other bits."""
+        held = self.ledger.version(fragment)
+        has_other_bits = held == record.version and not self.holds(fragment, held, record.theta.digest)
+        if adopting is not None:
+            if adopting.version == record.version and adopting.digest != record.theta.digest:
+                has_other_bits = True
+            held = max(held, adopting.version)
+        return has_other_bits or max([held, *self.ledger.unsettled_bases(fragment)]) > record.version
+
+    def _lacks_outcome(self, fragment: int, verdicts: Sequence[messages.Verdict], *, pushed: bool) -> bool:
+        """Whether the run has forgotten an outcome that this worker knows, or has decided it differently."""
+        relevant = [v for v in verdicts if v.fragment == fragment and bool(v.parcel) == pushed]
+        known = {(v.parcel or v.base, v.applied, v.tokens) for v in relevant}
+        oldest = min((number for number, *_ in known), default=0)  # Numbers only rise, and the newest are kept.
+        ours = self.ledger.known_outcomes(fragment, pushed=pushed)
+        return any(outcome not in known and outcome[0] >= oldest for outcome in ours)
+
     # --- the training thread ------------------------------------------------------------------------------
 
     @property
@@ -177,9 +224,11 @@ class Learner:
     def awaited(self) -> list[int]:
         """List the fragments with a new version that is queued, or is likely to arrive before the next boundary."""
         with self._lock:
-            known = {*self._versions, *self._copies, *self._pushes}
+            known = {*self._versions, *self._snapshots, *self._pushes}
         return [
-            fragment for fragment in range(len(self.ledger)) if fragment in known or not self.ledger.idle(fragment)
+            fragment
+            for fragment in range(len(self.ledger))
+            if fragment in known or not self.ledger.nothing_sent(fragment)
         ]
 
     def boundary(
@@ -195,43 +244,48 @@ class Learner:
             self._loss = loss
         if self.distant:  # push before adopting, so that training continues from the global weights
             self._send_pushes({version.fragment for version in versions}, send, step_s)
-        adopted = [fragment for version in versions for fragment in self._adopt(version)]
+        adopted = []
+        for version in versions:
+            adopted += self._adopt(version)
         with self._lock:
             self._adopting = {}
         for call in calls:
             answer = self._answer(call, loss)
             if answer is not None:
                 send(answer)
-        self._copy_due(step_s, missed=bool(calls))
+        self._snapshot_due_fragments(step_s, missed=bool(calls))
         return adopted
 
     def _send_pushes(self, arrived: Collection[int], send: Callable[[Outgoing], None], step_s: float) -> None:
         """Queue every pushed update whose upload can start before the next boundary."""
         now = self._clock()
         with self._lock:
-            free_at = now if self._free else self._free_at
+            free_at = now if self._is_uplink_idle else self._uplink_idle_at
         if free_at < now:
             return  # earlier uploads are overdue
-        while free_at <= now + step_s and (fragment := self._next_push(arrived)) is not None:
+        while free_at <= now + step_s:
+            fragment = self._next_push(arrived)
+            if fragment is None:
+                break
             with self._lock:
-                self._free = False
+                self._is_uplink_idle = False
             send(self._push(fragment))
             free_at += self.upload_s or math.inf
-        self._free_at = free_at
+        self._uplink_idle_at = free_at
 
     def _next_push(self, arrived: Collection[int]) -> int | None:
         """Pick a fragment with at least half the largest unsent work, preferring one with a new version coming."""
-        unsent = {fragment: self.ledger.unsent(fragment) for fragment in range(len(self.ledger))}
+        unsent = {fragment: self.ledger.pushable_tokens(fragment) for fragment in range(len(self.ledger))}
         most = max(unsent.values(), default=0)
         if not most:
             return None
         due = [fragment for fragment, tokens in unsent.items() if 2 * tokens >= most]
-        return max(due, key=lambda f: (f in arrived, f == self._coming, unsent[f], -f))
+        return max(due, key=lambda f: (f in arrived, f == self._downloading, unsent[f], -f))
 
     def _push(self, fragment: int) -> Outgoing:
         """Build a pushed update from the fragment's unsent work."""
-        whole = self._whole_in_pushes(fragment)
-        if whole:
+        buffer_elements = self._buffers_in_pushes(fragment)
+        if buffer_elements:
             self.store.pushing(fragment)
         if self.packed is not None:
             encoded = self.packed.quantize(fragment, self._pushed(fragment))
@@ -239,21 +293,28 @@ class Learner:
             delta = self.store.delta(fragment)
             sent = work_of(self._pushed(fragment))
             if sent is not None:
-                delta[: delta.size - whole] -= sent[: delta.size - whole]
-            encoded = EncodedDelta(self._codec, delta, self._exact[fragment] if self._exact else 0)
+                end = delta.size - buffer_elements
+                delta[:end] -= sent[:end]
+            encoded = EncodedDelta(self._codec, delta, self._buffer_elements(fragment))
         work = self.ledger.take_push(fragment)
         with self._lock:
             self._pushes.setdefault(fragment, []).append(encoded)
             digest = self._digests[fragment]
             loss = self._loss
-        self.note("parcel", fragment, work.push, work.tokens, whole)
+        self.note("parcel", fragment, work.push, work.tokens, buffer_elements)
         return Outgoing(fragment, 0, self.timeline, digest, work, loss, encoded, needed_again=True)
 
-    def _whole_in_pushes(self, fragment: int) -> int:
-        """Count the trailing buffer elements, whose whole Δ is in every pushed update."""
-        if self._exact and self.pushes_buffers:
-            return self._exact[fragment]
-        return 0
+    def _buffer_elements(self, fragment: int) -> int:
+        """Count the fragment's trailing elements that are buffers, and so are not quantized."""
+        if not self._exact:
+            return 0
+        return self._exact[fragment]
+
+    def _buffers_in_pushes(self, fragment: int) -> int:
+        """Count the trailing elements whose whole Δ is in every pushed update, and not only its new part."""
+        if not self.pushes_buffers:
+            return 0
+        return self._buffer_elements(fragment)
 
     def _pushed(self, fragment: int) -> list[EncodedDelta]:
         """List the pushed updates whose work is still in the parameters."""
@@ -265,17 +326,18 @@ class Learner:
         if self.holds(version.fragment, version.version, version.digest):
             return []  # read again after a gap: base and work stay
         held = self.ledger.version(version.fragment)
-        kept = 0 <= held < version.version and self._carry(version)
+        kept = 0 <= held < version.version and self._adopt_keeping_work(version)
         diverged = not kept and held >= 0 and self.store.recover(version.fragment)
         if not kept:
             self._load(version)
-        self.note("adopted", version.fragment, version.digest, kept, self.ledger.applied(version.fragment))
+        self.note("adopted", version.fragment, version.digest, kept, self.ledger.merged_tokens(version.fragment))
         with self._lock:
             self.ledger.adopt(version.fragment, version.version, keep=kept)
             self._digests[version.fragment] = version.digest
-            self._forget(version.fragment)
-        # Other non-finite fragments would corrupt this one in the next step.
-        return [version.fragment, *(self.recover() if diverged else [])]
+            self._forget_sent(version.fragment)
+        if diverged:  # Other non-finite fragments would corrupt this one in the next step.
+            return [version.fragment, *self.recover()]
+        return [version.fragment]
 
     def _load(self, version: NewVersion) -> None:
         if isinstance(version.theta, PackedVersion):
@@ -286,35 +348,38 @@ class Learner:
 
     def recover(self) -> list[int]:
         """Reset all fragments that the store finds unusable to their bases, and discard their unsent work."""
-        fragments = [p for p in range(len(self.ledger)) if self.ledger.version(p) >= 0 and self.store.recover(p)]
+        fragments = []
+        for fragment in range(len(self.ledger)):
+            if self.ledger.version(fragment) >= 0 and self.store.recover(fragment):
+                fragments.append(fragment)
         for fragment in fragments:
             self.ledger.restart(fragment)
             with self._lock:
-                self._forget(fragment)
+                self._forget_sent(fragment)
         self.non_finite = True
         self.note("recovered", fragments)
         return fragments
 
-    def _forget(self, fragment: int) -> None:
+    def _forget_sent(self, fragment: int) -> None:
         """Drop sent updates whose work is no longer in the parameters."""
         self._sent.pop(fragment, None)
         self._pushes.pop(fragment, None)
 
-    def _carry(self, version: NewVersion) -> bool:
+    def _adopt_keeping_work(self, version: NewVersion) -> bool:
         """Adopt a version while keeping unmerged, unsent work. Returns False if it must overwrite instead."""
         fragment = version.fragment
-        if self.ledger.refused(fragment):
+        if self.ledger.was_refused(fragment):
             return False
-        held = self.ledger.holds(fragment)
+        held = self.ledger.tokens_since_base(fragment)
         applied = self._pushed(fragment)
         if applied:
             # Pushed buffers are newer than the version, so they must not be overwritten.
-            if self._whole_in_pushes(fragment):
+            if self._buffers_in_pushes(fragment):
                 unmerged = 1.0
             else:
-                unmerged = self.ledger.left_by_pushes(fragment) / max(1, held)
+                unmerged = self.ledger.unpushed_tokens(fragment) / max(1, held)
         else:
-            tokens, applied = self._applied(fragment)
+            tokens, applied = self._merged_work(fragment)
             if tokens and not applied:
                 return False  # the merged Δ is no longer kept
             unmerged = (held - tokens) / max(1, held)
@@ -323,21 +388,23 @@ class Learner:
             return self.packed.rebase_packed(fragment, version.theta, applied)
         return self._adoption.carry(self.store, fragment, version.theta, work_of(applied), unmerged)
 
-    def _applied(self, fragment: int) -> tuple[int, list[EncodedDelta]]:
+    def _merged_work(self, fragment: int) -> tuple[int, list[EncodedDelta]]:
         """Return the tokens merged since the base, and their Δ if still kept. Verdicts arrive before versions."""
-        tokens = self.ledger.applied(fragment)
+        tokens = self.ledger.merged_tokens(fragment)
         with self._lock:
-            encoded = self._sent.get(fragment, {}).get(tokens) if tokens else None
-        return tokens, [encoded] if encoded is not None else []
+            encoded = self._sent.get(fragment, {}).get(tokens)
+        if not tokens or encoded is None:
+            return tokens, []
+        return tokens, [encoded]
 
-    def _send(self, fragment: int, copy: _Copy) -> bool:
+    def _record_sent(self, fragment: int, snapshot: _Snapshot) -> bool:
         """Record a contribution as sent. Returns False if it is obsolete."""
-        if not self.ledger.send(fragment, copy.snapshot):
+        if not self.ledger.send(fragment, snapshot.work):
             return False
         if self._adoption.keeps:
             with self._lock:
                 sent = self._sent.setdefault(fragment, {})
-                sent[copy.snapshot.tokens] = copy.encoded
+                sent[snapshot.work.tokens] = snapshot.encoded
                 if len(sent) > ANSWERS_KEPT:
                     del sent[min(sent)]
         return True
@@ -350,99 +417,79 @@ class Learner:
             return DeclinedCall(call, f"holds version {held} of fragment {call.fragment}, asked for {call.base}")
         if self.ledger.has_pushes(call.fragment):
             return DeclinedCall(call, "its work was already pushed")
-        if self.ledger.closed(call.fragment):
+        if self.ledger.is_closed(call.fragment):
             return DeclinedCall(call, "its parameters were not finite, and its last contribution has no outcome yet")
-        if self.ledger.holds(call.fragment) == 0:
+        if self.ledger.tokens_since_base(call.fragment) == 0:
             return DeclinedCall(call, "no tokens since the fragment was adopted")
-        copy = self._copy(call.fragment)
-        if not self._send(call.fragment, copy):
+        snapshot = self._take_snapshot(call.fragment)
+        if not self._record_sent(call.fragment, snapshot):
             return None  # an earlier contribution on this base was merged meanwhile
-        return self._outgoing(call.fragment, call.round, copy, loss)
-
-    def lost_to(self, state: records.RunView, timeline: str) -> str | None:
-        """Return a reason if the run has lost this worker or rolled back past its state. Runs in the I/O thread.
-
-        After None, call `switch_timeline` immediately, or versions of the old `timeline` would still be adopted.
-        """
-        if state.own is None:
-            return "unknown to the run"
-        name = state.head.timeline
-        if name == timeline:
-            return None
-        with self._lock:  # withhold queued versions from the training thread
-            self._versions.clear()
-            adopting = dict(self._adopting)
-        for fragment, record in enumerate(state.fragments):
-            held = self.ledger.version(fragment)
-            other_bits = held == record.version and not self.holds(fragment, held, record.theta.digest)
-            coming = adopting.get(fragment)
-            if coming is not None:
-                other_bits |= coming.version == record.version and coming.digest != record.theta.digest
-                held = max(held, coming.version)
-            if other_bits or max([held, *self.ledger.waiting(fragment)]) > record.version:
-                return f"a new timeline ({name}) lacks the base version of fragment {fragment}"
-            for pushed in (False, True):
-                outcomes = [v for v in state.own.outcomes if v.fragment == fragment and bool(v.parcel) == pushed]
-                known = {(v.parcel or v.base, v.applied, v.tokens) for v in outcomes}
-                oldest = min((number for number, *_ in known), default=0)  # numbers only rise, the newest are kept
-                # An outcome may have been decided again, with a different token count.
-                ours = self.ledger.known_outcomes(fragment, pushed=pushed)
-                if any(outcome not in known and outcome[0] >= oldest for outcome in ours):
-                    return f"a new timeline ({name}) lost an outcome of fragment {fragment}"
-        return None
+        return self._outgoing(call.fragment, call.round, snapshot, loss)
 
     def farewell(self) -> Iterator[Outgoing]:
         """Lazily yield a last contribution for each fragment that has tokens and nothing in flight."""
         for fragment in range(len(self.ledger)):
-            last = self._last(fragment)
+            last = self._last_contribution(fragment)
             if last is not None:
                 with self._lock:
-                    self._forget(fragment)
+                    self._forget_sent(fragment)
                 yield last
 
-    def _last(self, fragment: int) -> Outgoing | None:
+    def _last_contribution(self, fragment: int) -> Outgoing | None:
         if self.distant or self.ledger.has_pushes(fragment):
-            if not self.ledger.unsent(fragment):
+            if not self.ledger.pushable_tokens(fragment):
                 return None
             return self._push(fragment)
-        if self.ledger.version(fragment) < 0 or not self.ledger.holds(fragment) or not self.ledger.idle(fragment):
+        if not self._has_unsent_answer(fragment):
             return None
-        copy = self._copy(fragment)
-        if not self._send(fragment, copy):
+        snapshot = self._take_snapshot(fragment)
+        if not self._record_sent(fragment, snapshot):
             return None
-        return self._outgoing(fragment, 0, copy, self._loss)
+        return self._outgoing(fragment, 0, snapshot, self._loss)
 
-    def _outgoing(self, fragment: int, round_number: int, copy: _Copy, loss: float | None) -> Outgoing:
+    def _outgoing(self, fragment: int, round_number: int, snapshot: _Snapshot, loss: float | None) -> Outgoing:
         keeps = self._adoption.keeps
         return Outgoing(
-            fragment, round_number, self.timeline, copy.base_digest, copy.snapshot, loss, copy.encoded, keeps
+            fragment, round_number, self.timeline, snapshot.base_digest, snapshot.work, loss, snapshot.encoded, keeps
         )
 
-    def _copy(self, fragment: int) -> _Copy:
+    def _take_snapshot(self, fragment: int) -> _Snapshot:
         if self.packed is not None:
             encoded = self.packed.quantize(fragment)
         else:
-            exact = self._exact[fragment] if self._exact else 0
-            encoded = EncodedDelta(self._codec, self.store.snapshot(fragment), exact)
-        copy = _Copy(self.ledger.snapshot(fragment), self._digests[fragment], encoded)
-        self.note("copied", fragment, copy.base_digest, copy.snapshot.tokens)
-        return copy
+            encoded = EncodedDelta(self._codec, self.store.snapshot(fragment), self._buffer_elements(fragment))
+        snapshot = _Snapshot(self.ledger.snapshot(fragment), self._digests[fragment], encoded)
+        self.note("copied", fragment, snapshot.base_digest, snapshot.work.tokens)
+        return snapshot
 
-    def _is_current(self, fragment: int, copy: _Copy) -> bool:
-        return (copy.snapshot, copy.base_digest) == (self.ledger.snapshot(fragment), self._digests[fragment])
+    def _is_current(self, fragment: int, snapshot: _Snapshot) -> bool:
+        return (snapshot.work, snapshot.base_digest) == (self.ledger.snapshot(fragment), self._digests[fragment])
 
-    def _copy_due(self, step_s: float, *, missed: bool) -> None:
+    def _snapshot_due_fragments(self, step_s: float, *, missed: bool) -> None:
+        """Take snapshots for the calls expected within `step_s`. `missed` is true if a call has found none."""
+        ledger = self.ledger
         with self._lock:
             self._forecast.boundary(missed=missed)
-            if not self.distant:
-                due = self._forecast.due(step_s, len(self.ledger))
-            else:
+            if self.distant:
                 due = []
-            # An idle worker passes many boundaries without a step, and its copies stay valid.
-            self._copies = {f: copy for f, copy in self._copies.items() if f in due and self._is_current(f, copy)}
-            due = [fragment for fragment in due if fragment not in self._copies]
+            else:
+                due = self._forecast.due(step_s, len(ledger))
+            # An idle worker passes many boundaries without a step, and its snapshots stay valid.
+            self._snapshots = {
+                fragment: snapshot
+                for fragment, snapshot in self._snapshots.items()
+                if fragment in due and self._is_current(fragment, snapshot)
+            }
+            due = [fragment for fragment in due if fragment not in self._snapshots]
         for fragment in due:
-            if self.ledger.version(fragment) >= 0 and self.ledger.holds(fragment) > 0 and self.ledger.idle(fragment):
-                copy = self._copy(fragment)
+            if self._has_unsent_answer(fragment):
+                snapshot = self._take_snapshot(fragment)
                 with self._lock:
-                    self._copies[fragment] = copy
+                    self._snapshots[fragment] = snapshot
+
+    def _has_unsent_answer(self, fragment: int) -> bool:
+        """Whether the fragment has a base and work on it, of which nothing was sent yet."""
+        ledger = self.ledger
+        return (
+            ledger.version(fragment) >= 0 and ledger.tokens_since_base(fragment) > 0 and ledger.nothing_sent(fragment)
+        )

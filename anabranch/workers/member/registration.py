@@ -87,8 +87,8 @@ class Identity:
 log = logging.getLogger("anabranch.worker")
 
 REPEAT_S = 0.25  # the first delay between two attempts
-RARER = 1.5  # The delay between knocks grows by this factor, since thousands of members may be waiting.
-RAREST_S = 2.0
+KNOCK_BACKOFF = 1.5  # The delay between knocks grows by this factor, since thousands of members may be waiting.
+MAX_KNOCK_INTERVAL_S = 2.0
 REFUSED_HEARTBEATS = 6.0  # how long a temporary refusal is retried
 FULL_HEARTBEATS = 60.0  # retry interval for a full run; long, because all members read every refusal
 JITTER = 0.75, 1.25  # spreads the retries of members that started together
@@ -186,7 +186,9 @@ class Registration:
                 lambda: connection.redis.publish(connection.keys.knock, connection.name), "ask to join"
             )
             self._knock_at = now + self._knock_s
-            self._knock_s = min(RARER * self._knock_s, max(REPEAT_S, min(RAREST_S, self._heartbeat_s)))
+            self._knock_s = min(
+                KNOCK_BACKOFF * self._knock_s, max(REPEAT_S, min(MAX_KNOCK_INTERVAL_S, self._heartbeat_s))
+            )
         entries = await self._broadcast.read(max(1, int((self._knock_at - now) * 1000)), "wait")
         if self._broadcast.cut_off:
             await self._broadcast.to_end()

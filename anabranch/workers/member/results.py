@@ -15,6 +15,8 @@ MOST_AT_ONCE = 32  # Messages share a round trip, so that a distant worker keeps
 
 
 class Results:
+    """`submit` queues a message, and `flush` waits until all were sent."""
+
     def __init__(self, post_all: Callable[[Sequence[Message]], Awaitable[None]], tasks: asyncio.TaskGroup) -> None:
         self._post_all = post_all
         self._tasks = tasks

@@ -13,6 +13,8 @@ from anabranch.workers.session.background import Background
 
 
 class Controls(NamedTuple):
+    """`Participation._on_rank_0` passes these to its function. They are valid only in the training thread."""
+
     client: Client
     background: Background
     stopped: Callable[[], str | None]  # as `Participation.stopped`

@@ -310,7 +310,7 @@ class Session(Participation):
 
     def _count_tokens(self, tokens: int) -> None:
         ledger = self._membership.incarnation().ledger
-        held = ledger.most_held()
+        held = ledger.max_tokens_since_base()
         if held + tokens > STEP_TOKENS:
             raise UsageError(
                 f"tokens = {tokens:,}: together with the {held:,} since the last adoption, this exceeds the limit "

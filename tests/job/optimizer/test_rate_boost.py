@@ -49,7 +49,7 @@ def test_an_update_has_the_mean_boost_of_its_own_steps():
         ledger.boost(boost)
         ledger.step(1)
     ledger.send(0, ledger.snapshot(0))
-    ledger.outcome(Verdict(incarnation=1, fragment=0, base=0, applied=True, tokens=3))
+    ledger.record_outcome(Verdict(incarnation=1, fragment=0, base=0, applied=True, tokens=3))
     for boost in (2.0, 1.5):
         ledger.boost(boost)
         ledger.step(1)

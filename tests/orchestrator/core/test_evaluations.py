@@ -132,7 +132,7 @@ def test_a_long_evaluation_is_not_a_fault():
 def test_a_live_evaluator_is_not_reported_as_missing():
     bench = Bench()
     bench.worker("a")
-    bench.state.counts["all arrived"] = diagnosis.EVALUATED
+    bench.state.counts["all arrived"] = diagnosis.MERGES_UNTIL_EVALUATION
     assert "no evaluator" in [finding.kind for finding in diagnosis.findings(bench.state, bench.now)]
     bench.join("judge", role="evaluator")
     assert "no evaluator" not in [finding.kind for finding in diagnosis.findings(bench.state, bench.now)]

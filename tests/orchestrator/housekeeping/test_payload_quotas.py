@@ -9,7 +9,7 @@ import pytest
 
 from anabranch.orchestrator.core.events import Troubled
 from anabranch.orchestrator.housekeeping import expiry, payload_quotas
-from anabranch.orchestrator.housekeeping.payload_quotas import LEAST_BYTES, PATIENCE, PayloadQuotas
+from anabranch.orchestrator.housekeeping.payload_quotas import LEAST_BYTES, VIOLATIONS_UNTIL_REVOKED, PayloadQuotas
 from anabranch.queue.client.access import UsersNotManaged
 from anabranch.queue.client.runs import MemberUsage
 from anabranch.queue.client.url import Invitation
@@ -72,14 +72,17 @@ async def test_who_has_more_than_a_share_loses_it_and_in_the_end_the_invitation(
     stage.info = info
     stage.held = {"greedy": MemberUsage(2 * SHARE, [b"a", b"b"]), "honest": MemberUsage(SHARE, [b"c"])}
     stage.invited = [Invitation("run", name) for name in ("greedy", "honest")]
-    for _ in range(PATIENCE):
+    for _ in range(VIOLATIONS_UNTIL_REVOKED):
         assert not stage.ended
         await stage.shares._look(stage.redis)
-    assert stage.deleted == PATIENCE * [b"a", b"b"]
+    assert stage.deleted == VIOLATIONS_UNTIL_REVOKED * [b"a", b"b"]
     assert stage.ended == stage.invited[:1]
     said = "greedy had 198 MB on the server, and a member's quota is 99 MB: its data was deleted"
-    told = [stage.events.get_nowait() for _ in range(PATIENCE)]
-    assert told == [*(PATIENCE - 1) * [Troubled(said)], Troubled(f"{said}, and its invitation was revoked")]
+    told = [stage.events.get_nowait() for _ in range(VIOLATIONS_UNTIL_REVOKED)]
+    assert told == [
+        *(VIOLATIONS_UNTIL_REVOKED - 1) * [Troubled(said)],
+        Troubled(f"{said}, and its invitation was revoked"),
+    ]
     stage.invited = []
     await stage.shares._look(stage.redis)
     assert stage.events.get_nowait() == Troubled(said), "who has the run's password can only be deleted after"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from anabranch.orchestrator.model.duplicates import ABSENT, TRACKED, Duplicates
+from anabranch.orchestrator.model.duplicates import MAX_WORKERS_TRACKED, MERGES_UNTIL_FORGOTTEN, Duplicates
 from tests.support.core.crew import ALL, Crew, finding
 from tests.support.harness import bench, make_spec
 from tests.support.mergers import all_elsewhere, merging
@@ -41,10 +41,10 @@ def test_weight_decay_alone_makes_no_twins():
 
 
 def test_a_bounded_number_is_compared_and_absent_workers_make_room():
-    seeds = {str(index): 1 for index in range(2 * TRACKED)}
+    seeds = {str(index): 1 for index in range(2 * MAX_WORKERS_TRACKED)}
     found = train(Duplicates(), seeds, range(16))
-    assert sum(bool(found.twin(name)) for name in seeds) == TRACKED
-    train(found, {"0": 2, "a": 1, "b": 1}, range(16, 32 + ABSENT))
+    assert sum(bool(found.twin(name)) for name in seeds) == MAX_WORKERS_TRACKED
+    train(found, {"0": 2, "a": 1, "b": 1}, range(16, 32 + MERGES_UNTIL_FORGOTTEN))
     assert [found.twin(name) for name in "a01"] == ["b", "", None]
 
 

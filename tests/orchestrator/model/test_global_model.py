@@ -219,7 +219,7 @@ async def test_a_merge_is_uploaded_archived_and_remembered():
     archive = SimpleNamespace(merged=lambda *what: archived.append(what))
     made = GlobalModel(SPEC, Blobs(), LAYOUT, archive=archive)
     made.versions = [await made.upload(Version(np.zeros(3, np.float32), None)) for _ in LAYOUT.fragments]
-    made.local._courses[0] = SimpleNamespace(merged=compared.extend)
+    made.local._directions[0] = SimpleNamespace(merged=compared.extend)
     before, order = list(made.versions), Merge("", 7, 0, 0, ((in_hand(made, 1.0), 2.0),))
     claim, reason = await made.merge(order)
     new = made.prepared[7]

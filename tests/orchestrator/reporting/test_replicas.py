@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from anabranch.admin.operate import status
-from anabranch.orchestrator.reporting.replicas import LATELY_S, Replicas
+from anabranch.orchestrator.reporting.replicas import RESYNC_WINDOW_S, Replicas
 from anabranch.orchestrator.web.answers import address, current_status, health
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.url import RunUrl
@@ -32,7 +32,7 @@ def test_copies_without_end_are_said_until_they_are_long_ago() -> None:
         replicas.look(info(copies, copies % 2), 10.0 * copies)
     assert replicas.trouble is not None
     assert "needed 3 full resyncs in 15 minutes" in replicas.trouble.says
-    replicas.look(info(3), 11.0 + LATELY_S)
+    replicas.look(info(3), 11.0 + RESYNC_WINDOW_S)
     assert replicas.trouble is None
 
 

@@ -287,7 +287,7 @@ class World:
         self.elapse(32)
         life = self.lives.get(name)
         fragment = amount % FRAGMENTS
-        if life is not None and name != "mallory" and life.incarnation and life.books.holds(fragment):
+        if life is not None and name != "mallory" and life.incarnation and life.books.tokens_since_base(fragment):
             self._contribute(life, fragment, round_=0)
 
     def do_network(self, name: str, amount: int) -> None:
@@ -436,9 +436,9 @@ class World:
             case msg.Merged() | msg.Verdicts():
                 for verdict in told.verdicts:
                     if verdict.incarnation == life.incarnation:
-                        life.books.outcome(verdict)
+                        life.books.record_outcome(verdict)
                 if isinstance(told, msg.Merged) and life.incarnation:
-                    keep = self._keeps and not life.books.refused(told.fragment) and self.random.random() < 0.75
+                    keep = self._keeps and not life.books.was_refused(told.fragment) and self.random.random() < 0.75
                     life.books.adopt(told.fragment, told.version, keep=keep)
             case msg.Resend(incarnation=incarnation) if incarnation == life.incarnation:
                 for sent in [s for s in life.sent if s.key == (told.fragment, told.base, told.parcel)][-1:]:
@@ -454,7 +454,7 @@ class World:
             if life.books.has_pushes(call.fragment):
                 self._decline(life, call)
                 continue
-            if life.books.holds(call.fragment) and life.books.version(call.fragment) == call.base:
+            if life.books.tokens_since_base(call.fragment) and life.books.version(call.fragment) == call.base:
                 self._contribute(life, call.fragment, call.round)
                 continue
             self._decline(life, call)
@@ -470,7 +470,7 @@ class World:
             self._send(life, said.model_copy(update={"steps": snapshot.steps, "figures": snapshot.figures}))
 
     def _send_parcel(self, life: Life, fragment: int) -> None:
-        if life.books.unsent(fragment):
+        if life.books.pushable_tokens(fragment):
             work = life.books.take_push(fragment)
             said = self._contribution(life, fragment, work.base, 0, work.tokens)
             self._send(

@@ -73,7 +73,7 @@ class Worker:
         [sent] = self.boundary()
         self.seen.append(bytes(sent.encoded.data()))
         work = {"base": sent.snapshot.base, "tokens": sent.snapshot.tokens, "parcel": sent.snapshot.push}
-        self.learner.ledger.outcome(Verdict(incarnation=1, fragment=0, applied=True, **work))
+        self.learner.ledger.record_outcome(Verdict(incarnation=1, fragment=0, applied=True, **work))
 
     def boundary(self):
         self.learner.boundary(None, (sent := []).append)

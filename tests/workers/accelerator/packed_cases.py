@@ -68,7 +68,7 @@ async def test_transfers_waits_and_memory_in_a_run(standin, run_url, run_name, m
     monkeypatch.setattr("anabranch.workers.session.device_reads.LOSS_EVERY_S", 0)
     monkeypatch.setattr("anabranch.workers.model.packed_store.CHUNK", 8192)
     monkeypatch.setattr(
-        "anabranch.workers.member.updates.call_forecast.LONG_STEP", 0 if path == "default" else np.inf
+        "anabranch.workers.member.updates.call_forecast.LONG_STEP_SHARE", 0 if path == "default" else np.inf
     )
     model = torch.nn.Sequential(*(torch.nn.Linear(128, 128) for _ in range(8))).to("standin")
     size, alone, counts = sum(p.numel() for p in model.parameters()), standin.held.total(), Counter()

@@ -28,7 +28,7 @@ from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.records import RunRecord, read_run
 from anabranch.workers.member.client import Client
-from anabranch.workers.member.heartbeat import FASTEST_S, resident_bytes
+from anabranch.workers.member.heartbeat import MIN_INTERVAL_S, resident_bytes
 from anabranch.workers.member.lasting_state import IncarnationEnded
 from anabranch.workers.member.registration import Identity, default_name
 from anabranch.workers.member.synthetic import NumpyStore, Pace, SyntheticOptions, SyntheticWorker
@@ -504,7 +504,7 @@ async def test_reports_are_coalesced(run_url: str, run_name: str) -> None:
         await wait_until(lambda: worker.step > 200, "many steps are made")
         began, beats, steps = time.monotonic(), worker.client._heartbeats.beats, worker.step
         await wait_until(lambda: worker.step > steps + 200, "many steps more")
-        assert worker.client._heartbeats.beats - beats <= 2 + 1.1 * (time.monotonic() - began) / FASTEST_S
+        assert worker.client._heartbeats.beats - beats <= 2 + 1.1 * (time.monotonic() - began) / MIN_INTERVAL_S
         assert await run.redis.xlen(run.keys.progress("only")) <= 200
 
 

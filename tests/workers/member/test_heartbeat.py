@@ -94,7 +94,7 @@ def test_a_heartbeat_has_all_that_was_measured() -> None:
 
 
 async def test_a_step_is_reported_long_before_the_next_heartbeat_is_due(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(heartbeat, "LEAST_S", 0.0)
+    monkeypatch.setattr(heartbeat, "USUAL_INTERVAL_S", 0.0)
     reports, tries = list[int](), list[float]()
 
     async def persist(report: Any, what: str, longest_s: float) -> None:

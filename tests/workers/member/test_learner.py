@@ -161,8 +161,8 @@ def test_a_version_overwrites_parameters_and_counters(bench: Bench) -> None:
     bench.offer(1, value=7.0)
     assert bench.boundary() == [0]
     np.testing.assert_array_equal(bench.store.theta[0], np.full(3, 7.0))
-    assert bench.ledger.holds(0) == 0
-    assert bench.ledger.holds(1) == 10
+    assert bench.ledger.tokens_since_base(0) == 0
+    assert bench.ledger.tokens_since_base(1) == 10
     assert bench.ledger.report()["discarded"] == [10, 0]
 
 
@@ -186,7 +186,7 @@ def test_the_same_version_again_keeps_base_and_work(bench: Bench) -> None:
     bench.offer(0)
     assert bench.boundary() == []
     np.testing.assert_array_equal(bench.store.theta[0], before)
-    assert bench.ledger.holds(0) == 10
+    assert bench.ledger.tokens_since_base(0) == 10
 
 
 def test_the_same_version_with_other_bits_overwrites(bench: Bench) -> None:
@@ -258,11 +258,11 @@ def test_nothing_is_kept_of_what_was_sent_on_a_base_that_is_over(adoption: str) 
         bench.train()
         bench.learner.call(call(base, number=base + 1))
         bench.boundary()
-        bench.ledger.outcome(Verdict(incarnation=1, fragment=0, base=base, applied=True, tokens=10))
+        bench.ledger.record_outcome(Verdict(incarnation=1, fragment=0, base=base, applied=True, tokens=10))
         bench.offer(base + 1)
         bench.boundary()
         assert bench.learner._sent == {}
-        assert bench.ledger._pages[0].steps_sent == {}
+        assert bench.ledger._accounts[0].steps_sent == {}
 
 
 # --- steps longer than the time between calls: answers from copies ----------------------------------------
@@ -474,7 +474,7 @@ def test_what_was_sent_on_a_version_that_is_gone_is_lost(bench: Bench) -> None:
 
 def test_an_outcome_that_was_told_and_is_gone_is_lost(bench: Bench) -> None:
     sent_on(bench, 0)
-    bench.ledger.outcome(Verdict(incarnation=1, fragment=0, base=0, applied=True, tokens=10))
+    bench.ledger.record_outcome(Verdict(incarnation=1, fragment=0, base=0, applied=True, tokens=10))
     assert "lost an outcome" in (bench.learner.lost_to(shown(0), "0-old") or "")
     assert bench.learner.lost_to(shown(0, 0), "0-old") is None
     assert bench.learner.lost_to(shown(3, 1, 2), "0-old") is None, "the newest are kept, and these are newer"
@@ -483,7 +483,7 @@ def test_an_outcome_that_was_told_and_is_gone_is_lost(bench: Bench) -> None:
 def test_an_outcome_that_came_out_again_with_other_tokens_is_lost(bench: Bench) -> None:
     """The server lost the merge of a first answer and merged a later one of the same base in its place."""
     sent_on(bench, 0)
-    bench.ledger.outcome(Verdict(incarnation=1, fragment=0, base=0, applied=True, tokens=10))
+    bench.ledger.record_outcome(Verdict(incarnation=1, fragment=0, base=0, applied=True, tokens=10))
     assert bench.learner.lost_to(shown(1, 0, tokens=10), "0-old") is None
     assert "lost an outcome" in (bench.learner.lost_to(shown(1, 0, tokens=20), "0-old") or "")
 
@@ -491,7 +491,7 @@ def test_an_outcome_that_came_out_again_with_other_tokens_is_lost(bench: Bench) 
 def test_not_only_the_last_outcome_has_to_be_there(bench: Bench) -> None:
     for base in (0, 1):
         sent_on(bench, base)
-        bench.ledger.outcome(Verdict(incarnation=1, fragment=0, base=base, applied=True, tokens=10))
+        bench.ledger.record_outcome(Verdict(incarnation=1, fragment=0, base=base, applied=True, tokens=10))
         bench.offer(base + 1)
         bench.boundary()
     assert bench.learner.lost_to(shown(3, 0, 1), "0-old") is None
@@ -514,7 +514,7 @@ def begun(adoption: str, codec: Codec = "fp32") -> Bench:
 
 
 def settle(bench: Bench, tokens: int, *, applied: bool, base: int = 0) -> None:
-    bench.ledger.outcome(Verdict(incarnation=1, fragment=0, base=base, applied=applied, tokens=tokens))
+    bench.ledger.record_outcome(Verdict(incarnation=1, fragment=0, base=base, applied=applied, tokens=tokens))
 
 
 def test_rebase_carries_on_what_came_after_the_applied_snapshot() -> None:
@@ -550,7 +550,7 @@ def merge_three_of_four_steps(bench: Bench) -> None:
 def test_rebase_leaves_next_to_nothing_behind(above: float, *, carried: bool) -> None:
     bench = Bench(adoption=Rebase(above))
     merge_three_of_four_steps(bench)
-    assert bench.ledger.holds(0) == (10 if carried else 0)
+    assert bench.ledger.tokens_since_base(0) == (10 if carried else 0)
     np.testing.assert_allclose(bench.store.theta[0], 4.75 if carried else 5.0)
     assert bench.ledger.report()["discarded"][0] == (0 if carried else 10)
 
@@ -559,7 +559,7 @@ def test_rebase_leaves_next_to_nothing_behind(above: float, *, carried: bool) ->
 def test_with_what_a_coarse_codec_rounded_away_next_to_nothing_is_kept_too(codec: Codec) -> None:
     bench = Bench(codec, adoption_of(WorkersSpec(codec=codec, rebase_above=0.26)))
     merge_three_of_four_steps(bench)
-    assert bench.ledger.holds(0) == (10 if codec in COARSE else 0)
+    assert bench.ledger.tokens_since_base(0) == (10 if codec in COARSE else 0)
 
 
 @pytest.mark.parametrize("adoption", ["rebase", "blend"])
@@ -574,7 +574,7 @@ def test_what_the_run_refused_for_what_it_is_is_carried_on_by_no_policy(adoption
     bench.offer(1, value=5.0)
     bench.boundary()
     np.testing.assert_array_equal(bench.store.theta[0], np.full(3, 5.0, np.float32))
-    assert bench.ledger.holds(0) == 0
+    assert bench.ledger.tokens_since_base(0) == 0
     assert bench.ledger.report()["discarded"][0] == 10, "and 10 were rejected"
     bench.train(0.5)
     bench.learner.call(call(base=1))
@@ -606,7 +606,7 @@ def test_rebase_carries_on_everything_that_came_late() -> None:
     bench.offer(1, value=5.0)
     bench.boundary()
     np.testing.assert_array_equal(bench.store.theta[0], np.full(3, 4.75, np.float32))
-    assert bench.ledger.holds(0) == 10
+    assert bench.ledger.tokens_since_base(0) == 10
 
 
 def test_what_a_codec_rounded_away_goes_with_the_next_contribution() -> None:
@@ -646,7 +646,7 @@ def test_blend_keeps_a_share_of_the_live_parameters() -> None:
     bench.offer(1, value=2.0)
     bench.boundary()
     np.testing.assert_array_equal(bench.store.theta[0], np.full(3, 0.5 * 0.5 + 0.5 * 2.0, np.float32))
-    assert bench.ledger.holds(0) == 10, "it stays pending"
+    assert bench.ledger.tokens_since_base(0) == 10, "it stays pending"
 
 
 @pytest.mark.parametrize("adoption", ["rebase", "blend"])
@@ -657,7 +657,7 @@ def test_a_worker_that_diverged_is_healed_by_overwriting(adoption: str) -> None:
     bench.offer(1, value=2.0)
     bench.boundary()
     np.testing.assert_array_equal(bench.store.theta[0], np.full(3, 2.0, np.float32))
-    assert bench.ledger.holds(0) == 0
+    assert bench.ledger.tokens_since_base(0) == 0
     assert bench.ledger.report()["discarded"] == [10, 0]
 
 
@@ -774,7 +774,7 @@ def distant():
 def outcome(bench, parcel, fragment=0, *, applied=True):
     tokens = next(item.snapshot.tokens for item in bench.sent if item.snapshot.push == parcel)
     verdict = {"incarnation": 1, "fragment": fragment, "base": 0, "applied": applied, "tokens": tokens}
-    bench.ledger.outcome(Verdict(**verdict, parcel=parcel))
+    bench.ledger.record_outcome(Verdict(**verdict, parcel=parcel))
 
 
 def test_a_distant_worker_sends_one_parcel_after_the_other_whenever_its_network_is_free(distant):
@@ -829,7 +829,7 @@ def test_what_was_sent_comes_back_with_the_model_whether_or_not_it_is_merged_yet
     distant.offer(1, value=7.0)
     distant.boundary()
     np.testing.assert_array_equal(distant.store.theta[0], np.full(3, 7.0 - 0.5, np.float32))
-    assert distant.ledger.holds(0) == 10
+    assert distant.ledger.tokens_since_base(0) == 10
     figures = distant.ledger.report()
     assert (figures["processed"], figures["pending"][0], figures["discarded"][0]) == (20, 20, 0)
     outcome(distant, 1)
@@ -922,4 +922,4 @@ def test_of_work_beside_parcels_next_to_nothing_is_not_carried_on_either(above, 
     bench.train()
     bench.offer(1)
     bench.boundary()
-    assert bench.ledger.holds(0) == left
+    assert bench.ledger.tokens_since_base(0) == left

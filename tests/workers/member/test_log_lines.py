@@ -74,8 +74,8 @@ def test_how_training_goes_in_one_line(clock: Clock) -> None:
     for _ in range(10):
         ledger.step(100)
     assert ledger.send(0, ledger.snapshot(0))
-    ledger.outcome(Verdict(incarnation=1, fragment=0, base=0, applied=True, tokens=1000))
-    ledger.outcome(Verdict(incarnation=1, fragment=0, base=0, applied=True, tokens=1000))  # told again
+    ledger.record_outcome(Verdict(incarnation=1, fragment=0, base=0, applied=True, tokens=1000))
+    ledger.record_outcome(Verdict(incarnation=1, fragment=0, base=0, applied=True, tokens=1000))  # told again
     clock.now += 10.0
     line = tell.line(ledger, [3, 1], run_tokens=5000, paused=False)
     assert line == "step 10, loss 4.250, 100 tokens/s, 75% merged; the run has merged 5,000 tokens"

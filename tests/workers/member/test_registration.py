@@ -115,7 +115,7 @@ async def test_it_knocks_more_and_more_rarely_whatever_others_are_told(monkeypat
         await asks._ask()
     pauses = [after - before for before, after in pairwise(knocks)]
     assert pauses[0] == pytest.approx(registration.REPEAT_S, abs=0.02)
-    assert pauses[-1] == pytest.approx(registration.RAREST_S, abs=0.02)
+    assert pauses[-1] == pytest.approx(registration.MAX_KNOCK_INTERVAL_S, abs=0.02)
     assert len(pauses) < 15
 
 

@@ -74,7 +74,7 @@ def train(roles, kind, momentum, delay):
                 parts.append(sent)
                 work = sent.snapshot
                 fields = {"fragment": 0, "base": work.base, "tokens": work.tokens, "parcel": work.push}
-                worker.learner.ledger.outcome(Verdict.model_construct(applied=True, **fields))
+                worker.learner.ledger.record_outcome(Verdict.model_construct(applied=True, **fields))
         for group in [parts] if "answers" in roles else [[part] for part in parts]:
             deltas, weights = [part.encoded.as_sent() for part in group], [1.0] * len(group)
             bases = [part.snapshot.base if part.snapshot.push else None for part in group]

@@ -32,8 +32,8 @@ LAST_STEPS = 2  # Reports of the trained items may trail the updates by a step.
 LITTLE_GAIN = 0.2  # Below this power of the oversize, the user is told. Noisy gradients reach 0.5.
 SETTLED_STEPS = 30  # Gradients have unusually little noise for so many steps,
 SETTLED_SHARE = 0.1  # or for this share of a shorter job.
-REST_CYCLES = 4  # The second half of a model's bits takes as long to download as so many updates.
-REST_S = 1.0  # That download matters from this time.
+REMAINDER_TRANSFERS = 4  # The second half of a model's bits takes as long to download as so many updates.
+SLOW_REMAINDER_S = 1.0  # That download matters from this time.
 
 
 def declare_script(state: State, member: Member, request: RangeRequest, recipe: JobRecipe) -> Iterator[Instruction]:
@@ -206,7 +206,7 @@ def ends_on_a_slow_link(state: State) -> bool:
     if state.revision < 7 or (job := state.job) is None or not job.recipe.steps:
         return False
     is_near = job.stage != "training" or job.recipe.steps - trained(state, job) / job.recipe.batch <= LAST_STEPS
-    return is_near and REST_CYCLES * cycle_s(state) >= REST_S
+    return is_near and REMAINDER_TRANSFERS * cycle_s(state) >= SLOW_REMAINDER_S
 
 
 def speedup(state: State, job: JobState) -> float | None:

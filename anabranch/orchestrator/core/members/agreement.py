@@ -1,9 +1,9 @@
 """Quarantine of workers whose updates disagree with the others'.
 
 Each contribution has a cosine with recent merges (`merge/agreement.py`). One cosine is noisy, so a decision needs
-`KNOWN` of them. A worker is quarantined if its running mean is negative, or if `KNOWN` updates in a row were
-uncorrelated. Its updates are still compared, but have zero weight and do not count toward a quorum. When the
-quarantine expires, the worker is released if it agrees or too few updates were compared; otherwise the duration
+`MIN_COMPARISONS` of them. A worker is quarantined if its running mean is negative, or if `MIN_COMPARISONS` updates in
+a row were uncorrelated. Its updates are still compared, but have zero weight and do not count toward a quorum. When
+the quarantine expires, the worker is released if it agrees or too few updates were compared; otherwise the duration
 doubles. `anabranch admit` releases it immediately. A quarantine requires that the other workers agree with each
 other, and that a majority and a quorum remain.
 
@@ -19,16 +19,16 @@ from collections.abc import Iterator, Sequence
 from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.instructions import Instruction, Note
 from anabranch.orchestrator.core.members.datasets import must_agree
-from anabranch.orchestrator.core.rounds.credit import CROWD, middle
+from anabranch.orchestrator.core.rounds.credit import MIN_WORKERS_FOR_MEDIAN, lower_median
 from anabranch.orchestrator.core.state import Member, Round, Standing, State
 
-KNOWN = 16  # contributions to compare before any decision
-NEWEST = 0.05  # share of the newest cosine in a running mean
-CLEAR = 0.02  # minimum median cosine at which disagreement is meaningful
-LITTLE = 0.2  # fraction of the median cosine below which an update is uncorrelated
-MINOR = 0.4  # of the largest merge weight
-PAUSE = 8  # duration of a first quarantine, in sync periods
-LONGEST = 8  # maximum doublings of that duration
+MIN_COMPARISONS = 16  # contributions to compare before any decision
+COSINE_SMOOTHING = 0.05  # share of the newest cosine in a running mean
+MEANINGFUL_COSINE = 0.02  # minimum median cosine at which disagreement is meaningful
+UNCORRELATED_SHARE = 0.2  # fraction of the median cosine below which an update is uncorrelated
+MINOR_WEIGHT_SHARE = 0.4  # of the largest merge weight
+QUARANTINE_PERIODS = 8  # duration of a first quarantine, in sync periods
+MAX_QUARANTINE_DOUBLINGS = 8  # maximum doublings of that duration
 
 
 def merged(state: State, round_: Round) -> Iterator[Instruction]:
@@ -47,23 +47,23 @@ def merged(state: State, round_: Round) -> Iterator[Instruction]:
 
 
 def _stride(state: State) -> int:
-    """Return how many merges count as one. At H = 1, `KNOWN` updates would otherwise come from only two batches."""
+    """Return how many merges count as one. At H = 1, a decision would otherwise rest on only two batches."""
     return state.spec.rounds.inner_steps // state.inner_steps
 
 
 def tolerated(state: State) -> list[Member]:
     """The workers that disagree but are exempt from quarantine; none if no worker agrees with the merges."""
-    known = [member for member in _workers(state) if member.standing.measured >= KNOWN]
-    if not any(member.standing.agreement >= CLEAR for member in known):
+    known = [member for member in _workers(state) if member.standing.measured >= MIN_COMPARISONS]
+    if not any(member.standing.agreement >= MEANINGFUL_COSINE for member in known):
         return []
     return [member for member in known if _complaint(member.standing) and not must_agree(state, member)]
 
 
 def _usual(workers: Sequence[Member]) -> float:
     """The median of their running means; 0.0 if too few are known."""
-    known = [member.standing.agreement for member in workers if member.standing.measured >= KNOWN]
-    if len(known) >= CROWD:
-        return middle(known)
+    known = [member.standing.agreement for member in workers if member.standing.measured >= MIN_COMPARISONS]
+    if len(known) >= MIN_WORKERS_FOR_MEDIAN:
+        return lower_median(known)
     return 0.0
 
 
@@ -79,16 +79,16 @@ def _clearness(state: State, offer: Offer) -> float:
 
 def _learn(standing: Standing, cosine: float, usual: float) -> None:
     standing.measured += 1
-    share = max(NEWEST, 1 / standing.measured)  # the first ones count alike
+    share = max(COSINE_SMOOTHING, 1 / standing.measured)  # the first ones count alike
     standing.agreement += share * (cosine - standing.agreement)
-    standing.idle = standing.idle + 1 if abs(cosine) < LITTLE * usual else 0
+    standing.idle = standing.idle + 1 if abs(cosine) < UNCORRELATED_SHARE * usual else 0
 
 
 def _complaint(standing: Standing) -> str | None:
     """Describe how a worker's updates disagree, if they do."""
     if standing.agreement < 0:
         return "oppose the others'"
-    if standing.idle >= KNOWN:
+    if standing.idle >= MIN_COMPARISONS:
         return "are uncorrelated with the others'"
     return None
 
@@ -101,7 +101,7 @@ def _look(state: State) -> Iterator[Instruction]:
         standing = member.standing
         complaint = _complaint(member.standing)
         if standing.aside and state.merges >= standing.until:
-            if complaint is None or standing.measured < KNOWN:
+            if complaint is None or standing.measured < MIN_COMPARISONS:
                 if complaint is None:
                     why = "its updates agree with the others' again"
                 else:
@@ -109,7 +109,7 @@ def _look(state: State) -> Iterator[Instruction]:
                 yield let_in(state, member, why)
             else:
                 _pause(state, standing)
-        elif standing.aside or complaint is None or standing.measured < KNOWN or usual < CLEAR:
+        elif standing.aside or complaint is None or standing.measured < MIN_COMPARISONS or usual < MEANINGFUL_COSINE:
             continue
         elif _suffice(state, workers, 1) and not _has_minor_part(member, workers):
             _pause(state, standing)
@@ -126,7 +126,7 @@ def _look(state: State) -> Iterator[Instruction]:
 def _has_minor_part(member: Member, workers: Sequence[Member]) -> bool:
     """Whether the worker has a small part of a divided batch. Its honest updates are then mostly noise, and often
     oppose the last merges, which it hardly influences."""
-    return member.capacity is not None and member.weight < MINOR * max(other.weight for other in workers)
+    return member.capacity is not None and member.weight < MINOR_WEIGHT_SHARE * max(other.weight for other in workers)
 
 
 def review(state: State) -> Iterator[Instruction]:
@@ -152,7 +152,7 @@ def let_in(state: State, member: Member, reason: str, times: int | None = None) 
 
 def _pause(state: State, standing: Standing) -> None:
     """Start a quarantine twice as long as the previous one, and restart the measurement."""
-    cycles = (PAUSE * _stride(state)) << min(standing.times, LONGEST)
+    cycles = (QUARANTINE_PERIODS * _stride(state)) << min(standing.times, MAX_QUARANTINE_DOUBLINGS)
     standing.until = state.merges + cycles * len(state.fragments)
     standing.measured = 0
     standing.times += 1

@@ -34,9 +34,9 @@ from anabranch.orchestrator.core.state import Member, Serving, State
 from anabranch.queue.protocol.messages import Load, Recall
 from anabranch.spec import ServingSpec
 
-PARTS = 32  # of the pressure histogram
-DECADES = 5  # The histogram is logarithmic, because a server may be lightly loaded all day.
-USUAL_S = 300.0  # half-life of the histogram
+HISTOGRAM_BINS = 32  # of the pressure histogram
+HISTOGRAM_DECADES = 5  # The histogram is logarithmic, because a server may be lightly loaded all day.
+HISTOGRAM_HALF_LIFE_S = 300.0  # half-life of the histogram
 IDLE_PERIODS = 10  # budgets without a request, after which a worker is treated like any other
 
 
@@ -100,18 +100,18 @@ def observe(
     serving.expected += share * (pressure - serving.expected)
     serving.quiet_s = 0.0 if pressure > 0 else serving.quiet_s + passed_s
     if serving.stage != "synchronizing":  # Exclude the load that synchronizing itself causes.
-        kept = 0.5 ** (passed_s / USUAL_S)
-        serving.usual = [seconds * kept for seconds in serving.usual or [0.0] * PARTS]
+        kept = 0.5 ** (passed_s / HISTOGRAM_HALF_LIFE_S)
+        serving.usual = [seconds * kept for seconds in serving.usual or [0.0] * HISTOGRAM_BINS]
         serving.usual[_place(serving.expected)[0]] += passed_s
 
 
 def _place(pressure: float) -> tuple[int, float]:
     """Return the histogram bin of a pressure and its position in the bin, from 0 to 1."""
     if pressure > 0:
-        place = PARTS * min(1.0, max(0.0, 1 + math.log10(pressure) / DECADES))
+        place = HISTOGRAM_BINS * min(1.0, max(0.0, 1 + math.log10(pressure) / HISTOGRAM_DECADES))
     else:
         place = 0.0
-    part = min(PARTS - 1, int(place))
+    part = min(HISTOGRAM_BINS - 1, int(place))
     return part, place - part
 
 

@@ -16,9 +16,9 @@ from anabranch.orchestrator.core.rounds import closing, eligibility
 from anabranch.orchestrator.core.state import Member, State
 from anabranch.spec import RoundsSpec
 
-LATE = 0.5  # fraction of the round interval above which a transfer delays the others
-UNLIKE = 3.0  # multiple of the quorum's transfer time; also the hysteresis for leaving push mode
-LEAST_S = 0.02  # Shorter transfer times reflect CPU load, not the link.
+LATE_INTERVAL_SHARE = 0.5  # fraction of the round interval above which a transfer delays the others
+SLOW_LINK_FACTOR = 3.0  # multiple of the quorum's transfer time; also the hysteresis for leaving push mode
+MIN_TRANSFER_S = 0.02  # Shorter transfer times reflect CPU load, not the link.
 
 
 def limit_s(state: State, now: float, rounds: RoundsSpec | None = None, step_s: float = 0.0) -> float | None:
@@ -36,7 +36,9 @@ def limit_s(state: State, now: float, rounds: RoundsSpec | None = None, step_s: 
     needed = sorted(m.transfer_s for m in workers if m.transfer_s)
     if not needed:
         return None
-    return max(LATE * interval_s, UNLIKE * needed[min(quorum, len(needed)) - 1], LEAST_S)
+    return max(
+        LATE_INTERVAL_SHARE * interval_s, SLOW_LINK_FACTOR * needed[min(quorum, len(needed)) - 1], MIN_TRANSFER_S
+    )
 
 
 def look(state: State, now: float) -> Iterator[Instruction]:
@@ -56,7 +58,7 @@ def look(state: State, now: float) -> Iterator[Instruction]:
 def _is_distant(member: Member, limit: float | None) -> bool:
     if limit is None or member.serving is not None:  # `deferral.py` schedules serving machines.
         return False
-    return member.transfer_s * (UNLIKE if member.distant else 1.0) > limit
+    return member.transfer_s * (SLOW_LINK_FACTOR if member.distant else 1.0) > limit
 
 
 def explain(member: Member) -> str | None:

@@ -1,1 +1,8 @@
-"""The life cycle of a round: opening, validation of contributions, and closing."""
+"""The rounds in which a fragment gets its next version.
+
+`opening.py` opens a round and calls the workers that `eligibility.py` allows. `judgement.py` validates their
+contributions. `closing.py` waits for the quorum and the window of `grace.py`, and orders a merge with the weights of
+`credit.py`. `outcomes.py` then gives every contribution its verdict. `stages.py` has a round's states.
+
+`inner_steps.py` and `short_interval.py` choose the sync interval H.
+"""

@@ -15,7 +15,9 @@ from anabranch.orchestrator.core.rounds.stages import OVER
 from anabranch.orchestrator.core.state import Closed, Round, State
 from anabranch.queue.protocol import messages
 
-TRIES = 3  # rounds on one version in which the others may reach a quorum without the refused workers
+ROUNDS_BEFORE_REPUBLISHING = (
+    3  # rounds on one version in which the others may reach a quorum without the refused workers
+)
 
 Passed = Literal["window", "deadline"] | None
 
@@ -90,11 +92,11 @@ def deadline_over(state: State, number: int, now: float) -> Iterator[Instruction
 
 
 def _close(state: State, round_: Round, how: Closed, now: float) -> Iterator[Instruction]:
+    """Close a round, and ask the driver to merge the contributions that have arrived."""
     fragment = state.fragments[round_.fragment]
     missing = eligibility.missing(round_, state)
-    offers = sorted(
-        fragment.in_hand.values(), key=lambda o: (o.sender, o.message.incarnation)
-    )  # The result must not depend on the order of arrival.
+    # The result must not depend on the order of arrival.
+    offers = sorted(fragment.in_hand.values(), key=lambda offer: (offer.sender, offer.message.incarnation))
     round_.move("merging")
     round_.parts = tuple(zip(offers, credit.weights(state, offers), strict=True))
     round_.closed = how
@@ -113,10 +115,11 @@ def _give_up(state: State, round_: Round, reason: str, now: float) -> Iterator[I
     merge."""
     fragment = state.fragments[round_.fragment]
     refused = fragment.refused
-    names = [member.name for i in sorted(refused) if (member := state.members.get(i)) is not None and member.live]
+    senders = [state.members.get(incarnation) for incarnation in sorted(refused)]
+    names = [member.name for member in senders if member is not None and member.live]
     others = len(eligibility.counting(fragment, state)) + len(eligibility.missing(round_, state))
     tried = sum(base == round_.base for _, base in fragment.recent)
-    if not names or (others >= eligibility.quorum_of(round_, state) and tried < TRIES):
+    if not names or (others >= eligibility.quorum_of(round_, state) and tried < ROUNDS_BEFORE_REPUBLISHING):
         yield from abandon(state, round_, reason)
         return
     if round_.stage != "merging":

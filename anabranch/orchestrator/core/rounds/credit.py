@@ -2,8 +2,8 @@
 
 Workers' reports cannot be verified. Steps are therefore capped by elapsed time, and throughput at
 `limits.speed_factor` times the median. The excess counts neither in merges nor in the run's token total, which drives
-learning rates and H. Updates with an outlying norm are refused. The checks need `CROWD` workers, and skip the
-unmeasured contributions of old journals.
+learning rates and H. Updates with an outlying norm are refused. The checks need `MIN_WORKERS_FOR_MEDIAN` workers, and
+skip the unmeasured contributions of old journals.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from anabranch.orchestrator.core.members import datasets
 from anabranch.orchestrator.core.rounds.grace import average
 from anabranch.orchestrator.core.state import FragmentState, Member, State
 
-CROWD = 3
-SETTLED = 50  # steps before which learning-rate warm-up may still grow a worker's Δ a hundredfold
+MIN_WORKERS_FOR_MEDIAN = 3  # Fewer workers have no meaningful median.
+WARM_UP_STEPS = 50  # steps before which learning-rate warm-up may still grow a worker's Δ a hundredfold
 MAX_NORM_RATIO = 10.0  # multiple of the median norm
-EARNED = 2.0  # Weight grows gradually: at most this multiple of the worker's past weight or the median.
+MAX_WEIGHT_GROWTH = 2.0  # Weight grows gradually: at most this multiple of the worker's past weight or the median.
 
 
-def middle(figures: Sequence[float]) -> float:
+def lower_median(figures: Sequence[float]) -> float:
     return sorted(figures)[(len(figures) - 1) // 2]
 
 
@@ -39,32 +39,33 @@ def excessive_norm(state: State, member: Member, offer: Offer, now: float) -> st
     if offer.length is None:
         return None
     fragment = state.fragments[offer.message.fragment]
-    stride = offer.length / _possible(state, member, offer, now)
+    stride = offer.length / _possible_steps(state, member, offer, now)
     fragment.lengths[member.incarnation] = offer.length, stride
     if offer.length <= MAX_NORM_RATIO * fragment.length or stride <= MAX_NORM_RATIO * fragment.stride:
         return None
-    found = _usual(state, fragment)
+    found = _median_norms(state, fragment)
     if found is None:
         return None
-    usual = max(found[0], fragment.length)
-    usual_stride = max(found[1], fragment.stride)
+    median_norm, median_stride = found
+    usual = max(median_norm, fragment.length)
+    usual_stride = max(median_stride, fragment.stride)
     if offer.length <= MAX_NORM_RATIO * usual or stride <= MAX_NORM_RATIO * usual_stride:
         return None
     return f"update norm is {brief(offer.length / usual)} times the median for fragment {fragment.index}"
 
 
-def _usual(state: State, fragment: FragmentState) -> tuple[float, float] | None:
+def _median_norms(state: State, fragment: FragmentState) -> tuple[float, float] | None:
     """Return the median norm and norm per step, if known. Zero updates (frozen or unused weights) are ignored."""
     members = state.members
     moved = {i: both for i, both in fragment.lengths.items() if both[0] > 0 and i in members}
-    settled = [both for i, both in moved.items() if members[i].steps >= SETTLED]
-    if len(settled) < CROWD:
+    settled = [both for i, both in moved.items() if members[i].steps >= WARM_UP_STEPS]
+    if len(settled) < MIN_WORKERS_FOR_MEDIAN:
         return None
     lengths, strides = zip(*settled, strict=True)
-    return middle(lengths), middle(strides)
+    return lower_median(lengths), lower_median(strides)
 
 
-def _possible(state: State, member: Member, offer: Offer, now: float) -> int:
+def _possible_steps(state: State, member: Member, offer: Offer, now: float) -> int:
     """Cap a contribution's steps at those that the worker made since its last merged one."""
     unreported = 1 + int(max(0.0, now - member.seen_at) / shortest_step_s(state))  # since its last heartbeat
     made = member.steps + unreported - member.counted.get(offer.message.fragment, 0)
@@ -74,18 +75,15 @@ def _possible(state: State, member: Member, offer: Offer, now: float) -> int:
 # --- tokens and weights -------------------------------------------------------------------------------------
 
 
-def compare(state: State) -> None:
+def update_medians(state: State) -> None:
     """Update the median batch size and step time, once per merge because it scans all members. Workers without an
     observed step time are excluded, because their first step may include compilation."""
     workers = [m for m in state.members.values() if m.live and m.is_worker and m.observed_s and m.processed]
-    crowd = len(workers) >= CROWD
-    if crowd:
-        state.usual_batch = middle([member.processed / member.steps for member in workers])
+    if len(workers) >= MIN_WORKERS_FOR_MEDIAN:
+        state.usual_batch = lower_median([member.processed / member.steps for member in workers])
+        state.usual_step_s = lower_median([member.step_s for member in workers])
     else:
         state.usual_batch = 0.0
-    if crowd:
-        state.usual_step_s = middle([member.step_s for member in workers])
-    else:
         state.usual_step_s = 0.0
 
 
@@ -95,7 +93,7 @@ def speed(member: Member) -> float:
     return 0.0
 
 
-def most_speed(state: State) -> float:
+def speed_cap(state: State) -> float:
     """Return the throughput cap in tokens per second."""
     factor = state.spec.limits.speed_factor
     if factor is None or not state.usual_batch or not state.usual_step_s:
@@ -112,17 +110,17 @@ def shortest_step_s(state: State) -> float:
     return max(least_s, state.usual_step_s / factor)
 
 
-def tokens(state: State, member: Member, offer: Offer, now: float) -> int | None:
+def capped_tokens(state: State, member: Member, offer: Offer, now: float) -> int | None:
     """Return the capped token count, or None if the cap does not apply."""
     message = offer.message
     factor = state.spec.limits.speed_factor
     if offer.length is None or factor is None:
         return None
     if not state.usual_batch:  # nothing was merged yet
-        compare(state)
+        update_medians(state)
     if not state.usual_batch:
         return None
-    steps = _possible(state, member, offer, now)
+    steps = _possible_steps(state, member, offer, now)
     if member.step_s and state.usual_step_s:
         slower = member.step_s / state.usual_step_s
     else:
@@ -133,7 +131,7 @@ def tokens(state: State, member: Member, offer: Offer, now: float) -> int | None
     return None
 
 
-def noted(state: State, member: Member, offer: Offer) -> Iterator[Instruction]:
+def note_capping(state: State, member: Member, offer: Offer) -> Iterator[Instruction]:
     """Log an event when a worker's token counts start being capped."""
     message = offer.message
     before = member.overclaims
@@ -163,7 +161,7 @@ def weights(state: State, offers: Sequence[Offer]) -> list[float]:
         sizes = {}
     found = [_weight(state, offer, sizes) for offer in offers]
     usual = _usual_weight(offers, found)
-    found = [min(w, _most(state, offer) * usual) for w, offer in zip(found, offers, strict=True)]
+    found = [min(w, _weight_cap(state, offer) * usual) for w, offer in zip(found, offers, strict=True)]
     if not state.spec.merge.by_tokens:
         return found
     answers = [w for w, offer in zip(found, offers, strict=True) if w and not offer.message.parcel]
@@ -175,10 +173,10 @@ def merged(state: State, fragment: FragmentState, parts: Sequence[tuple[Offer, f
     if all(offer.length is None for offer, _ in parts):
         return
     fragment.lengths = {i: length for i, length in fragment.lengths.items() if i in state.members}
-    usual_norm = _usual(state, fragment)
+    usual_norm = _median_norms(state, fragment)
     if usual_norm is not None:
         fragment.length, fragment.stride = usual_norm
-    compare(state)
+    update_medians(state)
     usual = _usual_weight([offer for offer, _ in parts], [weight for _, weight in parts])
     for offer, weight in parts:
         member = state.members.get(offer.message.incarnation)
@@ -204,12 +202,12 @@ def _weight(state: State, offer: Offer, sizes: Mapping[int, float]) -> float:
 def _usual_weight(offers: Sequence[Offer], found: Sequence[float]) -> float:
     """Return the median weight, or infinity for too few updates, as when a fast worker merges with one straggler."""
     known = [weight for weight, offer in zip(found, offers, strict=True) if weight and offer.length is not None]
-    if len(known) >= CROWD:
-        return middle(known)
+    if len(known) >= MIN_WORKERS_FOR_MEDIAN:
+        return lower_median(known)
     return math.inf
 
 
-def _most(state: State, offer: Offer) -> float:
+def _weight_cap(state: State, offer: Offer) -> float:
     """Return the weight cap as a multiple of the median weight."""
     factor = state.spec.limits.speed_factor
     if offer.length is None or factor is None:
@@ -217,4 +215,4 @@ def _most(state: State, offer: Offer) -> float:
     member = state.members[offer.message.incarnation]
     if offer.agreement is not None and offer.agreement <= 0 and datasets.must_agree(state, member):
         return 1.0
-    return min(factor, EARNED * max(1.0, member.weight))
+    return min(factor, MAX_WEIGHT_GROWTH * max(1.0, member.weight))

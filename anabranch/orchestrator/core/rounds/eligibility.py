@@ -105,7 +105,9 @@ def callable_for(fragment: FragmentState, state: State, now: float) -> list[Memb
     """Workers whose condition allows it, that have adopted the base and hold tokens."""
     longest_s = longest_step_s(state, now)
     return [
-        m for m in state.members.values() if holds(m, fragment) and condition(m, state, now, longest_s) in CALLABLE
+        m
+        for m in state.members.values()
+        if has_work_for(m, fragment) and condition(m, state, now, longest_s) in CALLABLE
     ]
 
 
@@ -141,7 +143,7 @@ def counting(fragment: FragmentState, state: State) -> set[int]:
     return {incarnation for incarnation, offer in fragment.in_hand.items() if counts(offer)}
 
 
-def holds(member: Member, fragment: FragmentState) -> bool:
+def has_work_for(member: Member, fragment: FragmentState) -> bool:
     """Whether it could send something for a round on this fragment's version."""
     index = fragment.index
     if not member.is_worker or member.distant or member.synchronized(index):
@@ -149,7 +151,7 @@ def holds(member: Member, fragment: FragmentState) -> bool:
     return member.adopted[index] == fragment.version and member.held[index] > 0
 
 
-PATIENCE = 2.0  # multiple of the quorum's transfer time when all rounds in flight share a link
+DEADLINE_TRANSFERS = 2.0  # multiple of the quorum's transfer time when all rounds in flight share a link
 
 
 def deadline_s(state: State) -> float:
@@ -161,11 +163,11 @@ def deadline_s(state: State) -> float:
         first = workers
     else:
         first = workers[: rounds.quorum]
-    needed_s = PATIENCE * rounds.in_flight * max((member.transfer_s for member in first), default=0.0)
+    needed_s = DEADLINE_TRANSFERS * rounds.in_flight * max((member.transfer_s for member in first), default=0.0)
     return max(state.averages.deadline_s(rounds), needed_s)
 
 
-def wanted(state: State, now: float) -> int:
+def workers_needed(state: State, now: float) -> int:
     """Return how many workers a round needs to open: K, or for "all" every training worker until the deadline."""
     rounds = state.spec.rounds
     if rounds.quorum != "all":

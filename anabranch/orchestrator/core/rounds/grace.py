@@ -7,17 +7,17 @@ from dataclasses import dataclass
 
 from anabranch.spec import RoundsSpec
 
-FACTOR = 0.25
-SPARE = 1.25  # multiple of a round's duration that leaves time for a grace window
-STALL = 10.0  # A commit slower than this multiple of the average counts as stalled,
-LEAST_S = 0.1  # unless it took less than this.
+SMOOTHING = 0.25  # weight of the newest value in a moving average
+GRACE_HEADROOM = 1.25  # multiple of a round's duration that leaves time for a grace window
+STALL_FACTOR = 10.0  # A commit slower than this multiple of the average counts as stalled,
+MIN_STALL_S = 0.1  # unless it took less than this.
 
 
 def average(old: float | None, value: float) -> float:
-    """Exponential moving average with `FACTOR`; the first value counts whole."""
+    """Exponential moving average with `SMOOTHING`; the first value counts whole."""
     if old is None:
         return value
-    return old + FACTOR * (value - old)
+    return old + SMOOTHING * (value - old)
 
 
 @dataclass
@@ -34,7 +34,7 @@ class RoundTimes:
         if self.sync_s is None:
             most_s = math.inf
         else:
-            most_s = max(STALL * self.sync_s, LEAST_S)
+            most_s = max(STALL_FACTOR * self.sync_s, MIN_STALL_S)
         self.sync_s = average(self.sync_s, min(took_s, most_s))
 
     def interval_s(self, rounds: RoundsSpec) -> float:
@@ -62,13 +62,13 @@ class RoundTimes:
 
     def keeps_up(self, rounds: RoundsSpec, room: float = 1.0) -> bool:
         """Whether there is time to wait for others, even if rounds take `room` times as long."""
-        return rounds.inner_steps >= room * SPARE * self.least_steps(rounds)
+        return rounds.inner_steps >= room * GRACE_HEADROOM * self.least_steps(rounds)
 
     def steps_needed(self, rounds: RoundsSpec) -> int | None:
         """Return the smallest multiple of P that as H leaves slack, or None if there is slack or no measurement."""
         if not self.step_s or self.slack_s(rounds) >= 0:
             return None
-        return rounds.fragments * math.ceil(SPARE * self.least_steps(rounds) / rounds.fragments)
+        return rounds.fragments * math.ceil(GRACE_HEADROOM * self.least_steps(rounds) / rounds.fragments)
 
     def grace_s(self, rounds: RoundsSpec) -> float:
         """The published window, but at least γ times the duration of a round, within `grace_cap_s`.

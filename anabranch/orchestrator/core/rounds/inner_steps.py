@@ -70,7 +70,7 @@ def _expected_progress(rounds: RoundsSpec, workers: list[Member], state: State, 
     """Estimate training progress under these settings, in doublings of total work."""
     limit_s = distance.limit_s(state, now, rounds)
     period_s = state.averages.sync_period_s(rounds)
-    most = credit.most_speed(state)
+    most = credit.speed_cap(state)
     speeds = {m.incarnation: min(credit.speed(m), most) for m in workers}
     called = [speeds[m.incarnation] for m in workers if limit_s is None or m.transfer_s <= limit_s]
     pushing = [m for m in workers if limit_s and m.transfer_s > limit_s]

@@ -41,7 +41,7 @@ def offered(state: State, event: Received, message: Contribution) -> Iterator[In
 
 def _accept(state: State, member: Member, fragment: FragmentState, offer: Offer) -> Iterator[Instruction]:
     """Fetch an answer on the current version or a pushed update, unless it is a duplicate or invalid."""
-    who = member.incarnation
+    incarnation = member.incarnation
     message = offer.message
     known = member.outcome(message)
     if known is not None:  # refused when the base was still unknown
@@ -52,20 +52,21 @@ def _accept(state: State, member: Member, fragment: FragmentState, offer: Offer)
         yield Consume("settled before the oldest remembered outcome", member.name, (offer.entry,))
         return
     round_ = state.round_of(fragment.index)
-    if round_ is not None and any(part.message.incarnation == who for part, _ in round_.parts):
+    if round_ is not None and any(part.message.incarnation == incarnation for part, _ in round_.parts):
         yield Consume("this round is merging an earlier contribution", member.name, (offer.entry,))
         return
-    held = fragment.in_hand.get(who)
-    earlier = [o for o in member.fetching.values() if _is_newer(message, o)]
-    if held is not None and not _is_newer(message, held):
+    held = fragment.in_hand.get(incarnation)
+    earlier = [o for o in member.fetching.values() if _replaces(message, o)]
+    if held is not None and not _replaces(message, held):
         yield from outcomes.redundant(state, member, offer)
         return
-    earlier += [fragment.in_hand.pop(who)] if held is not None else []
+    if held is not None:
+        earlier.append(fragment.in_hand.pop(incarnation))
     for replaced in earlier:
         member.fetching.pop(replaced.entry, None)
         yield Drop("replaced", member.name, replaced.entry)
         yield Consume("replaced by a newer contribution", member.name, (replaced.entry,))
-    fragment.refused.pop(who, None)
+    fragment.refused.pop(incarnation, None)
     if member.expelled:
         yield from outcomes.refuse(state, member, fragment, offer, member.gone)
         return
@@ -76,7 +77,7 @@ def _accept(state: State, member: Member, fragment: FragmentState, offer: Offer)
     yield Fetch("verify", offer)
 
 
-def _is_newer(message: Contribution, earlier: Offer) -> bool:
+def _replaces(message: Contribution, earlier: Offer) -> bool:
     """Whether a contribution replaces an earlier one with the same base or push number."""
     return message.key == earlier.message.key
 
@@ -102,10 +103,10 @@ def fetched(state: State, event: Fetched, now: float) -> Iterator[Instruction]:
         yield Drop(reason, offer.sender, offer.entry)
         yield from outcomes.refuse(state, member, fragment, offer, reason)
     else:
-        counted = credit.tokens(state, member, offer, now)
+        counted = credit.capped_tokens(state, member, offer, now)
         if counted is not None:
             offer = replace(offer, counted=counted)
-        yield from credit.noted(state, member, offer)
+        yield from credit.note_capping(state, member, offer)
         fragment.in_hand[member.incarnation] = offer
         member.refused_for = ""
     round_ = state.round_of(fragment.index)
@@ -145,7 +146,9 @@ def refuse_all(state: State, member: Member, reason: str) -> Iterator[Instructio
 
 def _still_wanted(state: State, event: Fetched | FetchFailed) -> tuple[Member | None, Offer | None]:
     member = state.members.get(event.incarnation)
-    return member, member.fetching.pop(event.entry, None) if member is not None else None
+    if member is None:
+        return None, None
+    return member, member.fetching.pop(event.entry, None)
 
 
 def declined(state: State, event: Received, message: Decline, now: float) -> Iterator[Instruction]:

@@ -12,7 +12,9 @@ from anabranch.orchestrator.core.rounds.stages import OVER
 from anabranch.orchestrator.core.state import ROUNDS_KEPT, FragmentState, Member, Round, State, keep
 from anabranch.queue.protocol import messages
 
-CROWD = 256  # members
+LARGE_RUN_MEMBERS = 256  # In a run with more members, only the sweep calls those that have become able to answer.
+FULL_MEMORY_SHARE = 0.80  # No round opens once this share of the server's memory is in use,
+RESUME_MEMORY_SHARE = 0.75  # until less than this share is.
 
 
 def open_due(state: State, now: float) -> Iterator[Instruction]:
@@ -42,7 +44,8 @@ def open_due(state: State, now: float) -> Iterator[Instruction]:
             why = "synchronizes"
         else:
             why = f"made {made:.0f} steps (H/P = {interval:g})"
-        yield from _open(state, *choice, f"{pacer.name} {why}", now)
+        fragment, called = choice
+        yield from _open(state, fragment, called, f"{pacer.name} {why}", now)
 
 
 def makes_due(state: State, message: messages.Message) -> bool:
@@ -73,12 +76,12 @@ def _pacer(state: State, now: float) -> Member | None:
         pacing = (m for m in members if eligibility.paces(m, state, now))
         return max(pacing, key=lambda m: (m.steps - m.mark, -m.incarnation), default=None)
     ahead = [m for m in members if m.steps - m.mark >= interval and eligibility.paces(m, state, now)]
-    rank = len(ahead) if quorum == "all" else min(quorum, len(ahead))
-    everybody = quorum == "all" or len(ahead) < quorum
-    if not ahead or (
-        everybody and any(m.steps - m.mark < interval and eligibility.paces(m, state, now) for m in members)
-    ):
+    if not ahead:
         return None
+    needs_everybody = quorum == "all" or len(ahead) < quorum
+    if needs_everybody and any(m.steps - m.mark < interval and eligibility.paces(m, state, now) for m in members):
+        return None
+    rank = len(ahead) if quorum == "all" else min(quorum, len(ahead))
     return sorted(ahead, key=lambda m: (m.mark - m.steps, m.incarnation))[rank - 1]
 
 
@@ -99,16 +102,19 @@ def _restart_interval(state: State, pacer: Member, now: float) -> None:
             member.marked_at = now
         elif state.has_short_interval:  # A step that ends during the wait for a worker still opens its rounds.
             member.mark = member.steps - min(beyond, carried)
+        elif beyond < carried:
+            member.mark = member.steps - beyond
+        elif beyond + interval > made:  # It is ahead of the pacing worker, and keeps one interval of its lead.
+            member.mark = member.steps - interval
         else:
-            most = interval if beyond + interval > made else 0.0
-            member.mark = member.steps - (beyond if beyond < carried else most)
+            member.mark = float(member.steps)
 
 
 def _next_fragment(state: State, now: float) -> tuple[FragmentState, list[Member]] | None:
     """The next fragment of the cycle that is not in flight and that enough workers can answer for."""
     in_flight = {r.fragment for r in state.rounds.values()}
     count = len(state.fragments)
-    wanted = eligibility.wanted(state, now)
+    wanted = eligibility.workers_needed(state, now)
     for offset in range(count):
         fragment = state.fragments[(state.next_fragment + offset) % count]
         if fragment.index in in_flight:
@@ -124,7 +130,7 @@ def _next_fragment(state: State, now: float) -> tuple[FragmentState, list[Member
 def became_able(state: State, member: Member, now: float) -> Iterator[Instruction]:
     """Call a newly eligible member, or open a due round. In large runs the next sweep batches this, because every
     member reads every call."""
-    if len(state.members) > CROWD:
+    if len(state.members) > LARGE_RUN_MEMBERS:
         return
     yield from call_able(state, [member], now)
     if state.due_at is not None:
@@ -142,7 +148,7 @@ def _call_also(state: State, round_: Round, members: Iterable[Member], now: floa
     fragment = state.fragments[round_.fragment]
     answered = fragment.in_hand.keys() | eligibility.refused_in(round_, state)
     new = [m for m in members if m.incarnation not in round_.called | round_.declined | answered]
-    new = [m for m in new if eligibility.holds(m, fragment)]
+    new = [m for m in new if eligibility.has_work_for(m, fragment)]
     if new:
         able = {m.incarnation for m in eligibility.callable_for(fragment, state, now)}
         new = [m for m in new if m.incarnation in able]
@@ -214,22 +220,18 @@ def call_of(round_: Round, state: State, only: list[Member] | None = None) -> me
     )
 
 
-FULL = 0.80  # share of the server's memory above which no round opens
-ROOM = 0.75  # below it they open again
-
-
 def memory_seen(state: State, share: float, now: float) -> Iterator[Instruction]:
-    """Stop opening rounds above `FULL` memory use until it falls below `ROOM`, so that payloads in flight fit."""
+    """Open no rounds while the server is nearly full, so that the payloads in flight still fit."""
     state.memory = share
-    if not state.full and share >= FULL:
+    if not state.full and share >= FULL_MEMORY_SHARE:
         state.full = True
         yield Note(
-            f"the server is {share:.0%} full: no round opens until it is below {ROOM:.0%}; raise its maxmemory, or "
-            "wait for payloads to expire",
+            f"the server is {share:.0%} full: no round opens until it is below {RESUME_MEMORY_SHARE:.0%}; "
+            "raise its maxmemory, or wait for payloads to expire",
             "server full",
             {"share": share},
         )
-    elif state.full and share < ROOM:
+    elif state.full and share < RESUME_MEMORY_SHARE:
         state.full = False
         for member in state.members.values():  # their heartbeats could not be written
             member.seen_at = now

@@ -16,7 +16,7 @@ from anabranch.orchestrator.core import tuning
 from anabranch.orchestrator.core.instructions import NOT_ON_TERMINAL, Instruction, Note
 from anabranch.orchestrator.core.job import equal_loss
 from anabranch.orchestrator.core.rounds import eligibility
-from anabranch.orchestrator.core.rounds.grace import SPARE
+from anabranch.orchestrator.core.rounds.grace import GRACE_HEADROOM
 from anabranch.orchestrator.core.state import FragmentState, JobState, Member, State
 from anabranch.spec import RoundsSpec
 
@@ -100,7 +100,7 @@ def _affordable_s(state: State, job: JobState, workers: int, cost_s: float, step
 
 def cycle_s(rounds: RoundsSpec, link_s: float, merge_s: float) -> float:
     """Return the shortest sync period, given the times in which one fragment crosses a link and is merged."""
-    return SPARE * rounds.fragments * max(link_s, (link_s + merge_s) / rounds.in_flight)
+    return GRACE_HEADROOM * rounds.fragments * max(link_s, (link_s + merge_s) / rounds.in_flight)
 
 
 def _step_s(workers: list[Member], job: JobState) -> float:
@@ -119,7 +119,7 @@ def awaits_workers(fragment: FragmentState, state: State, now: float) -> bool:
     if now - fragment.opened_at >= state.averages.sync_period_s(state.pacing):
         return False
     return any(
-        eligibility.paces(m, state, now) and not eligibility.holds(m, fragment) for m in state.members.values()
+        eligibility.paces(m, state, now) and not eligibility.has_work_for(m, fragment) for m in state.members.values()
     )
 
 

@@ -8,8 +8,8 @@ from anabranch.orchestrator.core.state import Member, State
 
 SLACK_S = 3.0  # allowance for reading a round's outcome
 FIRST_MERGE_S = 60.0  # allowance for a merge and upload before any was measured
-SLOW_PARAMETERS = 2.5e6  # assumed minimum parameters per second: 80 Mbit/s
-LONGER = 3.0  # multiple of the average time between merges, which dominates on slow links
+MIN_PARAMETERS_PER_S = 2.5e6  # assumed minimum parameters per second: 80 Mbit/s
+MERGE_GAP_FACTOR = 3.0  # multiple of the average time between merges, which dominates on slow links
 
 
 def watch(state: State, now: float) -> None:
@@ -78,8 +78,8 @@ def _patience_s(state: State) -> float:
     merge_s = averages.sync_s
     if merge_s is None:
         if _merges(state):
-            merge_s = FIRST_MERGE_S + max(state.sizes) / SLOW_PARAMETERS
+            merge_s = FIRST_MERGE_S + max(state.sizes) / MIN_PARAMETERS_PER_S
         else:
             merge_s = 0.0
     needed_s = 2 * interval_s + eligibility.deadline_s(state) + grace_s + 2 * merge_s + SLACK_S
-    return max(needed_s, LONGER * (averages.merged_s or 0.0))
+    return max(needed_s, MERGE_GAP_FACTOR * (averages.merged_s or 0.0))

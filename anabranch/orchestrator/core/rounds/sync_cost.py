@@ -6,12 +6,14 @@ from dataclasses import dataclass, field
 
 from anabranch.queue.protocol.messages import Progress
 
-KEPT = 8  # samples; their lower median counts, because a script also pauses to log and to save
-ENOUGH = 3
+SAMPLES_KEPT = 8  # samples; their lower median counts, because a script also pauses to log and to save
+MIN_SAMPLES = 3  # With fewer, the cost is unknown.
 
 
 @dataclass
 class SyncCost:
+    """`take` receives each of one worker's heartbeats, and `cycle_s` is the result."""
+
     samples: list[float] = field(default_factory=list)  # seconds for one version of every fragment
     since: tuple[float, int] | None = None  # the seconds outside steps and the sum of versions when a sample began
     steps: int = 0
@@ -27,15 +29,18 @@ class SyncCost:
         self.life_s = report.life_s
         lost_s = report.life_s - report.train_s - report.rest_s
         versions = sum(report.adopted)
-        if self.since is not None and (cycles := (versions - self.since[1]) / len(report.adopted)) >= 0:
-            if cycles < 1:
+        if self.since is not None:
+            lost_before_s, versions_before = self.since
+            cycles = (versions - versions_before) / len(report.adopted)
+            if 0 <= cycles < 1:
                 return
-            self.samples = [*self.samples[1 - KEPT :], max(0.0, lost_s - self.since[0]) / cycles]
+            if cycles >= 1:
+                self.samples = [*self.samples[1 - SAMPLES_KEPT :], max(0.0, lost_s - lost_before_s) / cycles]
         self.since = lost_s, versions
 
     @property
     def cycle_s(self) -> float:
         """The cost of synchronizing the whole model once, or 0 if it is unknown."""
-        if len(self.samples) >= ENOUGH:
+        if len(self.samples) >= MIN_SAMPLES:
             return sorted(self.samples)[(len(self.samples) - 1) // 2]
         return 0.0

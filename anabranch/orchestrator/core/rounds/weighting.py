@@ -17,20 +17,22 @@ from anabranch.orchestrator.core.status.findings import several
 from anabranch.queue.protocol.messages import Setting
 from anabranch.spec import AUTO
 
-UNEQUAL = 1.5  # Token weights are unequal from this ratio of the largest to the smallest.
-OPPOSED = -0.1  # mean cosine with recent merges; light workers on the same data stay above it
+UNEQUAL_WEIGHT_RATIO = 1.5  # Token weights are unequal from this ratio of the largest to the smallest.
+OPPOSED_COSINE = -0.1  # mean cosine with recent merges; light workers on the same data stay above it
 
 
 def choose(state: State) -> Iterator[Instruction]:
     """Balance the weights once token weights drown out a site with its own data."""
     if state.revision < 4 or state.spec.merge.weighting != AUTO:
         return
-    workers = [m for m in state.members.values() if m.live and m.standing.measured >= agreement.KNOWN]
-    heaviest = max((m.weight for m in workers if m.standing.agreement >= agreement.CLEAR), default=0.0)
+    workers = [m for m in state.members.values() if m.live and m.standing.measured >= agreement.MIN_COMPARISONS]
+    heaviest = max((m.weight for m in workers if m.standing.agreement >= agreement.MEANINGFUL_COSINE), default=0.0)
     drowned = [
         m.name
         for m in workers
-        if m.standing.agreement <= OPPOSED and UNEQUAL * m.weight <= heaviest and not datasets.must_agree(state, m)
+        if m.standing.agreement <= OPPOSED_COSINE
+        and UNEQUAL_WEIGHT_RATIO * m.weight <= heaviest
+        and not datasets.must_agree(state, m)
     ]
     if drowned:
         value = balanced(state)

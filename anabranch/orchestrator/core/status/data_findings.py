@@ -24,7 +24,7 @@ def disagreeing_workers(state: State, now: float) -> Finding | None:
     )
     workers = _contributors(state)
     rates = [rate for m in workers if (rate := credit.speed(m) * m.processed / max(1, m.steps)) > 0]
-    unequal = state.spec.merge.by_tokens and rates and max(rates) >= weighting.UNEQUAL * min(rates)
+    unequal = state.spec.merge.by_tokens and rates and max(rates) >= weighting.UNEQUAL_WEIGHT_RATIO * min(rates)
     if unequal and not all(member.shares_data for member in found):
         message += ", but token weighting favors the data of faster workers"
         remedy = f"if each has its own data: anabranch set URL merge.weighting={weighting.balanced(state)}"

@@ -17,12 +17,12 @@ from anabranch.spec import SYNTHETIC, TaskSpec
 
 PATIENCE_S = 60.0  # a first step may compile the model
 REPORT_AFTER_S = 3.0  # delay before a wait is reported
-FEW = 0.9  # merged share below which a too short round interval is reported
-EVALUATED = 50  # rounds after which a held-out loss is expected
+EXPECTED_MERGED_SHARE = 0.9  # merged share below which a too short round interval is reported
+MERGES_UNTIL_EVALUATION = 50  # rounds after which a held-out loss is expected
 NEWS_S = 600.0  # how long a vanished worker is reported
-NOTED = 0.1  # minimum share of vanished workers to report
-RISEN = 0.1  # relative rise over the best held-out loss, reported after `MEASURED` times in a row
-MEASURED = 3
+MIN_VANISHED_SHARE = 0.1  # minimum share of vanished workers to report
+LOSS_RISE = 0.1  # relative rise over the best held-out loss, reported after `RISEN_LOSSES` times in a row
+RISEN_LOSSES = 3
 IDLE_SPANS = 4  # sync periods without an outcome before missing work is reported
 TRAINING = "training"
 
@@ -195,7 +195,7 @@ def _waits_for_answers(state: State, now: float) -> Finding | None:
             member.incarnation: member
             for member in eligibility.callable_for(fragment, state, now)
             if member.incarnation not in replied
-            and passed_s > REPORT_AFTER_S + member.step_s + eligibility.PATIENCE * member.transfer_s
+            and passed_s > REPORT_AFTER_S + member.step_s + eligibility.DEADLINE_TRANSFERS * member.transfer_s
         }
         silent = silent | late
         most = max(most, len(answered)) if late else most
@@ -218,7 +218,7 @@ def _waits_to_open(state: State, now: float) -> Finding | None:
     if any(short_interval.awaits_workers(fragment, state, now) for fragment in state.fragments):
         return None  # A worker applies the last version when its step ends. This wait is usual, and bounded.
     longest_s = eligibility.longest_step_s(state, now)
-    wanted = eligibility.wanted(state, now)
+    wanted = eligibility.workers_needed(state, now)
     able = max(len(eligibility.able_for(fragment, state, now)) for fragment in state.fragments)
     why = {member.name: eligibility.condition(member, state, now, longest_s) for member in _live(state)}
     others = [f"{name}: {condition}" for name, condition in sorted(why.items()) if condition != "live"]
@@ -252,7 +252,7 @@ def _vanished_workers(state: State, now: float) -> Finding | None:
     last = {member.name: member for member in everybody if member.role == "worker"}  # newest incarnations
     away = {name: now - member.seen_at for name, member in last.items() if member.vanished and name not in here}
     gone = {name: seconds for name, seconds in away.items() if seconds <= NEWS_S}
-    if len(gone) < NOTED * (len(here) + len(gone)) or not gone:
+    if len(gone) < MIN_VANISHED_SHARE * (len(here) + len(gone)) or not gone:
         return None
     minutes = math.ceil(max(gone.values()) / 60)
     one = len(gone) == 1
@@ -268,7 +268,7 @@ def _vanished_workers(state: State, now: float) -> Finding | None:
 def _rising_loss(state: State, now: float) -> Finding | None:
     losses = [loss for _, loss in state.heldout]
     best = min(losses, default=0.0)
-    if len(losses) <= MEASURED or min(losses[-MEASURED:]) <= best + RISEN * abs(best):
+    if len(losses) <= RISEN_LOSSES or min(losses[-RISEN_LOSSES:]) <= best + LOSS_RISE * abs(best):
         return None
     return Finding(
         "rising loss",
@@ -284,7 +284,7 @@ def _rounds_too_fast(state: State, now: float) -> Finding | None:
     if steps is None or not parts:
         return None
     merged = sum(shares["merged"] for shares in parts.values()) / len(parts)
-    if merged >= FEW and min(shares["merged"] for shares in parts.values()) >= goodput.LOW:
+    if merged >= EXPECTED_MERGED_SHARE and min(shares["merged"] for shares in parts.values()) >= goodput.LOW:
         return None
     averages = state.averages
     live = len(_live(state))
@@ -389,7 +389,7 @@ def _and_others(count: int) -> str:
 def unsettled(member: Member, state: State) -> tuple[str, str] | None:
     """Return a message and remedy if a worker trains but none of its updates arrive."""
     period_s = state.averages.sync_period_s(state.pacing) or 0.0
-    usual_s = IDLE_SPANS * period_s + eligibility.PATIENCE * member.transfer_s
+    usual_s = IDLE_SPANS * period_s + eligibility.DEADLINE_TRANSFERS * member.transfer_s
     if not member.live or not member.is_worker or not 0 < usual_s < member.lately.idle * period_s:
         return None
     steps = round(goodput.waiting(member, state) * max(1, member.steps) / max(1, member.processed))
@@ -484,7 +484,7 @@ def _no_checkpoint(state: State, now: float) -> Finding | None:
 
 
 def _no_evaluator(state: State, now: float) -> Finding | None:
-    if state.heldout or state.merges < EVALUATED or state.spec.task.name == SYNTHETIC:
+    if state.heldout or state.merges < MERGES_UNTIL_EVALUATION or state.spec.task.name == SYNTHETIC:
         return None
     if state.data is not None and state.data.in_order:
         return None  # The scripts decide whether to evaluate.

@@ -23,9 +23,9 @@ from anabranch.queue.protocol.refusals import DataRefusal, data_refusal
 from anabranch.workers.member.updates.ledger import Ledger
 
 MOST_AT_ONCE = 64  # as many as a request may ask for (`messages.RangeRequest`)
-AHEAD = 2  # unfinished ranges to hold: the current one and the next
-AHEAD_S = 60.0  # seconds of data to prefetch, which bridges a server outage of that length
-FACTOR = 0.1  # smoothing factor of the time per item
+PREFETCHED_RANGES = 2  # unfinished ranges to hold: the current one and the next
+PREFETCHED_S = 60.0  # seconds of data to prefetch, which bridges a server outage of that length
+ITEM_TIME_SMOOTHING = 0.1  # smoothing factor of the time per item
 
 
 @dataclass
@@ -122,14 +122,14 @@ class DataFeed:
         with self._changed:
             if self.refusal is not None:
                 return 0
-            return min(MOST_AT_ONCE, max(0, AHEAD - len(self._open), self._missing()))
+            return min(MOST_AT_ONCE, max(0, PREFETCHED_RANGES - len(self._open), self._missing()))
 
     def _missing(self) -> int:
         """Estimate how many more ranges are needed to fill the prefetch buffer."""
         if not self._open:
             return 0
         there = sum(item.lease.stop - item.position for item in self._open)
-        ahead = max(AHEAD * self._batch, AHEAD_S / self._item_s if self._item_s else 0.0)
+        ahead = max(PREFETCHED_RANGES * self._batch, PREFETCHED_S / self._item_s if self._item_s else 0.0)
         return math.ceil((ahead - there) / self._open[-1].lease.stop)
 
     def _measure(self) -> None:
@@ -137,7 +137,7 @@ class DataFeed:
         now = self.clock()
         at, items = self._taken
         if items and (item_s := (now - at) / items) > 0:
-            self._item_s += (FACTOR if self._item_s else 1.0) * (item_s - self._item_s)
+            self._item_s += (ITEM_TIME_SMOOTHING if self._item_s else 1.0) * (item_s - self._item_s)
 
     @property
     def after(self) -> int:
@@ -202,7 +202,7 @@ class DataFeed:
                 if self._open[0].position >= self._open[0].lease.stop or not part.size:
                     self._open.pop(0)
             self._taken = self.clock(), sum(part.size for part in taken)
-            is_low = len(self._open) < AHEAD or self._missing() > 0
+            is_low = len(self._open) < PREFETCHED_RANGES or self._missing() > 0
         if is_low:
             self.on_low()
         indices = np.concatenate(taken) if taken else np.empty(0, np.int64)

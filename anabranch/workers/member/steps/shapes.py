@@ -15,10 +15,10 @@ from functools import lru_cache
 
 MIN_SHAPES = 3  # shapes that a worker may always use, with the script's own
 MAX_SHAPES = 5  # Torch compiles a function for eight, evaluations included.
-ABOVE = 1.3  # A step may exceed its part by the factor that the run tolerates (`core/tuning.py`).
+TOLERATED_OVERSIZE = 1.3  # A step may exceed its part by the factor that the run tolerates (`core/tuning.py`).
 MIN_KEPT_RATIO = 0.55  # A shape stays while it is at least this multiple of the part, since speeds are noisy,
 MAX_KEPT_RATIO = 1.45  # and at most this.
-PATIENCE = 6  # steps for which the part must ask for a further shape. Parts move while workers join.
+STEPS_UNTIL_NEW_SHAPE = 6  # steps for which the part must ask for a further shape. Parts move while workers join.
 
 
 class Shapes:
@@ -51,7 +51,7 @@ class Shapes:
         if part >= self._micro:
             self._current = self._micro
             self._preferred_steps = 0
-            return self._micro * min(round(part / self._micro), int(ABOVE * part / self._micro))
+            return self._micro * min(round(part / self._micro), int(TOLERATED_OVERSIZE * part / self._micro))
         if self._current >= least and MIN_KEPT_RATIO <= self._current / part <= MAX_KEPT_RATIO:
             self._preferred_steps = 0
             return self._current
@@ -61,7 +61,7 @@ class Shapes:
             self._preferred = preferred
             self._preferred_steps = 0
         self._preferred_steps += 1
-        if len(self.known) == 1 or self._preferred_steps >= PATIENCE:
+        if len(self.known) == 1 or self._preferred_steps >= STEPS_UNTIL_NEW_SHAPE:
             self.add(preferred)
         if preferred in self.known:
             self._current = preferred
@@ -97,7 +97,7 @@ def _ladder(least: int, grain: int, micro: int) -> list[int]:
 
 def _nearest(shapes: list[int], part: int) -> int:
     """Prefer a shape that the run tolerates, unless it would make the steps very small."""
-    close = [shape for shape in shapes if part / 2 <= shape <= ABOVE * part]
+    close = [shape for shape in shapes if part / 2 <= shape <= TOLERATED_OVERSIZE * part]
     return min(close or shapes, key=lambda shape: max(shape / part, part / shape))
 
 

@@ -21,16 +21,18 @@ from anabranch.workers.member.steps.shapes import Shapes
 LARGE_LEAD = 5  # pairs by which the larger size must be ahead to win a trial
 SMALL_LEAD = 3  # likewise for the smaller size
 MOST_PAIRS = 20  # An undecided trial keeps the smaller size.
-FLAT = 0.35  # The larger size wins if the time grows by less than this power of the size. 0.5 would be a tie.
-CLEAR = 1.8  # A pair that exceeds that growth by this factor earns the small size its whole lead.
-UNTESTED = 0.8  # A part below this share of the smallest size so far begins a trial.
+FLAT_TIME_POWER = (
+    0.35  # The larger size wins if the time grows by less than this power of the size. 0.5 would be a tie.
+)
+DECISIVE_FACTOR = 1.8  # A pair that exceeds that growth by this factor earns the small size its whole lead.
+UNTESTED_SHARE = 0.8  # A part below this share of the smallest size so far begins a trial.
 REPEAT_STEPS = 64
 REPEAT_FACTOR = 4
-WIDEST = 4  # ratio of a trial's sizes. Up to it, a known shape is preferred to a new one.
+MAX_TRIAL_RATIO = 4  # ratio of a trial's sizes. Up to it, a known shape is preferred to a new one.
 WINDOW = 32  # steps that give the speed
 MEASURE_S = 0.25  # of training between two evaluations of a full window
-OUTLIER = 4.0  # A step that takes this many times the usual is an outlier.
-OUTLIERS = 2  # So many of those are left out of the window.
+OUTLIER_FACTOR = 4.0  # A step that takes this many times the usual is an outlier.
+MAX_OUTLIERS = 2  # So many of those are left out of the window.
 
 _capacity = lru_cache(maxsize=1)(Capacity)  # Most steps change nothing, and validating a message takes time.
 
@@ -109,16 +111,18 @@ class StepSizes:
     def _due_trial(self, size: int) -> _Trial | None:
         repeat = self._steps >= self._repeat_at
         if repeat and self._tested < size == self._least:
-            smaller = [shape for shape in self.shapes.known if shape < UNTESTED * size]
+            smaller = [shape for shape in self.shapes.known if shape < UNTESTED_SHARE * size]
             if not smaller:
                 return None
             return _Trial(max(smaller), size, rising=False)
-        if repeat or size < UNTESTED * self._tested:
+        if repeat or size < UNTESTED_SHARE * self._tested:
             return self._rising_trial(size)
         return None
 
     def _rising_trial(self, small: int) -> _Trial | None:
-        larger = [shape for shape in self.shapes.available() if small / UNTESTED < shape <= WIDEST * small]
+        larger = [
+            shape for shape in self.shapes.available() if small / UNTESTED_SHARE < shape <= MAX_TRIAL_RATIO * small
+        ]
         if not larger:
             return None
         large = min(larger, key=lambda shape: (shape not in self.shapes.known, abs(shape - 2 * small)))
@@ -143,7 +147,7 @@ class StepSizes:
         elif size == trial.large and trial.small_s:
             trial.ratios.append(seconds / trial.small_s)
             trial.small_s = 0.0
-            flat = (trial.large / trial.small) ** FLAT
+            flat = (trial.large / trial.small) ** FLAT_TIME_POWER
             lead = sum(_lead_of(ratio, flat) for ratio in trial.ratios)
             if not -SMALL_LEAD < lead < LARGE_LEAD or len(trial.ratios) >= MOST_PAIRS:
                 self._decide(trial, median(trial.ratios), is_flat=lead >= LARGE_LEAD)
@@ -151,8 +155,8 @@ class StepSizes:
     def _measure(self) -> None:
         """Scripts also compile for reasons that a worker cannot see, such as a new sequence length."""
         steps = sorted((seconds / size, size, seconds) for size, seconds in self._window)
-        longest = OUTLIER * steps[(len(steps) - 1) // 2][0]
-        steps[-OUTLIERS:] = [step for step in steps[-OUTLIERS:] if step[0] <= longest]
+        longest = OUTLIER_FACTOR * steps[(len(steps) - 1) // 2][0]
+        steps[-MAX_OUTLIERS:] = [step for step in steps[-MAX_OUTLIERS:] if step[0] <= longest]
         _, sizes, times = zip(*steps, strict=True)
         self.items_per_s = sum(sizes) / sum(times)
         self._mean_size = sum(sizes) / len(sizes)
@@ -177,6 +181,6 @@ def _lead_of(ratio: float, flat: float) -> int:
     """Return what a pair of steps adds to the larger size's lead. Up to the ratio `flat`, that size is better."""
     if ratio < flat:
         return 1
-    if ratio < CLEAR * flat:
+    if ratio < DECISIVE_FACTOR * flat:
         return -1
     return -SMALL_LEAD

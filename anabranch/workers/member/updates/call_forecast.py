@@ -9,8 +9,8 @@ from collections.abc import Callable
 from anabranch.queue.protocol import messages
 
 SPACING_FACTOR = 0.25  # smoothing factor of the time between calls
-LONG_STEP = 0.5  # fraction of that time; shorter steps answer soon enough at their boundaries
-EARLY = 0.25  # fraction of that time by which a call may come early
+LONG_STEP_SHARE = 0.5  # fraction of that time; shorter steps answer soon enough at their boundaries
+EARLY_CALL_SHARE = 0.25  # fraction of that time by which a call may come early
 STEPS_KEPT = 4
 
 
@@ -57,10 +57,10 @@ class CallForecast:
 
     def due(self, step_s: float, count: int) -> list[int]:
         """Return the fragments likely to be called during the next step. Short steps need no forecast."""
-        if self._called_at is None or self._spacing_s is None or step_s <= LONG_STEP * self._spacing_s:
+        if self._called_at is None or self._spacing_s is None or step_s <= LONG_STEP_SHARE * self._spacing_s:
             return []
         spacing_s = max(self._spacing_s, 1e-6)
-        calls = (self._clock() + step_s - self._called_at) / spacing_s + EARLY  # since the last one
+        calls = (self._clock() + step_s - self._called_at) / spacing_s + EARLY_CALL_SHARE  # since the last one
         due = min(count, int(calls), math.ceil(step_s / spacing_s) + 1)  # calls may stop, as in a pause
         # With a small H, calls come in bursts, and their spacing overestimates how many are due.
         if len(self._per_step) == STEPS_KEPT:

@@ -1,4 +1,4 @@
-"""The worker's token ledger, with one page per fragment, and its progress through leased data.
+"""The worker's token ledger, with one account per fragment, and its progress through leased data.
 
 Every token trains all fragments, so `processed` is shared, but outcomes are per fragment. Tokens are `pending` while
 in the parameters or in flight, and `discarded` if overwritten before being sent. Both threads update the ledger; one
@@ -12,7 +12,7 @@ A data position is *settled* once it precedes every pending token, so that losin
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from threading import Lock
@@ -34,12 +34,14 @@ class _Push:
     tokens: int
     steps: int
     base: int
-    inside: bool = True  # its work is in the parameters, and not in their base
-    settled: bool = False  # it has its outcome
+    is_in_parameters: bool = True  # its work is in the parameters, and not in their base
+    has_outcome: bool = False
 
 
 @dataclass
-class _Page:
+class _FragmentAccount:
+    """One fragment's base, the work on it, and the contributions that have no outcome yet."""
+
     version: int = -1  # adopted; -1: none
     tokens: int = 0  # whose effect is in the parameters and not in the base
     steps: int = 0
@@ -52,61 +54,64 @@ class _Page:
     discarded: int = 0
     in_flight: dict[int, _Sent] = field(default_factory=dict)  # by superseded base
     pushes: dict[int, _Push] = field(default_factory=dict)  # by number
-    newest: int = 0  # number of the last pushed update
-    outcomes: defaultdict[bool, deque[Outcome]] = field(  # recent ones, keyed by whether the update was pushed
-        default_factory=lambda: defaultdict(lambda: deque(maxlen=OUTCOMES_KEPT))
-    )
+    last_push: int = 0  # number of the last pushed update
+    answer_outcomes: deque[Outcome] = field(default_factory=lambda: deque(maxlen=OUTCOMES_KEPT))
+    push_outcomes: deque[Outcome] = field(default_factory=lambda: deque(maxlen=OUTCOMES_KEPT))
 
     @property
-    def inside(self) -> int:
+    def pushed_tokens(self) -> int:
         """Tokens in the parameters that were already pushed."""
-        return sum(push.tokens for push in self.pushes.values() if push.inside)
+        return sum(push.tokens for push in self.pushes.values() if push.is_in_parameters)
 
     @property
     def unpushed(self) -> int:
         """Tokens in the parameters that were not pushed."""
-        return self.tokens - self.inside
+        return self.tokens - self.pushed_tokens
 
     @property
-    def steps_inside(self) -> int:
-        return sum(push.steps for push in self.pushes.values() if push.inside)
+    def pushed_steps(self) -> int:
+        return sum(push.steps for push in self.pushes.values() if push.is_in_parameters)
 
     @property
-    def waits(self) -> bool:
+    def awaits_outcome(self) -> bool:
         """Whether a contribution on this version was sent and has no outcome yet."""
         return self.sent > 0 and self.settled is None
 
     @property
     def kept(self) -> int:
         """Tokens that survive an overwrite because they were sent or credited."""
-        return self.inside + (self.sent if self.settled is None else self.settled)
+        if self.settled is None:
+            return self.pushed_tokens + self.sent
+        return self.pushed_tokens + self.settled
 
     @property
     def unsettled(self) -> list[_Push]:
-        return [push for push in self.pushes.values() if not push.settled]
+        return [push for push in self.pushes.values() if not push.has_outcome]
 
     @property
     def pending(self) -> int:
-        sent = sum(sent.tokens for sent in self.in_flight.values()) + sum(p.tokens for p in self.unsettled)
-        return self.tokens - self.inside - (self.settled or 0) + sent
+        """Tokens without an outcome: in the parameters, or in flight on any base."""
+        answers = sum(sent.tokens for sent in self.in_flight.values())
+        pushes = sum(push.tokens for push in self.unsettled)
+        return self.unpushed - (self.settled or 0) + answers + pushes
 
     def oldest_pending(self, processed: int) -> int:
         """How many tokens were processed before the oldest one that is pending here."""
         waiting = [sent.first for sent in self.in_flight.values() if sent.tokens]
         waiting += [push.first for push in self.unsettled]
-        return min([*waiting, processed - self.tokens + self.inside + (self.settled or 0)])
+        return min([*waiting, processed - self.tokens + self.pushed_tokens + (self.settled or 0)])
 
     def rebase(self, version: int) -> None:
         """Record a new base, keeping unmerged work."""
-        if self.waits:
+        if self.awaits_outcome:
             self.in_flight[self.version] = _Sent(0, 0)  # its tokens stay pending here, not there
-        self.steps = max(0, self.steps - self.steps_sent.get(self.settled or 0, 0) - self.steps_inside)
-        self.tokens -= self.inside + (self.settled or 0)
+        self.steps = max(0, self.steps - self.steps_sent.get(self.settled or 0, 0) - self.pushed_steps)
+        self.tokens -= self.pushed_tokens + (self.settled or 0)
         self._begin(version)
 
     def overwrite(self, version: int, processed: int) -> int:
         """Note a new base that replaces all of the parameters. Returns the tokens discarded."""
-        if self.waits:
+        if self.awaits_outcome:
             self.in_flight[self.version] = _Sent(processed - self.tokens, self.sent)
         discarded = self.tokens - self.kept
         self.discarded += discarded
@@ -130,9 +135,9 @@ class _Page:
         self.closed = False
         self.restarted = -1
         self.steps_sent.clear()
-        self.pushes = {number: push for number, push in self.pushes.items() if not push.settled}
+        self.pushes = {number: push for number, push in self.pushes.items() if not push.has_outcome}
         for push in self.pushes.values():
-            push.inside = False
+            push.is_in_parameters = False
 
 
 @dataclass
@@ -159,11 +164,22 @@ class UnmergedWork:
 
 
 class Ledger:
-    """One page per fragment. Thread-safe."""
+    """Accounts for every trained token, so that the run can tell what was merged, is pending or was lost.
+
+    Both threads may call any method. A fragment's tokens pass through them in this order:
+
+    1. `step` counts them, after each inner step.
+    2. `snapshot` describes them when Δ is copied, and `send` marks them as in flight. In push mode, `take_push`
+       does both.
+    3. `record_outcome` notes the run's verdict, which arrives before the version that it led to.
+    4. `adopt` moves to that version, and keeps or discards the tokens that it does not include.
+
+    Data ranges come in by `lease`, and go to the training loop by `deliver`. Heartbeats carry the `report`.
+    """
 
     def __init__(self, fragments: int) -> None:
         self._lock = Lock()
-        self._pages = [_Page() for _ in range(fragments)]
+        self._accounts = [_FragmentAccount() for _ in range(fragments)]
         self._leases: dict[int, _Lease] = {}
         self._leased = 0  # number of the newest lease that was taken
         self.processed = 0
@@ -173,7 +189,7 @@ class Ledger:
         self._boosts = [(0, 1.0)]  # the step count from which each factor applies
 
     def __len__(self) -> int:
-        return len(self._pages)
+        return len(self._accounts)
 
     # --- the training thread ------------------------------------------------------------------------------
 
@@ -182,16 +198,16 @@ class Ledger:
         with self._lock:
             self.processed += tokens
             self.steps += 1
-            for page in self._pages:
-                page.tokens += tokens
-                page.steps += 1
+            for account in self._accounts:
+                account.tokens += tokens
+                account.steps += 1
             self._mark_delivered()
 
     def boost(self, factor: float) -> None:
         """Note the factor on the learning rate of the steps from now on."""
         with self._lock:
             if factor != self._boosts[-1][1]:
-                oldest = self.steps - max(page.steps for page in self._pages)
+                oldest = self.steps - max(account.steps for account in self._accounts)
                 while len(self._boosts) > 1 and self._boosts[1][0] <= oldest:
                     del self._boosts[0]
                 self._boosts.append((self.steps, factor))
@@ -228,160 +244,169 @@ class Ledger:
 
     def version(self, fragment: int) -> int:
         with self._lock:
-            return self._pages[fragment].version
+            return self._accounts[fragment].version
 
-    def holds(self, fragment: int) -> int:
+    def tokens_since_base(self, fragment: int) -> int:
         """How many tokens have changed the fragment since its base."""
         with self._lock:
-            return self._pages[fragment].tokens
+            return self._accounts[fragment].tokens
 
-    def most_held(self) -> int:
-        """The largest `holds` of any fragment."""
+    def max_tokens_since_base(self) -> int:
+        """The largest `tokens_since_base` of any fragment."""
         with self._lock:
-            return max(page.tokens for page in self._pages)
+            return max(account.tokens for account in self._accounts)
 
     def has_all_bases(self) -> bool:
         with self._lock:
-            return all(page.version >= 0 for page in self._pages)
+            return all(account.version >= 0 for account in self._accounts)
 
     def snapshot(self, fragment: int) -> UnmergedWork:
         """Capture the metadata for a Δ taken now."""
         with self._lock:
-            page = self._pages[fragment]
-            figures = Figures(processed=self.processed, discarded=page.discarded, pending=page.pending)
-            return UnmergedWork(page.version, page.tokens, page.steps, figures, boost=self._mean_boost(page.steps))
+            account = self._accounts[fragment]
+            figures = self._figures(account)
+            return UnmergedWork(
+                account.version, account.tokens, account.steps, figures, boost=self._mean_boost(account.steps)
+            )
 
-    def idle(self, fragment: int) -> bool:
+    def nothing_sent(self, fragment: int) -> bool:
         """Whether nothing was sent on the fragment's present base."""
         with self._lock:
-            return self._pages[fragment].sent == 0
+            return self._accounts[fragment].sent == 0
 
-    def waiting(self, fragment: int) -> list[int]:
+    def unsettled_bases(self, fragment: int) -> list[int]:
         """Bases of contributions without an outcome."""
         with self._lock:
-            page = self._pages[fragment]
-            pushes = [push.base for push in page.unsettled]
-            return [*page.in_flight, *([page.version] if page.waits else []), *pushes]
+            account = self._accounts[fragment]
+            bases = list(account.in_flight)
+            if account.awaits_outcome:
+                bases.append(account.version)
+            return bases + [push.base for push in account.unsettled]
 
     def known_outcomes(self, fragment: int, *, pushed: bool = False) -> list[Outcome]:
         """Return the recent outcomes of answers, or of pushed updates."""
         with self._lock:
-            return list(self._pages[fragment].outcomes[pushed])
+            account = self._accounts[fragment]
+            return list(account.push_outcomes if pushed else account.answer_outcomes)
 
     def send(self, fragment: int, snapshot: UnmergedWork) -> bool:
         """From now on the snapshot's tokens wait for an outcome; False if its base was overwritten meanwhile."""
         with self._lock:
-            page = self._pages[fragment]
-            if page.version != snapshot.base or page.settled is not None or page.closed or page.pushes:
+            account = self._accounts[fragment]
+            if account.version != snapshot.base or account.settled is not None or account.closed or account.pushes:
                 return False
-            if snapshot.figures.processed <= page.restarted:
+            if snapshot.figures.processed <= account.restarted:
                 return False  # the snapshot predates the reset
-            page.sent = snapshot.tokens
-            page.steps_sent[snapshot.tokens] = snapshot.steps
+            account.sent = snapshot.tokens
+            account.steps_sent[snapshot.tokens] = snapshot.steps
             return True
 
-    def unsent(self, fragment: int) -> int:
+    def pushable_tokens(self, fragment: int) -> int:
         """Count the tokens that can be pushed: none while a push is in flight, or after an answer on this base."""
         with self._lock:
-            page = self._pages[fragment]
-            if page.version < 0 or page.sent or page.unsettled:
+            account = self._accounts[fragment]
+            if account.version < 0 or account.sent or account.unsettled:
                 return 0
-            return page.unpushed
+            return account.unpushed
 
     def take_push(self, fragment: int) -> UnmergedWork:
         """Record a pushed update as in flight, and return its metadata."""
         with self._lock:
-            page = self._pages[fragment]
-            figures = Figures(processed=self.processed, discarded=page.discarded, pending=page.pending)
-            tokens = page.unpushed
-            steps = page.steps - page.steps_inside
-            page.newest += 1
-            page.pushes[page.newest] = _Push(self.processed - tokens, tokens, steps, page.version)
-            return UnmergedWork(page.version, tokens, steps, figures, page.newest, self._mean_boost(steps))
+            account = self._accounts[fragment]
+            figures = self._figures(account)
+            tokens = account.unpushed
+            steps = account.steps - account.pushed_steps
+            account.last_push += 1
+            account.pushes[account.last_push] = _Push(self.processed - tokens, tokens, steps, account.version)
+            return UnmergedWork(account.version, tokens, steps, figures, account.last_push, self._mean_boost(steps))
 
-    def left_by_pushes(self, fragment: int) -> int:
+    def unpushed_tokens(self, fragment: int) -> int:
         """Count the tokens in the parameters that were not pushed."""
         with self._lock:
-            return self._pages[fragment].unpushed
+            return self._accounts[fragment].unpushed
 
     def has_pushes(self, fragment: int) -> bool:
         """Whether a pushed update overlaps the current work or is in flight, which prevents answering calls."""
         with self._lock:
-            return bool(self._pages[fragment].pushes)
+            return bool(self._accounts[fragment].pushes)
 
-    def applied(self, fragment: int) -> int:
+    def merged_tokens(self, fragment: int) -> int:
         """Tokens of ours on the current base that were merged; 0 if none were, or it is not known yet."""
         with self._lock:
-            page = self._pages[fragment]
-            if not page.applied:
+            account = self._accounts[fragment]
+            if not account.applied:
                 return 0
-            return page.settled or 0
+            return account.settled or 0
 
-    def refused(self, fragment: int) -> bool:
+    def was_refused(self, fragment: int) -> bool:
         """Whether the current work was rejected as non-finite or too large, and so must not be carried over."""
         with self._lock:
-            page = self._pages[fragment]
-            return bool(page.settled) and not page.applied
+            account = self._accounts[fragment]
+            return bool(account.settled) and not account.applied
 
     def adopt(self, fragment: int, version: int, *, keep: bool = False) -> int:
         """Record a new base. Returns the tokens discarded: none with `keep`, otherwise all unsent ones."""
         with self._lock:
-            page = self._pages[fragment]
+            account = self._accounts[fragment]
             if not keep:
-                return page.overwrite(version, self.processed)
-            page.rebase(version)
+                return account.overwrite(version, self.processed)
+            account.rebase(version)
             return 0
 
     def restart(self, fragment: int) -> None:
         """Record a reset to the base, which discards unsent work."""
         with self._lock:
-            self._pages[fragment].restart(self.processed)
+            self._accounts[fragment].restart(self.processed)
 
-    def closed(self, fragment: int) -> bool:
+    def is_closed(self, fragment: int) -> bool:
         """Whether nothing more can be sent until there is a new version."""
         with self._lock:
-            return self._pages[fragment].closed
+            return self._accounts[fragment].closed
 
     # --- the I/O thread -----------------------------------------------------------------------------------
 
-    def outcome(self, verdict: Verdict) -> None:
+    def record_outcome(self, verdict: Verdict) -> None:
         """Note the outcome of a contribution. Repeats change nothing."""
         base = verdict.base
         tokens = verdict.tokens
         with self._lock:
-            page = self._pages[verdict.fragment]
+            account = self._accounts[verdict.fragment]
             if verdict.parcel:
-                push = page.pushes.get(verdict.parcel)
-                if push is None or push.settled:
+                push = account.pushes.get(verdict.parcel)
+                if push is None or push.has_outcome:
                     return
-                push.settled = True
-                if not push.inside:
-                    del page.pushes[verdict.parcel]
-            elif page.version == base and page.waits:
-                page.settled = tokens
-                page.applied = verdict.applied
-            elif (sent := page.in_flight.pop(base, None)) is not None:
-                page.discarded += max(0, sent.tokens - tokens)  # a newer snapshot arrived too late to count
+                push.has_outcome = True
+                if not push.is_in_parameters:
+                    del account.pushes[verdict.parcel]
+            elif account.version == base and account.awaits_outcome:
+                account.settled = tokens
+                account.applied = verdict.applied
+            elif (sent := account.in_flight.pop(base, None)) is not None:
+                account.discarded += max(0, sent.tokens - tokens)  # a newer snapshot arrived too late to count
             else:
                 return
-            page.outcomes[bool(verdict.parcel)].append((verdict.parcel or base, verdict.applied, tokens))
-            self.merged[verdict.fragment] += tokens if verdict.applied else 0
+            if verdict.parcel:
+                account.push_outcomes.append((verdict.parcel, verdict.applied, tokens))
+            else:
+                account.answer_outcomes.append((base, verdict.applied, tokens))
+            if verdict.applied:
+                self.merged[verdict.fragment] += tokens
 
     def withdraw(self, fragment: int, base: int) -> None:
         """Do not wait for a contribution that is not sent any more, because its base is superseded."""
         with self._lock:
-            page = self._pages[fragment]
-            sent = page.in_flight.pop(base, None)
+            account = self._accounts[fragment]
+            sent = account.in_flight.pop(base, None)
             if sent is not None:
-                page.discarded += sent.tokens
+                account.discarded += sent.tokens
 
     def has_outcome(self, fragment: int, base: int, push: int = 0) -> bool:
         """Whether the answer on `base`, or the pushed update, is no longer pending."""
         with self._lock:
-            page = self._pages[fragment]
+            account = self._accounts[fragment]
             if push:
-                return push not in page.pushes or page.pushes[push].settled
-            return base not in page.in_flight and not (page.version == base and page.waits)
+                return push not in account.pushes or account.pushes[push].has_outcome
+            return base not in account.in_flight and not (account.version == base and account.awaits_outcome)
 
     def read(self, number: int, *, anew: bool = False) -> None:
         """Record the broadcast position. `anew` lets it move backwards, for a new timeline."""
@@ -423,10 +448,10 @@ class Ledger:
             return {
                 "steps": self.steps,
                 "processed": self.processed,
-                "adopted": [page.version for page in self._pages],
-                "held": [page.tokens for page in self._pages],
-                "discarded": [page.discarded for page in self._pages],
-                "pending": [page.pending for page in self._pages],
+                "adopted": [account.version for account in self._accounts],
+                "held": [account.tokens for account in self._accounts],
+                "discarded": [account.discarded for account in self._accounts],
+                "pending": [account.pending for account in self._accounts],
                 "read": self._read,
                 "leased": self._leased,
                 "leases": self._settle_leases(),
@@ -434,7 +459,7 @@ class Ledger:
 
     def _settle_leases(self) -> list[RangeProgress]:
         """Return each range's progress, dropping fully settled ranges."""
-        settled = min((page.oldest_pending(self.processed) for page in self._pages), default=self.processed)
+        settled = min((account.oldest_pending(self.processed) for account in self._accounts), default=self.processed)
         held = []
         for number, lease in list(self._leases.items()):
             while lease.marks and lease.marks[0][0] <= settled:
@@ -445,17 +470,21 @@ class Ledger:
                 held.append(RangeProgress(number=number, delivered=lease.delivered, settled=lease.settled))
         return held
 
-    def parting(self) -> list[RangeProgress]:
+    def final_range_progress(self) -> list[RangeProgress]:
         """How far each range will be settled once everything that was sent has its outcome. Called when leaving."""
         with self._lock:
             return [
-                RangeProgress(number=n, delivered=h.delivered, settled=h.stepped) for n, h in self._leases.items()
+                RangeProgress(number=number, delivered=lease.delivered, settled=lease.stepped)
+                for number, lease in self._leases.items()
             ]
 
     def farewell(self) -> list[Figures]:
         """Discard unsent work and return each fragment's final counters."""
         with self._lock:
-            for page in self._pages:
-                page.discarded += page.tokens - page.kept
-                page.tokens = page.kept
-            return [Figures(processed=self.processed, discarded=p.discarded, pending=p.pending) for p in self._pages]
+            for account in self._accounts:
+                account.discarded += account.tokens - account.kept
+                account.tokens = account.kept
+            return [self._figures(account) for account in self._accounts]
+
+    def _figures(self, account: _FragmentAccount) -> Figures:
+        return Figures(processed=self.processed, discarded=account.discarded, pending=account.pending)

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 from anabranch._util.faults import fail_at
 from anabranch._util.loops import off_loop
@@ -26,12 +27,21 @@ from anabranch.workers.member.updates.transfers import Transfers
 log = logging.getLogger("anabranch.worker")
 
 Post = Callable[[messages.Message], Awaitable[None]]
-_Sent = tuple[messages.Contribution, memoryview | None]  # with its payload, if that is kept
+
+
+class _Sent(NamedTuple):
+    message: messages.Contribution
+    payload: memoryview | None  # if it is kept for another upload
 
 
 @dataclass(eq=False, repr=False)
 class Outbox:
-    """Sends one item at a time, in order. On a slow link, only each fragment's newest contribution stays queued."""
+    """Sends one item at a time, in order. On a slow link, only each fragment's newest contribution stays queued.
+
+    Only the I/O thread uses it, while `run` is running. `submit` queues a contribution. `_contribute` uploads its
+    payload and posts the message that refers to it. `settle` records the run's verdict, and `discard` then deletes
+    the payload. Until that verdict, `send_again` can repeat the message and, if necessary, the upload.
+    """
 
     connection: RunConnection
     payloads: Payloads
@@ -42,7 +52,7 @@ class Outbox:
     on_sent: Callable[[int], None]  # receives the size of each upload
     on_free: Callable[[], None]  # called when the queue becomes empty
     transfers: Transfers
-    # an int is a key of `_waiting`
+    # A number stands for the contribution that is waiting for that fragment.
     _queue: asyncio.Queue[int | DeclinedCall] = field(default_factory=asyncio.Queue, init=False)
     _waiting: dict[int, Outgoing] = field(default_factory=dict, init=False)  # by fragment
     _under_way: tuple[int, int] | None = field(default=None, init=False)  # fragment and base of the current upload
@@ -56,8 +66,10 @@ class Outbox:
         earlier = self._waiting.get(item.fragment)
         if earlier is None:
             self._queue.put_nowait(item.fragment)
-        elif (base := earlier.snapshot.base) != item.snapshot.base and not self._was_sent(item.fragment, base):
-            self.ledger.withdraw(item.fragment, base)
+        else:  # The new contribution takes the earlier one's place in the queue.
+            base = earlier.snapshot.base
+            if base != item.snapshot.base and not self._was_sent(item.fragment, base):
+                self.ledger.withdraw(item.fragment, base)
         self._waiting[item.fragment] = item
 
     async def run(self) -> None:
@@ -90,8 +102,10 @@ class Outbox:
         snapshot = item.snapshot
         fail_at("worker before upload")
         encoded = item.encoded
-        # Even a small packed update may have to wait for its device, which must not block the event loop.
-        data = await (asyncio.to_thread(item.payload) if encoded.packed else off_loop(4 * encoded.size, item.payload))
+        if encoded.packed:  # Even a small one may have to wait for its device, which must not block the event loop.
+            data = await asyncio.to_thread(item.payload)
+        else:
+            data = await off_loop(4 * encoded.size, item.payload)
         put = partial(self.payloads.put, self.connection.name, data, encoded.codec, self.ttl_s)
         with self.transfers.measured("up", encoded.size):
             claim = await self.connection.persist(put, "upload a contribution", bounded=False)
@@ -102,11 +116,11 @@ class Outbox:
             return
         message = item.message(self.incarnation, claim)
         earlier = self._unsettled.get(message.key)
-        self._unsettled[message.key] = (message, data if item.kept else None)
+        self._unsettled[message.key] = _Sent(message, data if item.kept else None)
         await self.post(message)
         self.on_sent(claim.bytes)
         if earlier is not None:
-            await self._discard(earlier[0].claim)
+            await self._discard(earlier.message.claim)
         if item.needed_again and not encoded.packed:
             await off_loop(4 * encoded.size, encoded.as_sent)  # decode now, to spare the training thread
 
@@ -127,10 +141,10 @@ class Outbox:
                 else:
                     level = logging.WARNING
                 log.log(level, "fragment %d rejected: %s", verdict.fragment, verdict.reason)
-            self.ledger.outcome(verdict)
+            self.ledger.record_outcome(verdict)
             sent = self._unsettled.pop(key, None)
             if sent is not None:
-                done.append(sent[0].claim)
+                done.append(sent.message.claim)
         return done
 
     async def discard(self, claims: Sequence[messages.Claim]) -> None:

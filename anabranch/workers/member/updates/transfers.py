@@ -8,9 +8,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Literal
 
-KEPT = 4  # samples per direction; the minimum counts, which filters out outages and CPU stalls
-ENOUGH = 2
-TINY = 0.5  # fraction of an average fragment below which latency dominates a sample
+SAMPLES_KEPT = 4  # samples per direction; the minimum counts, which filters out outages and CPU stalls
+MIN_SAMPLES = 2
+MIN_FRAGMENT_SHARE = 0.5  # fraction of an average fragment below which latency dominates a sample
 
 Way = Literal["up", "down"]
 
@@ -23,7 +23,7 @@ class Transfers:
         self._under_way = {"up": 0, "down": 0}
         self._began = {"up": 0.0, "down": 0.0}
         self._moved = {"up": 0, "down": 0}
-        self._samples = defaultdict[str, deque[float]](lambda: deque(maxlen=KEPT))
+        self._samples = defaultdict[str, deque[float]](lambda: deque(maxlen=SAMPLES_KEPT))
 
     @contextmanager
     def measured(self, way: Way, size: int) -> Iterator[None]:
@@ -37,7 +37,7 @@ class Transfers:
             self._moved[way] += size
         finally:
             self._under_way[way] -= 1
-            if not self._under_way[way] and self._moved[way] >= TINY * self._average:
+            if not self._under_way[way] and self._moved[way] >= MIN_FRAGMENT_SHARE * self._average:
                 passed = time.monotonic() - self._began[way]
                 self._samples[way].append(passed * self._average / self._moved[way])
 
@@ -53,6 +53,6 @@ class Transfers:
 
     def _takes_s(self, way: Way) -> float:
         samples = self._samples[way]
-        if len(samples) >= ENOUGH:
+        if len(samples) >= MIN_SAMPLES:
             return min(samples)
         return 0.0

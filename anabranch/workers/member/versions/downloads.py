@@ -35,7 +35,13 @@ MISSING_RETRY_S = 0.25  # retry delay when the current version's blob is missing
 
 @dataclass(eq=False, repr=False)
 class Fetcher:
-    """Finishes each download before starting a newer one, or a link slower than the rounds would never finish any."""
+    """Downloads, verifies and decodes the versions that an incarnation wants, in the I/O thread.
+
+    `want` starts a task for the fragment, unless the worker is deferred. That task gets the bytes in `_fetch`, turns
+    them into weights with `decoded`, and passes them to the `Learner` with `hand_over`.
+
+    Each download finishes before a newer one starts, or a link slower than the rounds would never finish any.
+    """
 
     connection: RunConnection
     fragments: Sequence[Fragment]
@@ -52,7 +58,7 @@ class Fetcher:
     downloading: int | None = None  # the fragment that is fetched now
     _wanted: dict[int, FragmentRecord] = field(default_factory=dict, init=False)
     _held: dict[int, HeldVersion] = field(default_factory=dict, init=False)
-    # those with a difference, oldest first
+    # The recent versions that have a difference, oldest first.
     _with_difference: dict[int, list[FragmentRecord]] = field(default_factory=dict, init=False)
     _running: dict[int, asyncio.Task[None]] = field(default_factory=dict, init=False)
     _one_at_a_time: asyncio.Lock = field(default_factory=asyncio.Lock, init=False)
@@ -102,7 +108,8 @@ class Fetcher:
     async def _fetch_all(self, fragment: int) -> None:
         while fragment in self._wanted:
             # Parallel downloads are faster, but would starve uploads on a slow link.
-            async with self._one_at_a_time if fragment in self._fetched_once else nullcontext():
+            turn = self._one_at_a_time if fragment in self._fetched_once else nullcontext()
+            async with turn:
                 record = self._wanted.pop(fragment, None)
                 if record is not None:
                     self.downloading = fragment

@@ -30,11 +30,13 @@ from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.versions.adoption import Float32, ParameterStore
 from anabranch.workers.member.versions.warm_start import Post
 
-SCHEMA = 7  # the first message schema with head starts and with uploads in half precision
+HEAD_START_SCHEMA = 7  # the first message schema with head starts and with uploads in half precision
 HEAD_START_S = 2.0  # of uploading, after which the script begins to train
-LARGE = 1 << 19  # parameters from which it begins at once, since even a fast link takes a noticeable time
+LARGE_MODEL_PARAMETERS = (
+    1 << 19
+)  # parameters from which it begins at once, since even a fast link takes a noticeable time
 OFFER_AGAIN_S = 60.0
-SAMPLE = 4096  # elements that rule out half precision quickly
+SAMPLE_ELEMENTS = 4096  # elements that rule out half precision quickly
 
 Adopt = Callable[[int, memoryview, bytes], Awaitable[None]]  # takes a fragment's index, version and digest
 
@@ -80,7 +82,7 @@ def smallest(weights: Float32, exact: int) -> tuple[memoryview, Codec]:
         same = np.array_equal(decode(codec, data, values.size, exact).view(np.uint32), values.view(np.uint32))
         return data if same else None
 
-    sample = weights[: weights.size - exact : -(-weights.size // SAMPLE)].copy()
+    sample = weights[: weights.size - exact : -(-weights.size // SAMPLE_ELEMENTS)].copy()
     halves: tuple[Codec, ...] = "bf16", "fp16"
     for codec in halves:
         if fits(codec, sample, 0) is not None and (data := fits(codec, weights, exact)) is not None:
@@ -166,15 +168,15 @@ class InitialUpload:
 
     def _encoded(self, fragment: Fragment) -> tuple[memoryview, Codec]:
         weights = self.weights.read(self.store, fragment)
-        if self.record.schema >= SCHEMA:
+        if self.record.schema >= HEAD_START_SCHEMA:
             return smallest(weights, fragment.exact)
         return (encode("fp32", weights), "fp32")
 
     async def start_ahead(self, adopt: Adopt, description: Mapping[str, Any]) -> None:
         """If the upload is slow, await `adopt` for each fragment of the version that the run is going to publish."""
-        if sum(fragment.size for fragment in self.layout.fragments) < LARGE:
+        if sum(fragment.size for fragment in self.layout.fragments) < LARGE_MODEL_PARAMETERS:
             await asyncio.sleep(HEAD_START_S)
-        if self.record.schema >= SCHEMA and not self.is_contested:
+        if self.record.schema >= HEAD_START_SCHEMA and not self.is_contested:
             await self._adopt(adopt, *await self._own_model(description))
 
     async def follow_ahead(self, adopt: Adopt, description: Mapping[str, Any]) -> None:

@@ -21,8 +21,8 @@ from anabranch.workers.member.connection import RunConnection
 
 log = logging.getLogger("anabranch.worker")
 
-PART = "optimizer part"  # codec of a payload: safetensors, see `optimizer_state`
-PARTS = "optimizer parts"  # codec of the msgpack list of their references
+PART_CODEC = "optimizer part"  # codec of a payload: safetensors, see `optimizer_state`
+PART_LIST_CODEC = "optimizer parts"  # codec of the msgpack list of their references
 TRIES = 3
 PATIENCE_S = 20.0  # for one try: a peer answers at a step boundary, and uploads
 SHARED_S = 30.0  # an upload is reused for other joiners for this long
@@ -135,7 +135,7 @@ class WarmStart:
         """Fetch and load a state part by part. Returns the reason on failure."""
         if offer.claim is None:
             return offer.reason
-        if offer.claim.codec != PARTS:
+        if offer.claim.codec != PART_LIST_CODEC:
             return f"it has the format {offer.claim.codec!r} of another release"
         try:
             listed = await self._fetch(offer.claim, len(fragments) * messages.ENVELOPE_LIMIT)
@@ -212,10 +212,10 @@ class WarmStart:
             async with asyncio.timeout(UPLOAD_S):  # and no second try: training does not depend on it
                 claims: list[messages.Claim] = []
                 while (part := await asyncio.to_thread(next, state, None)) is not None:
-                    claims.append(await self._upload(part, PART))
+                    claims.append(await self._upload(part, PART_CODEC))
                     del part  # before the next one is made
                 listed = messages.pack([claim.model_dump() for claim in claims])
-                self._claim = await self._upload(memoryview(listed), PARTS)
+                self._claim = await self._upload(memoryview(listed), PART_LIST_CODEC)
         except Exception as error:
             log.warning("could not send the optimizer state to a joining worker: %r", error)
             return f"its state could not be uploaded ({type(error).__name__})"

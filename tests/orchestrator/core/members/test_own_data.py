@@ -6,7 +6,7 @@ import pytest
 
 from anabranch.orchestrator.core import stored_state
 from anabranch.orchestrator.core.instructions import Merge, Send
-from anabranch.orchestrator.core.members.agreement import KNOWN
+from anabranch.orchestrator.core.members.agreement import MIN_COMPARISONS
 from anabranch.orchestrator.core.status.findings import KINDS
 from anabranch.queue.protocol.messages import Call, Capacity, Setting
 from tests.support.core.bench import TOKENS, note, notes, only, told
@@ -16,7 +16,7 @@ from tests.support.core.crew import LIAR as ODD
 
 def disagree(crew: Crew) -> Crew:
     crew.cosines[ODD] = -0.1
-    crew.cycles(KNOWN // 2 + 1)
+    crew.cycles(MIN_COMPARISONS // 2 + 1)
     return crew
 
 
@@ -144,7 +144,7 @@ def test_unequal_sites_that_disagree_are_given_the_command(size, weighting):
 
 def slow_site(crew: Crew, cosine: float, slower: int = 4) -> Crew:
     crew.cosines[ODD] = cosine
-    for _ in range(2 * KNOWN):
+    for _ in range(2 * MIN_COMPARISONS):
         crew.elapse(0.5)
         said = crew.steps(**dict.fromkeys(HONEST, 4), **{ODD: 4 // slower})
         for call in told(Call, said):
@@ -185,7 +185,7 @@ def test_a_small_part_of_a_divided_batch_may_disagree(weight, quarantined):
     crew = Crew()
     crew.member(ODD).capacity = Capacity(least=1, most=8, grain=1)
     crew.cosines[ODD] = -0.1
-    for _ in range(KNOWN // 2 + 1):
+    for _ in range(MIN_COMPARISONS // 2 + 1):
         crew.member(ODD).weight = weight
         for name in HONEST:
             crew.member(name).weight = 1 / weight

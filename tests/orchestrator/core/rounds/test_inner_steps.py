@@ -43,7 +43,7 @@ def test_where_all_are_on_slow_networks_versions_live_longer_and_the_tape_says_w
 
 def test_rounds_that_take_a_little_more_now_and_then_make_no_swing(monkeypatch):
     """At H = 12 they are as quick as H = 8 would just need."""
-    monkeypatch.setattr(grace, "FACTOR", 0.0)  # averages are what is said here
+    monkeypatch.setattr(grace, "SMOOTHING", 0.0)  # averages are what is said here
     bench = fleet(0.01, 0.01, 0.01)
     for _ in range(12 * H_SETTLING_PERIODS):
         takes_s = 0.9 if bench.state.spec.rounds.inner_steps == 8 else 0.72
@@ -53,7 +53,7 @@ def test_rounds_that_take_a_little_more_now_and_then_make_no_swing(monkeypatch):
 
 
 def test_fewer_steps_have_to_look_better_for_a_while_each_time(monkeypatch):
-    monkeypatch.setattr(grace, "FACTOR", 0.0)  # averages are what is said here
+    monkeypatch.setattr(grace, "SMOOTHING", 0.0)  # averages are what is said here
     bench, changes = fleet(0.01, 0.01, 0.01, inner_steps=16), {}
     while bench.state.merges < H_SETTLING_PERIODS * len(bench.state.fragments):
         cycle(bench)

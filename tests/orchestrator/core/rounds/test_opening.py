@@ -71,7 +71,7 @@ def test_who_can_answer_later_is_called_for_the_round_that_is_open() -> None:
 
 
 def test_in_a_crowd_those_who_can_answer_later_are_called_together(monkeypatch):
-    monkeypatch.setattr(opening, "CROWD", 2)
+    monkeypatch.setattr(opening, "LARGE_RUN_MEMBERS", 2)
     bench = Bench(make_spec(quorum=1, in_flight=1))
     bench.worker("a")
     bench.join("b")

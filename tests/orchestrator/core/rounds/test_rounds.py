@@ -10,7 +10,7 @@ import pytest
 from anabranch.merge.average import token_weight
 from anabranch.orchestrator.core import events as ev
 from anabranch.orchestrator.core import instructions as do
-from anabranch.orchestrator.core.rounds.closing import TRIES
+from anabranch.orchestrator.core.rounds.closing import ROUNDS_BEFORE_REPUBLISHING
 from anabranch.orchestrator.core.status.view import view
 from anabranch.queue.protocol import messages as msg
 from anabranch.queue.protocol.messages import OUTCOMES_KEPT
@@ -533,7 +533,7 @@ def test_others_who_send_nothing_are_not_waited_for_without_end() -> None:
     opened(bench, "a", "silent", "nan")
     bench.contribute("a")
     orders: list[do.Merge] = []
-    for _ in range(TRIES):
+    for _ in range(ROUNDS_BEFORE_REPUBLISHING):
         assert not orders
         refuse(bench, "nan")
         orders += only(do.Merge, bench.elapse(10.0) + bench.steps(a=2, silent=2, nan=2))

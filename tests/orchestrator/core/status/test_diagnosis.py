@@ -667,7 +667,7 @@ def test_a_checkpoint_that_is_not_written_is_said_until_one_is() -> None:
 
 def test_nobody_who_measures_is_said_once_there_is_something_to_measure() -> None:
     bench = pair()
-    bench.state.counts["all arrived"] = diagnosis.EVALUATED
+    bench.state.counts["all arrived"] = diagnosis.MERGES_UNTIL_EVALUATION
     assert said(bench) == {"no evaluator": (
         "no evaluator measures the held-out loss; start one: anabranch evaluator URL"
     )}  # fmt: skip
@@ -678,7 +678,7 @@ def test_who_trains_in_a_loop_of_his_own_is_told_how_to_measure_there() -> None:
     bench = Bench(make_spec())
     bench.join("a", task="")
     bench.steps(a=1)
-    bench.state.counts["all arrived"] = diagnosis.EVALUATED
+    bench.state.counts["all arrived"] = diagnosis.MERGES_UNTIL_EVALUATION
     assert said(bench)["no evaluator"].endswith(
         "; start one in a separate script: anabranch.evaluator(url, model, loss)"
     )
@@ -731,7 +731,7 @@ def test_a_finding_is_plain_for_json() -> None:
 
 def test_what_the_core_cannot_see_stands_before_what_is_only_worth_knowing() -> None:
     bench = pair()
-    bench.state.counts["all arrived"] = diagnosis.EVALUATED
+    bench.state.counts["all arrived"] = diagnosis.MERGES_UNTIL_EVALUATION
     shown = status_snapshot(
         bench.state, bench.now, Tape(None), RunHistory(), Replicas(), findings.lost_merger(["box"], 1)
     )

@@ -13,7 +13,7 @@ from anabranch._util.shuffle import item_order
 from anabranch.errors import UsageError
 from anabranch.queue.protocol.messages import Lease, Leases, RangeRequest
 from anabranch.workers.member.steps import data_ranges
-from anabranch.workers.member.steps.data_ranges import AHEAD, DataFeed, RangeRequests
+from anabranch.workers.member.steps.data_ranges import PREFETCHED_RANGES, DataFeed, RangeRequests
 from anabranch.workers.member.updates.ledger import Ledger
 from tests.support.wait import wait_until
 
@@ -81,7 +81,7 @@ def test_a_range_that_comes_back_goes_on_where_it_was(bench: Bench) -> None:
 
 
 def test_it_is_hungry_before_it_is_empty(bench: Bench) -> None:
-    bench.feed.take([lease(n, n) for n in range(1, AHEAD + 1)])
+    bench.feed.take([lease(n, n) for n in range(1, PREFETCHED_RANGES + 1)])
     assert bench.feed.wanted == 0
     bench.next(1)
     assert bench.asked == 0
@@ -183,7 +183,7 @@ def test_a_refusal_ends_with_its_incarnation(bench: Bench) -> None:
     with pytest.raises(UsageError, match="another dataset"):
         bench.next(1)
     bench.feed.restart(Ledger(1))
-    assert bench.feed.wanted == AHEAD
+    assert bench.feed.wanted == PREFETCHED_RANGES
     assert bench.next(1) == []
 
 

@@ -83,8 +83,8 @@ class BooksMachine(RuleBasedStateMachine):
         page.restarted[page.version] = self.processed
         if page.version in page.sent:
             page.closed.add(page.version)
-        assert self.ledger.closed(fragment) == (page.version in page.closed)
-        assert self.ledger.holds(fragment) == 0
+        assert self.ledger.is_closed(fragment) == (page.version in page.closed)
+        assert self.ledger.tokens_since_base(fragment) == 0
 
     @rule(fragment=fragments, data=st.data())
     def outcome(self, fragment: int, data: st.DataObject) -> None:
@@ -94,21 +94,21 @@ class BooksMachine(RuleBasedStateMachine):
             base = data.draw(st.sampled_from(waiting))
             tokens = data.draw(st.sampled_from(page.sent[base]))
             page.booked[base] = verdict(base, tokens, applied=data.draw(st.booleans()), fragment=fragment)
-            self.ledger.outcome(page.booked[base])
+            self.ledger.record_outcome(page.booked[base])
 
     @rule(fragment=fragments, data=st.data())
     def repeated_outcome(self, fragment: int, data: st.DataObject) -> None:
         booked = self.pages[fragment].booked
         if booked:
             before = self.ledger.report()
-            self.ledger.outcome(booked[data.draw(st.sampled_from(sorted(booked)))])
+            self.ledger.record_outcome(booked[data.draw(st.sampled_from(sorted(booked)))])
             assert self.ledger.report() == before
 
     @rule(fragment=fragments, base=st.integers(0, 50), tokens=st.integers(0, 1000))
     def outcome_of_something_never_sent(self, fragment: int, base: int, tokens: int) -> None:
         if base not in self.pages[fragment].sent:
             before = self.ledger.report()
-            self.ledger.outcome(verdict(base, tokens, fragment=fragment))
+            self.ledger.record_outcome(verdict(base, tokens, fragment=fragment))
             assert self.ledger.report() == before
 
     @invariant()
@@ -198,7 +198,7 @@ def test_an_adoption_discards_what_was_not_sent(ledger: Ledger) -> None:
     ledger.step(5)
     assert ledger.adopt(0, 1) == 5
     assert figures(ledger) == (15, 5, 10)
-    ledger.outcome(verdict(0, 10))
+    ledger.record_outcome(verdict(0, 10))
     assert figures(ledger) == (15, 5, 0)
 
 
@@ -206,7 +206,7 @@ def test_an_outcome_before_the_adoption_leaves_the_rest_pending(ledger: Ledger) 
     ledger.step(10)
     send(ledger)
     ledger.step(5)
-    ledger.outcome(verdict(0, 10))
+    ledger.record_outcome(verdict(0, 10))
     assert figures(ledger) == (15, 0, 5)
     assert ledger.adopt(0, 1) == 5
     assert figures(ledger) == (15, 5, 0)
@@ -218,7 +218,7 @@ def test_a_newer_contribution_that_came_too_late_is_discarded(ledger: Ledger) ->
     ledger.step(5)
     send(ledger)
     ledger.adopt(0, 1)
-    ledger.outcome(verdict(0, 10))  # the first of the two was merged
+    ledger.record_outcome(verdict(0, 10))  # the first of the two was merged
     assert figures(ledger) == (15, 5, 0)
 
 
@@ -233,7 +233,7 @@ def test_a_copy_of_an_overwritten_base_is_not_sent(ledger: Ledger) -> None:
 def test_nothing_more_is_sent_on_a_base_that_has_its_outcome(ledger: Ledger) -> None:
     ledger.step(10)
     send(ledger)
-    ledger.outcome(verdict(0, 10))
+    ledger.record_outcome(verdict(0, 10))
     ledger.step(1)
     assert not ledger.send(0, ledger.snapshot(0))
 
@@ -247,8 +247,8 @@ def test_reports_carry_the_newest_broadcast_number(ledger: Ledger) -> None:
 def test_the_first_outcome_stands(ledger: Ledger) -> None:
     ledger.step(10)
     send(ledger)
-    ledger.outcome(verdict(0, 10))
-    ledger.outcome(verdict(0, 4))
+    ledger.record_outcome(verdict(0, 10))
+    ledger.record_outcome(verdict(0, 4))
     assert figures(ledger) == (10, 0, 0)
 
 
@@ -258,20 +258,20 @@ def test_the_first_outcome_stands(ledger: Ledger) -> None:
 def test_what_was_refused_for_what_it_is_is_known_until_it_is_overwritten(ledger: Ledger) -> None:
     ledger.step(100)
     send(ledger)
-    assert not ledger.refused(0)
+    assert not ledger.was_refused(0)
     ledger.step(20)
-    ledger.outcome(verdict(0, 100, applied=False))
-    assert ledger.refused(0)
+    ledger.record_outcome(verdict(0, 100, applied=False))
+    assert ledger.was_refused(0)
     assert ledger.adopt(0, 1) == 20
     assert figures(ledger) == (120, 20, 0)
-    assert not ledger.refused(0)
+    assert not ledger.was_refused(0)
 
 
 def test_after_it_came_late_everything_is_pending_again(ledger: Ledger) -> None:
     ledger.step(100)
     send(ledger)
-    ledger.outcome(verdict(0, 0, applied=False))
-    assert not ledger.refused(0)
+    ledger.record_outcome(verdict(0, 0, applied=False))
+    assert not ledger.was_refused(0)
     assert ledger.adopt(0, 1, keep=True) == 0
     assert figures(ledger) == (100, 0, 100)
     assert (ledger.snapshot(0).tokens, ledger.snapshot(0).steps) == (100, 1)
@@ -282,8 +282,8 @@ def test_of_an_applied_contribution_only_what_came_after_is_kept(ledger: Ledger)
     send(ledger)
     ledger.step(20)
     ledger.step(20)
-    ledger.outcome(verdict(0, 100))
-    assert ledger.applied(0) == 100
+    ledger.record_outcome(verdict(0, 100))
+    assert ledger.merged_tokens(0) == 100
     ledger.adopt(0, 1, keep=True)
     assert figures(ledger) == (140, 0, 40)
     assert (ledger.snapshot(0).tokens, ledger.snapshot(0).steps) == (40, 2)
@@ -294,7 +294,7 @@ def test_of_two_contributions_on_a_base_the_applied_one_counts(ledger: Ledger) -
     send(ledger)
     ledger.step(20)
     send(ledger)
-    ledger.outcome(verdict(0, 100))
+    ledger.record_outcome(verdict(0, 100))
     ledger.adopt(0, 1, keep=True)
     assert (ledger.snapshot(0).tokens, ledger.snapshot(0).steps) == (20, 1)
 
@@ -304,9 +304,9 @@ def test_a_contribution_that_comes_too_late_is_not_counted_twice(ledger: Ledger)
     send(ledger)
     ledger.adopt(0, 1, keep=True)
     assert figures(ledger) == (100, 0, 100)
-    assert ledger.waiting(0) == [0]
-    ledger.outcome(verdict(0, 0, applied=False))
-    assert ledger.waiting(0) == []
+    assert ledger.unsettled_bases(0) == [0]
+    ledger.record_outcome(verdict(0, 0, applied=False))
+    assert ledger.unsettled_bases(0) == []
     assert figures(ledger) == (100, 0, 100)
 
 
@@ -330,7 +330,7 @@ def test_a_position_is_settled_when_its_tokens_are_no_longer_pending(ledger: Led
     send(ledger)
     ledger.deliver(1, 6)
     ledger.step(50)
-    ledger.outcome(verdict(0, 100))
+    ledger.record_outcome(verdict(0, 100))
     assert held(ledger) == [RangeProgress(number=1, delivered=6, settled=4)]
 
 
@@ -342,7 +342,7 @@ def test_the_slowest_fragment_decides() -> None:
     ledger.deliver(1, 4)
     ledger.step(100)
     send(ledger, 0)
-    ledger.outcome(verdict(0, 100))
+    ledger.record_outcome(verdict(0, 100))
     assert held(ledger) == [RangeProgress(number=1, delivered=4, settled=0)]
     ledger.adopt(1, 1)
     assert held(ledger) == [RangeProgress(number=1, delivered=4, settled=4)], "discarded is an outcome, too"
@@ -357,7 +357,7 @@ def test_what_is_in_flight_is_pending_after_an_adoption(ledger: Ledger) -> None:
     ledger.deliver(1, 6)
     ledger.step(50)
     assert held(ledger) == [RangeProgress(number=1, delivered=6, settled=0)]
-    ledger.outcome(verdict(0, 100, applied=False))
+    ledger.record_outcome(verdict(0, 100, applied=False))
     assert held(ledger) == [RangeProgress(number=1, delivered=6, settled=4)]
 
 
@@ -377,7 +377,7 @@ def test_a_batch_that_was_delivered_but_not_stepped_on_is_not_settled(ledger: Le
     ledger.lease(lease())
     ledger.deliver(1, 4)
     assert held(ledger) == [RangeProgress(number=1, delivered=4, settled=0)]
-    assert ledger.parting() == [RangeProgress(number=1, delivered=4, settled=0)]
+    assert ledger.final_range_progress() == [RangeProgress(number=1, delivered=4, settled=0)]
 
 
 def test_a_settled_range_is_no_longer_listed_but_counts_as_taken(ledger: Ledger) -> None:
@@ -385,7 +385,7 @@ def test_a_settled_range_is_no_longer_listed_but_counts_as_taken(ledger: Ledger)
     ledger.deliver(7, 10)
     ledger.step(100)
     send(ledger)
-    ledger.outcome(verdict(0, 100))
+    ledger.record_outcome(verdict(0, 100))
     assert held(ledger) == []
     assert ledger.leased == 7
     assert not ledger.lease(lease(7)), "the run has not read that yet and names it again"
@@ -434,15 +434,15 @@ class KeepingMachine(RuleBasedStateMachine):
         elif self.sent:
             tokens = data.draw(st.sampled_from(self.sent)).tokens if fate != "unmerged" else 0
             self.booked += tokens
-            self.ledger.outcome(verdict(self.version, tokens, applied=fate == "applied"))
+            self.ledger.record_outcome(verdict(self.version, tokens, applied=fate == "applied"))
         self.version += 1
-        self.discarded += self.ledger.adopt(0, self.version, keep=not self.ledger.refused(0))
+        self.discarded += self.ledger.adopt(0, self.version, keep=not self.ledger.was_refused(0))
         self.sent.clear()
 
     @rule()
     def late_verdicts(self) -> None:
         for base in self.late:
-            self.ledger.outcome(verdict(base, 0, applied=False))
+            self.ledger.record_outcome(verdict(base, 0, applied=False))
         self.late.clear()
 
     @invariant()
@@ -450,7 +450,7 @@ class KeepingMachine(RuleBasedStateMachine):
         report = self.ledger.report()
         assert report["discarded"] == [self.discarded]
         assert report["pending"][0] == self.processed - self.booked - self.discarded
-        assert self.ledger.waiting(0).count(self.version) == bool(self.sent)
+        assert self.ledger.unsettled_bases(0).count(self.version) == bool(self.sent)
         [item] = report["leases"]
         assert item.settled >= self.settled
         assert (item.settled == self.steps) == (self.processed == self.booked + self.discarded)
@@ -464,12 +464,12 @@ TestKeepingMachine.settings = settings(max_examples=60, stateful_step_count=40, 
 def test_only_what_was_applied_counts_as_merged(ledger: Ledger) -> None:
     ledger.step(10)
     assert ledger.send(0, ledger.snapshot(0))
-    ledger.outcome(Verdict(incarnation=1, fragment=0, base=0, applied=False, tokens=10))
+    ledger.record_outcome(Verdict(incarnation=1, fragment=0, base=0, applied=False, tokens=10))
     assert ledger.merged == [0]
     ledger.adopt(0, 1)
     ledger.step(4)
     assert ledger.send(0, ledger.snapshot(0))
-    ledger.outcome(Verdict(incarnation=1, fragment=0, base=1, applied=True, tokens=4))
+    ledger.record_outcome(Verdict(incarnation=1, fragment=0, base=1, applied=True, tokens=4))
     assert ledger.merged == [4]
 
 
@@ -482,14 +482,14 @@ def test_the_last_outcomes_are_kept_as_they_were_told(ledger):
         if late:
             ledger.adopt(0, base + 1)
         for _ in range(2):
-            ledger.outcome(verdict(base, 10 + base, applied=late))
+            ledger.record_outcome(verdict(base, 10 + base, applied=late))
         if not late:
             ledger.adopt(0, base + 1)
     assert ledger.known_outcomes(0) == [(base, base % 2 == 0, 10 + base) for base in range(2, 10)]
     ledger.step(5)
     parcel = ledger.take_push(0).push
     for _ in range(2):
-        ledger.outcome(Verdict(incarnation=1, fragment=0, base=10, applied=True, tokens=5, parcel=parcel))
+        ledger.record_outcome(Verdict(incarnation=1, fragment=0, base=10, applied=True, tokens=5, parcel=parcel))
     assert ledger.known_outcomes(0, pushed=True) == [(parcel, True, 5)]
     assert len(ledger.known_outcomes(0)) == 8
 
@@ -513,8 +513,10 @@ def test_data_of_a_parcel_is_settled_with_its_outcome(ledger: Ledger) -> None:
         assert held(ledger) == [RangeProgress(number=1, delivered=6, settled=0)]
         ledger.adopt(0, version, keep=True)
     assert (ledger.snapshot(0).tokens, ledger.snapshot(0).steps) == (50, 1), "the rest is on its way"
-    assert ledger.parting() == [RangeProgress(number=1, delivered=6, settled=6)], "once everything has its outcome"
-    ledger.outcome(Verdict(incarnation=1, fragment=0, base=0, applied=True, tokens=100, parcel=work.push))
+    assert ledger.final_range_progress() == [RangeProgress(number=1, delivered=6, settled=6)], (
+        "once everything has its outcome"
+    )
+    ledger.record_outcome(Verdict(incarnation=1, fragment=0, base=0, applied=True, tokens=100, parcel=work.push))
     assert held(ledger) == [RangeProgress(number=1, delivered=6, settled=4)]
 
 
@@ -525,4 +527,4 @@ def test_who_withdraws_a_contribution_waits_no_more_for_it(ledger: Ledger) -> No
     for base in (0, 0, 7):
         ledger.withdraw(0, base)
         assert figures(ledger) == (10, 10, 0)
-        assert ledger.waiting(0) == []
+        assert ledger.unsettled_bases(0) == []

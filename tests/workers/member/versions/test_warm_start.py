@@ -21,7 +21,7 @@ from anabranch.queue.payloads.blobs import RedisBlobs, make_claim
 from anabranch.queue.protocol import messages
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.versions import warm_start
-from anabranch.workers.member.versions.warm_start import PART, PARTS, TRIES, StateFragment, WarmStart
+from anabranch.workers.member.versions.warm_start import PART_CODEC, PART_LIST_CODEC, TRIES, StateFragment, WarmStart
 from anabranch.workers.muon import Muon
 from anabranch.workers.session.local_model import LocalModel
 from tests.support.harness import bench
@@ -136,8 +136,10 @@ class Blobs(RedisBlobs):
 
     async def state(self, owner: str, *parts: bytes) -> messages.Claim:
         """An optimizer's state in these parts."""
-        claims = [await self.put(owner, memoryview(part), PART, 60.0) for part in parts]
-        return await self.put(owner, memoryview(messages.pack([claim.model_dump() for claim in claims])), PARTS, 60.0)
+        claims = [await self.put(owner, memoryview(part), PART_CODEC, 60.0) for part in parts]
+        return await self.put(
+            owner, memoryview(messages.pack([claim.model_dump() for claim in claims])), PART_LIST_CODEC, 60.0
+        )
 
 
 class Desk:
@@ -224,7 +226,7 @@ async def test_a_state_that_nobody_was_asked_for_is_not_taken() -> None:
 async def test_what_could_not_be_fetched_or_used_is_asked_of_another() -> None:
     desk = Desk()
     seeking = desk.seek()
-    gone = make_claim("peer", memoryview(b"gone"), PARTS)
+    gone = make_claim("peer", memoryview(b"gone"), PART_LIST_CODEC)
     useless = await desk.blobs.state("other", b"useless")
     for number, (giver, claim) in enumerate([(PEER, gone), (OTHER, useless)], start=1):
         await desk.asked(number)
@@ -241,9 +243,9 @@ async def test_what_could_not_be_fetched_or_used_is_asked_of_another() -> None:
     ("owners", "codec", "why"),
     [
         (["peer"], "optimizer", "of another release"),
-        ([], PARTS, "has 0 parts"),
-        (["peer"] * 3, PARTS, "has 3 parts"),
-        (["peer", "evil"], PARTS, "all owned by the peer"),
+        ([], PART_LIST_CODEC, "has 0 parts"),
+        (["peer"] * 3, PART_LIST_CODEC, "has 3 parts"),
+        (["peer", "evil"], PART_LIST_CODEC, "all owned by the peer"),
     ],
 )
 async def test_a_list_of_odd_parts_is_not_fetched(
@@ -252,7 +254,7 @@ async def test_a_list_of_odd_parts_is_not_fetched(
     desk = Desk()
     seeking = desk.seek()
     await desk.asked()
-    claims = [await desk.blobs.put(owner, memoryview(b"part"), PART, 60.0) for owner in owners]
+    claims = [await desk.blobs.put(owner, memoryview(b"part"), PART_CODEC, 60.0) for owner in owners]
     listed = memoryview(messages.pack([claim.model_dump() for claim in claims]))
     desk.receive(messages.SendState(incarnation=PEER, to=OURS))
     claim = await desk.blobs.put("peer", listed, codec, 60.0)
