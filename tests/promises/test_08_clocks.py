@@ -52,7 +52,7 @@ REMARKS = {
     ("serving/observer.py", "read"),  # whether a file was written again; compared with itself only
     ("workers/data/tokens.py", "_key"),  # whether a file is still the one that was tokenized, on this machine
     ("workers/data/chat_tokens.py", "_key"),  # the same, for conversations
-    ("frontends/huggingface/checkpoints.py", "_complete"),  # whether a checkpoint was written again
+    ("frontends/huggingface/checkpoints.py", "_complete_checkpoints"),  # whether one was written again
     ("frontends/huggingface/checkpoints.py", "_lock_of"),  # the age of a file that stands in for a lock
     ("identity/names.py", "is_clock_reading"),  # whether a variable of the script holds this machine's time
     ("identity/trials/snapshot.py", "_read_clocks"),  # the same
