@@ -273,7 +273,7 @@ async def test_a_damaged_definition_ends_nobody_that_joins_again(run_url: str, r
         await run.redis.set(run.keys.spec, b"\xc1 nothing")
 
         async def end() -> None:
-            raise IncarnationEnded("its machine slept", unknown=True)
+            raise IncarnationEnded("its machine slept", must_tell_run=True)
 
         first._tasks.create_task(end())
         await wait_until(

@@ -80,7 +80,7 @@ async def test_who_skips_every_step_adopts_what_others_merge(run_url: str, run_n
             return min(skips.versions()) >= 2
 
         await wait_until(there, "it adopts them")
-        assert skips._incarnation().ledger.steps == 0
+        assert skips._membership.incarnation().ledger.steps == 0
 
 
 @pytest.mark.parametrize("policy", ["overwrite", "rebase"])
