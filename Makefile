@@ -107,7 +107,7 @@ lint: $(STAMP)  ## ruff and strict type checking
 bench: $(STAMP)  ## speed benchmarks; writes benchmarks/speed/README.md
 	$(BIN)/python -m benchmarks
 
-bench-steps: $(STAMP)  ## the time and the waits that `launch` adds to a step (7 minutes); writes docs/gpu/README.md
+bench-steps: $(STAMP)  ## the time and the waits that `launch` adds to a step (7 minutes); writes benchmarks/speed/README.md
 	$(BIN)/python -m tests.support.training.standin $(BIN)/python -m benchmarks.speed.step_cost
 
 bench-clock: $(STAMP)  ## whole jobs compared with one machine and DDP on slow links (DATA=folder; two hours, as root); writes docs/speed.md

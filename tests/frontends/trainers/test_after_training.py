@@ -151,8 +151,8 @@ def progress_in(checkpoint):
 def best_is_marked(monkeypatch):
     """The run's best weights are all 7."""
 
-    def load_best(worker):
-        for weight in worker.script.holds["the module"].parameters():
+    def load_best(result):
+        for weight in result._model.parameters():
             torch.nn.init.constant_(weight, 7)
         return ""
 
