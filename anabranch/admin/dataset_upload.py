@@ -21,7 +21,7 @@ from anabranch.queue.protocol.shared_data import (
     CHUNK_BYTES,
     DATA_OPTIONS,
     MANIFEST,
-    MOST_BYTES,
+    MAX_BYTES,
     SharedArchive,
     digest_of,
 )
@@ -115,9 +115,9 @@ def _select(task: TaskSpec, key: str, place: Path) -> list[Path]:
         else:
             files = text_files(place, str(options.get("column") or ""))
     size = sum(file.stat().st_size for file in files)
-    if size > MOST_BYTES:
+    if size > MAX_BYTES:
         raise UsageError(
-            f"{what} has {size_text(size)}, and at most {size_text(MOST_BYTES)} can be shared; {_BY_HAND}"
+            f"{what} has {size_text(size)}, and at most {size_text(MAX_BYTES)} can be shared; {_BY_HAND}"
         )
     return files
 

@@ -117,9 +117,9 @@ def invitations(url: Url = "", as_json: AsJson = False) -> None:
     if as_json:
         typer.echo(json.dumps(found))
         return
-    width = max((len(one["name"]) for one in found), default=0)
-    for one in found:
-        typer.echo(f"{one['name']:<{width}}  {one['ends']}")
+    width = max((len(invitation["name"]) for invitation in found), default=0)
+    for invitation in found:
+        typer.echo(f"{invitation['name']:<{width}}  {invitation['ends']}")
     if not found:
         typer.echo("no invitations; create one with: anabranch invite --name NAME")
 

@@ -40,8 +40,9 @@ def begin(form: Format, *, debug: bool) -> None:
     handler.setFormatter(_JsonLines() if form == "json" else logging.Formatter(text, _TIME))
     handler.name = "text" if form == "text" and not debug else None
     logging.basicConfig(level=logging.DEBUG if debug else logging.INFO, handlers=[handler])
-    for library in () if debug else TALKATIVE:
-        logging.getLogger(library).setLevel(logging.WARNING)
+    if not debug:
+        for library in TALKATIVE:
+            logging.getLogger(library).setLevel(logging.WARNING)
     if form == "json":
         sys.excepthook = lambda kind, error, trace: log.critical("%s", error, exc_info=(kind, error, trace))
 

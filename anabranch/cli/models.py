@@ -15,6 +15,7 @@ import typer
 
 from anabranch._util import values
 from anabranch._util.loops import run_async
+from anabranch._util.values import count_text
 from anabranch.cli.common import (
     DEFAULT_RUN,
     RUN_DIR,
@@ -65,13 +66,26 @@ def checkpoints(
     else:
         found = list_checkpoints(where)
     if as_json:
-        typer.echo(json.dumps([one._asdict() for one in found]))
+        typer.echo(json.dumps([checkpoint._asdict() for checkpoint in found]))
         return
-    scored = any(one.score is not None for one in found)
-    typer.echo(f"{'checkpoint':<22}{'tokens':>18}{'held-out loss':>16}" + f"{'score (lower is better)':>26}" * scored)
-    for one in found:
-        loss, score = ("-" if value is None else f"{value:.4f}" for value in (one.loss, one.score))
-        typer.echo(f"{one.name:<22}{one.tokens:>18,}{loss:>16}{f'{score:>26}' * scored}{'  best' * one.best}")
+    has_scores = any(checkpoint.score is not None for checkpoint in found)
+    header = f"{'checkpoint':<22}{'tokens':>18}{'held-out loss':>16}"
+    if has_scores:
+        header += f"{'score (lower is better)':>26}"
+    typer.echo(header)
+    for checkpoint in found:
+        line = f"{checkpoint.name:<22}{checkpoint.tokens:>18,}{_number_text(checkpoint.loss):>16}"
+        if has_scores:
+            line += f"{_number_text(checkpoint.score):>26}"
+        if checkpoint.best:
+            line += "  best"
+        typer.echo(line)
+
+
+def _number_text(value: float | None) -> str:
+    if value is None:
+        return "-"
+    return f"{value:.4f}"
 
 
 @app.command()
@@ -114,7 +128,7 @@ def scrub(directory: Annotated[Path, typer.Argument(help="Run directory.", metav
         )
     count = run_async(remove(found, run))
     typer.echo(
-        f"scrubbed {found}, with {count} checkpoint{'s' * (count != 1)}. Copies and saved logs are unchanged, and "
+        f"scrubbed {found}, with {count_text(count, 'checkpoint')}. Copies and saved logs are unchanged, and "
         "a token that was in them must be replaced"
     )
 

@@ -131,8 +131,9 @@ def workers(url: UrlOrLaunch = "", as_json: AsJson = False) -> None:
     for member in members:
         if member["complaint"]:
             print_line(console, f"! {member['complaint']}")
-    for line in gone_lines(shown, most=len(members) + len(shown["departed"])) if "members" in shown else []:
-        print_line(console, line)
+    if "members" in shown:
+        for line in gone_lines(shown, most=len(members) + len(shown["departed"])):
+            print_line(console, line)
 
 
 @app.command()

@@ -85,7 +85,8 @@ def _with_unit(name: str, annotation: Any) -> Any:
     if get_origin(annotation) is Annotated:
         kind, *infos = get_args(annotation)
     else:
-        kind, *infos = (annotation,)
+        kind = annotation
+        infos = []
     number = next((of for of in (int, float) if of in (kind, *get_args(kind))), None)
     if number is None or not _has_unit(name) or not infos or not isinstance(infos[0], ParameterInfo):
         return annotation

@@ -73,7 +73,7 @@ def _read(path: Path) -> TomlFile:
 def _name(file: TomlFile, prefix: tuple[str, ...], key: str) -> str:
     name = key.replace("-", "_")
     if name not in vars(MachineOptions()):
-        known = [one.replace("_", "-") for one in vars(MachineOptions())]
+        known = [item.replace("_", "-") for item in vars(MachineOptions())]
         close = difflib.get_close_matches(key, known, 1)
         if close:
             remedy = f"did you mean {close[0]}?"
@@ -87,7 +87,7 @@ def _value(file: TomlFile, prefix: tuple[str, ...], key: str, value: object) -> 
     kind = type(getattr(MachineOptions(), key.replace("-", "_")))
     if kind is list and isinstance(value, str):
         value = [value]
-    if type(value) is not kind or (isinstance(value, list) and not all(isinstance(one, str) for one in value)):
+    if type(value) is not kind or (isinstance(value, list) and not all(isinstance(item, str) for item in value)):
         raise UsageError(
             f"{file.place([*prefix, key])}: {key} is a {type(value).__name__}; expected {_EXPECTED[kind]}"
         )

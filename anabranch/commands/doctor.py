@@ -50,7 +50,7 @@ PROBE_TTL_S = 60
 NODE_S = 3.0  # a node of a cluster that has not answered by then is left out
 MERGERS = 4  # number of mergers in the suggested alternative
 HEADROOM = 0.8  # fraction of maxmemory above which no round opens
-LEAST_BEHIND = 256 * 2**20  # the servers' default replica output buffer, in bytes
+MIN_BEHIND = 256 * 2**20  # the servers' default replica output buffer, in bytes
 
 
 class Check(NamedTuple):
@@ -368,7 +368,7 @@ async def _may_be_behind(redis: Redis) -> int | None:
 def _replica(info: dict[str, Any], allowed: int | None, needed: int) -> Check:
     """Check the replica buffer. It must hold the writes made during a full resync, or the resync restarts forever. On
     a link twice as fast as the run writes, that is about half the data size."""
-    behind = max(needed // 2, LEAST_BEHIND)
+    behind = max(needed // 2, MIN_BEHIND)
     attached = int(info.get("connected_slaves", 0))
     if attached:
         has = f"{attached} attached"

@@ -68,10 +68,10 @@ def _callback_in(owner: Any, integration: str) -> Iterator[Any]:
 
     One that the script has already keeps its arguments, so that the worker joins once.
     """
-    from anabranch.frontends.trainers.membership import Membership
+    from anabranch.frontends.trainers.callback_base import CallbackBase
 
     note_start()
-    callback = next((callback for callback in owner.callbacks if isinstance(callback, Membership)), None)
+    callback = next((callback for callback in owner.callbacks if isinstance(callback, CallbackBase)), None)
     with ExitStack() as stack:
         if callback is None:
             callback = import_module(f"anabranch.frontends.{integration}.callback").AnabranchCallback(None)

@@ -36,9 +36,9 @@ from anabranch.workers.model.fingerprint import is_readable, sample
 
 log = logging.getLogger("anabranch.worker")
 
-MOST_OBJECTS = 400_000
-MOST_ENTRIES = 256  # of one container, evenly spread
-MOST_TENSORS = 256  # that are read under one name, since each read waits for the device
+MAX_OBJECTS = 400_000
+MAX_ENTRIES = 256  # of one container, evenly spread
+MAX_TENSORS = 256  # that are read under one name, since each read waits for the device
 SMALL_TENSOR = 4096  # elements, up to which a tensor is read whole
 
 GENERATORS = (random.Random, np.random.RandomState, np.random.Generator, torch.Generator)
@@ -122,7 +122,7 @@ class CapturedValues:
         self._skipped = (*_PLUMBING, *library_types(*_DESCRIBED_ELSEWHERE))
         self._tables = library_types("datasets.arrow_dataset.Dataset")
         self._waiting = deque((ValueLocation(key, depth=-1), value) for key, value in roots.items())
-        for _ in range(MOST_OBJECTS):
+        for _ in range(MAX_OBJECTS):
             if not self._waiting and not self._take_named():
                 break
             location, value = self._waiting.popleft()
@@ -226,7 +226,7 @@ class CapturedValues:
 
     def _visit_tensor(self, location: ValueLocation, value: Any) -> None:
         self.mutable.append(value)
-        if id(value) not in self._without and len(self._tensors[location]) < MOST_TENSORS:
+        if id(value) not in self._without and len(self._tensors[location]) < MAX_TENSORS:
             self._tensors[location].append(_checksum(value))
         if location.name and value.ndim and id(value) not in self._without:
             self.arrays.setdefault(location.key, value)
@@ -237,7 +237,7 @@ class CapturedValues:
     def _visit_container(self, location: ValueLocation, value: Any) -> None:
         if location.depth <= 0:
             self.mutable.append(value)
-        stride = max(1, math.ceil(len(value) / MOST_ENTRIES))
+        stride = max(1, math.ceil(len(value) / MAX_ENTRIES))
         if stride > 1:
             location = location._replace(name="")
         if stride > 1 or not isinstance(value, dict):

@@ -35,8 +35,8 @@ log = logging.getLogger("anabranch.worker")
 READ_BUDGET_S = 3.0
 MIN_EXAMPLES = 8  # examples, which are read however long they take
 SAMPLED_EXAMPLES = 512  # examples that pass through a table's transform, once the whole table has been read
-MOST_FIELDS = 8  # of floats that are kept apart, so that large inputs do not hide a changed label
-MOST_INDEXED = 1 << 23  # elements of a tensor that the loop indexes
+MAX_FIELDS = 8  # of floats that are kept apart, so that large inputs do not hide a changed label
+MAX_INDEXED = 1 << 23  # elements of a tensor that the loop indexes
 TABLE_ROWS = 8192  # that are read at a time
 TABLE_ELEMENTS = 2**22  # of one tensor that are read at a time
 MAX_SORTED_EXAMPLES = 4096  # examples up to which a message can say that only their order differs
@@ -132,7 +132,7 @@ class Content:
         elif isinstance(value, os.PathLike):
             self.add(os.path.basename(value))
         elif depth and isinstance(value, list | tuple):
-            if len(value) > MOST_FIELDS and set(map(type, value)) in ({int}, {float}):
+            if len(value) > MAX_FIELDS and set(map(type, value)) in ({int}, {float}):
                 return self._add_array(np.asarray(value), name)
             for index, part in enumerate(value):
                 self.add(part, f"{name}.{min(index, 2)}", depth - 1)
@@ -147,7 +147,7 @@ class Content:
         self._hash.update(str(values.shape).encode())
         is_image = values.dtype == np.uint8 and values.ndim > 2  # Decoders round differently.
         if values.dtype.kind == "f" or is_image:
-            if name not in self._floats and len(self._floats) >= MOST_FIELDS:
+            if name not in self._floats and len(self._floats) >= MAX_FIELDS:
                 name = ""  # The remaining fields share one sketch.
             self._floats[name].add(values)
         elif values.dtype.kind in "OU":
@@ -206,8 +206,8 @@ def summary_of(
 
 def _add_indexed(arrays: Mapping[str, Any], rows: int, summary: DatasetSummary) -> None:
     """A loader may yield only row numbers, with which the loop indexes its own tensors."""
-    for name, array in [(name, array) for name, array in arrays.items() if len(array) >= rows][:MOST_FIELDS]:
-        every = 1 + math.prod(array.shape) // MOST_INDEXED
+    for name, array in [(name, array) for name, array in arrays.items() if len(array) >= rows][:MAX_FIELDS]:
+        every = 1 + math.prod(array.shape) // MAX_INDEXED
         summary.add(f"the rows of {short_digest(name)}", Content([array[::every]]))
         summary.is_complete &= every == 1
 

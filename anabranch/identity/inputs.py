@@ -19,10 +19,10 @@ from anabranch.launch.hook.options import files_seen, launched
 from anabranch.launch.hook.startup.sitecustomize import SETTINGS
 from anabranch.queue.protocol.host import Input, Role
 
-MOST_FILES = 32
+MAX_FILES = 32
 SAMPLED_PARTS = 16
 PART_BYTES = 4096
-MOST_KEYS = 200  # A file with more holds data, and is compared as a whole.
+MAX_KEYS = 200  # A file with more holds data, and is compared as a whole.
 
 _NUMBER = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)(e[-+]?\d+)?", re.IGNORECASE)
 _SHOWN = re.compile(r"-?\d{1,3}(\.\d+)?(e[-+]\d+)?|True|False")
@@ -108,7 +108,7 @@ def _settings_files() -> Iterator[tuple[str, dict[str, str]]]:
     by_argument = {os.path.abspath(value): name for name, value in arguments(sys.argv[1:]).items()}
     read = [(path, content) for path, content in list(files_seen().read.items()) if is_project(path)]
     names: list[str] = []
-    for path, content in read[:MOST_FILES]:
+    for path, content in read[:MAX_FILES]:
         if path in by_argument:
             name = f"the file of argument {by_argument[path]}"
         else:
@@ -122,18 +122,18 @@ def _settings_files() -> Iterator[tuple[str, dict[str, str]]]:
 def _settings(suffix: str, content: bytes) -> dict[str, str]:
     yaml = getattr(sys.modules.get("yaml"), "safe_load", None)  # A script that reads YAML has imported it.
     parse: Any = {".json": json.loads, ".toml": tomllib.loads, ".yaml": yaml, ".yml": yaml}.get(suffix.lower())
-    if parse is not None and content.count(b"\n") <= 10 * MOST_KEYS:
+    if parse is not None and content.count(b"\n") <= 10 * MAX_KEYS:
         with suppress(Exception):  # The script has its own parser, which may accept more.
             parsed = parse(content.decode(json.detect_encoding(content)))
             flat = dict(_flattened(parsed)) if isinstance(parsed, dict) else {}
-            if 0 < len(flat) <= MOST_KEYS:
+            if 0 < len(flat) <= MAX_KEYS:
                 return flat
     return {"the content": f"#{short_digest(b' '.join(content.splitlines()))}"}
 
 
 def _flattened(table: Mapping[Any, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
     for key, value in table.items():
-        if isinstance(value, Mapping) and 0 < len(value) <= MOST_KEYS:
+        if isinstance(value, Mapping) and 0 < len(value) <= MAX_KEYS:
             yield from _flattened(value, f"{prefix}{key}.")
         else:
             yield f"{prefix}{key}", str(value)

@@ -42,7 +42,7 @@ log = logging.getLogger("anabranch.worker")
 
 SAMPLED_TENSORS = 32  # that are sampled among the trained ones, and again among the frozen ones
 PROBED_EXAMPLES = 2  # examples, which fit wherever a micro-batch does
-MOST_ENTRIES = 400  # of one table, so that the outline fits into a visit
+MAX_ENTRIES = 400  # of one table, so that the outline fits into a visit
 _MAX_TEXT = 100
 
 
@@ -205,18 +205,18 @@ def _samples(tensors: Mapping[str, torch.Tensor]) -> dict[str, Any]:
 def _bounded(texts: Mapping[str, str]) -> dict[str, str]:
     """Shorten a table. Whatever does not fit still counts, through a digest."""
     entries = [(_text(name), _text(value)) for name, value in texts.items()]
-    if len(entries) > MOST_ENTRIES:
+    if len(entries) > MAX_ENTRIES:
         entries.sort(key=lambda entry: (entry[1].startswith("?"), entry[0]))
-        entries[MOST_ENTRIES:] = [(f"one of {len(entries)} entries", f"?{short_digest(str(entries[MOST_ENTRIES:]))}")]
+        entries[MAX_ENTRIES:] = [(f"one of {len(entries)} entries", f"?{short_digest(str(entries[MAX_ENTRIES:]))}")]
     return dict(entries)
 
 
 def _bounded_inputs(inputs: Mapping[str, Input]) -> dict[str, Input]:
     entries = [(_text(name), entry) for name, entry in inputs.items()]
-    rest = [(name, entry.digest) for name, entry in entries[MOST_ENTRIES:] if entry.role == "value"]
+    rest = [(name, entry.digest) for name, entry in entries[MAX_ENTRIES:] if entry.role == "value"]
     if rest:
-        entries.insert(MOST_ENTRIES, ("a further setting", Input(name="further", digest=short_digest(str(rest)))))
-    return dict(entries[: MOST_ENTRIES + 1])
+        entries.insert(MAX_ENTRIES, ("a further setting", Input(name="further", digest=short_digest(str(rest)))))
+    return dict(entries[: MAX_ENTRIES + 1])
 
 
 def _text(value: str) -> str:

@@ -17,9 +17,9 @@ from anabranch.merge.fragments import Fragment
 from anabranch.merge.packed import PackedUpdate, Update
 
 # These limit one fragment's history.
-_MOST_BYTES = 16 << 20
-_MOST_VERSIONS = 1024
-_FEWEST_VERSIONS = 8
+_MAX_BYTES = 16 << 20
+_MAX_VERSIONS = 1024
+_MIN_VERSIONS = 8
 
 
 class BufferHistory:
@@ -42,7 +42,7 @@ class BufferHistory:
             return {}
         tail = slice(fragment.weights, fragment.size)
         now = theta[tail].copy()
-        kept = min(_MOST_VERSIONS, max(_FEWEST_VERSIONS, _MOST_BYTES // now.nbytes))
+        kept = min(_MAX_VERSIONS, max(_MIN_VERSIONS, _MAX_BYTES // now.nbytes))
         self._values = {n: old for n, old in self._values.items() if version - kept < n < version} | {version: now}
         answers = [at for at, base in enumerate(pushed_on) if base is None and weights[at] > 0]
 

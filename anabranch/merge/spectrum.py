@@ -24,7 +24,7 @@ ITERATIONS = 4
 """Iterations of `flatten`. Measured on up to 768 rows: a hundredth of the largest singular value ends at three
 quarters of their root mean square or more. Muon's begin further away, from the Frobenius norm, and take five."""
 
-MOST_GAIN = 30.0
+MAX_GAIN = 30.0
 """The largest factor by which `lift` raises a singular value."""
 
 CHECKED = 4  # strongest directions in which `lift` looks for conflicts between workers
@@ -36,8 +36,8 @@ Terms = Iterable[tuple[float, Float32]]
 Spectral = Callable[[Float32, Terms], None]
 
 # Float32 can hold the squares of the norms between these.
-LEAST_NORM = 2.0**-60
-MOST_NORM = 2.0**60
+MIN_NORM = 2.0**-60
+MAX_NORM = 2.0**60
 
 
 def flatten(matrix: Float32) -> None:
@@ -72,7 +72,7 @@ def lift(matrix: Float32, terms: Terms = ()) -> None:
         return
     near_one = scaled[0]
     squares, vectors = np.linalg.eigh(near_one @ near_one.T)  # in ascending order
-    to_rms = np.maximum(squares / squares.mean(), MOST_GAIN**-2) ** -0.5
+    to_rms = np.maximum(squares / squares.mean(), MAX_GAIN**-2) ** -0.5
     gains = np.maximum(to_rms, 1)
     left = vectors[:, -CHECKED:].T.copy()
     damp(gains, to_rms, left, left @ near_one, terms)
@@ -105,7 +105,7 @@ def _near_one(matrix: Float32) -> tuple[Float32, np.float32] | None:
     one_thread()
     with np.errstate(over="ignore", under="ignore"):
         norm = np.float32(np.linalg.norm(matrix))
-    if LEAST_NORM < norm < MOST_NORM:
+    if MIN_NORM < norm < MAX_NORM:
         return (matrix * np.float32(2.0 ** -math.frexp(norm)[1]), norm)
     return None
 

@@ -17,13 +17,13 @@ from anabranch.merge._blocks import BLOCK, Float32, Float64
 from anabranch.merge.fragments import TensorSpec
 from anabranch.merge.matrices import DECAYED, QUIET
 from anabranch.merge.packed import Update, briefly
-from anabranch.merge.spectrum import CHECKED, CONTESTED, MOST_GAIN, one_thread
+from anabranch.merge.spectrum import CHECKED, CONTESTED, MAX_GAIN, one_thread
 
 THIN = 64  # the longest short side
 STACK = 4 * BLOCK  # elements that are handled together
 # Between these sums of squares, float32 needs no rescaling.
-_LEAST_SQUARES = 2.0**-60
-_MOST_SQUARES = 2.0**60
+_MIN_SQUARES = 2.0**-60
+_MAX_SQUARES = 2.0**60
 
 
 class Matrix(NamedTuple):
@@ -57,10 +57,10 @@ def lift_stack(
     gram = wide @ wide.mT
     total = np.trace(gram, axis1=1, axis2=2)
     needed_rows = min(shape) + 1 if is_tall else min(shape)
-    usable = (trained.sum(axis=1) >= needed_rows) & (total > _LEAST_SQUARES) & (total < _MOST_SQUARES)
+    usable = (trained.sum(axis=1) >= needed_rows) & (total > _MIN_SQUARES) & (total < _MAX_SQUARES)
     gram[~usable] = np.eye(min(shape))
     squares, vectors = np.linalg.eigh(gram)
-    to_rms = np.maximum(squares / squares.mean(axis=1, keepdims=True), MOST_GAIN**-2) ** -0.5
+    to_rms = np.maximum(squares / squares.mean(axis=1, keepdims=True), MAX_GAIN**-2) ** -0.5
     gains = np.maximum(to_rms, 1)
     if matrices[0].coefficients:
         kept = _consensus(stack, vectors[:, :, -CHECKED:], matrices, spans, deltas) ** 4

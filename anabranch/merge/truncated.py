@@ -16,9 +16,9 @@ import numpy as np
 from anabranch.merge._blocks import BLOCK, Float32
 from anabranch.merge.spectrum import (
     CHECKED,
-    LEAST_NORM,
-    MOST_GAIN,
-    MOST_NORM,
+    MAX_GAIN,
+    MAX_NORM,
+    MIN_NORM,
     SPECTRAL,
     Spectral,
     Terms,
@@ -45,9 +45,9 @@ _Gains = tuple[Float32, float]  # for each of the strongest directions, and for 
 def _lift(top: _Strongest, terms: Terms) -> _Gains:
     """Raise the weak directions to the root mean square on average, and a strong one only as far as keeps the
     spectrum in order. As in the exact rule, contested directions are damped and the norm grows by less than √2."""
-    common = float(max(1 - top.squares.sum() + RANK * top.squares[0], MOST_GAIN**-2) ** -0.5)
+    common = float(max(1 - top.squares.sum() + RANK * top.squares[0], MAX_GAIN**-2) ** -0.5)
     gains = np.maximum(common * np.sqrt(top.squares[0] / top.squares), 1)
-    to_rms = np.maximum(top.squares * top.side, MOST_GAIN**-2) ** np.float32(-0.5)
+    to_rms = np.maximum(top.squares * top.side, MAX_GAIN**-2) ** np.float32(-0.5)
     damp(gains, to_rms, top.left[-CHECKED:].copy(), top.right[-CHECKED:], terms)
     return gains, common
 
@@ -55,7 +55,7 @@ def _lift(top: _Strongest, terms: Terms) -> _Gains:
 def _flatten(top: _Strongest, terms: Terms) -> _Gains:
     """Lower the strongest directions to the root mean square of the others, and restore the norm."""
     rest = max(1 - float(top.squares.sum()), 0.0)
-    lowered = np.minimum(top.squares, max(rest / (top.side - RANK), MOST_GAIN**-2 / RANK))
+    lowered = np.minimum(top.squares, max(rest / (top.side - RANK), MAX_GAIN**-2 / RANK))
     common = (rest + float(lowered.sum())) ** -0.5
     return common * np.sqrt(lowered / top.squares), common
 
@@ -68,7 +68,7 @@ def _apply(exact: Spectral, rule: Callable[[_Strongest, Terms], _Gains], matrix:
     with np.errstate(over="ignore", under="ignore"):
         row_squares = np.einsum("ij,ij->i", matrix, matrix)
     norm = math.sqrt(row_squares.sum(dtype=np.float64))
-    if not LEAST_NORM < norm < MOST_NORM:
+    if not MIN_NORM < norm < MAX_NORM:
         return
     largest_rows = matrix[np.argsort(row_squares, kind="stable")[-RANK:]] / norm
     basis = np.linalg.qr(matrix @ largest_rows.T)[0]  # [rows, RANK]

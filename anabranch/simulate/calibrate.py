@@ -47,17 +47,17 @@ def best_times(
 PATIENCES = (0.5, 1.0, 1.5, 2.5, 4.0)
 SMOOTHINGS_S = (0.5, 1.0, 2.0, 5.0, 15.0)
 DRAWS = 16  # seeds for the random policy
-LEAST_S = 600.0  # minimum recording length
+MIN_S = 600.0  # minimum recording length
 Chosen = dict[str, Any]
 
 
 def calibrate(recordings: Sequence[Loads]) -> Chosen:
     """Each policy at the recorded budget: expected late requests because of synchronizing, in per cent of all."""
     histories = [loads.of(worker) for loads in recordings for worker in loads.workers]
-    histories = [history for history in histories if _seconds(history) >= LEAST_S]
+    histories = [history for history in histories if _seconds(history) >= MIN_S]
     if not histories:
         raise UsageError(
-            f"the recording is too short: {LEAST_S:.0f} s from a machine that also serves requests are needed"
+            f"the recording is too short: {MIN_S:.0f} s from a machine that also serves requests are needed"
         )
     first, second = ([_half(history, part) for history in histories] for part in (0, 1))
     shipped = recordings[-1].spec.serving

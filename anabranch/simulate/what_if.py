@@ -24,7 +24,7 @@ from anabranch.queue.protocol import messages
 from anabranch.simulate.fleet import SimulatedMachine, play
 from anabranch.spec import RunSpec
 
-LEAST_S = 5.0  # minimum useful recording
+MIN_S = 5.0  # minimum useful recording
 SPREAD = 0.05  # assumed step time variation; the journal has only averages
 
 
@@ -54,10 +54,10 @@ def read_recording(paths: Sequence[Path]) -> Recording:
     if again.difference is not None:
         raise UsageError(f"the journal does not replay under this release: {again.difference}")
     longest = max(terms, key=lambda term: term.seconds, default=None)
-    if longest is None or longest.seconds < LEAST_S or not longest.machines():
+    if longest is None or longest.seconds < MIN_S or not longest.machines():
         seconds = 0.0 if longest is None else longest.seconds
         raise UsageError(
-            f"the longest continuous recording has {seconds:.0f} s of training; at least {LEAST_S:.0f} s are needed"
+            f"the longest continuous recording has {seconds:.0f} s of training; at least {MIN_S:.0f} s are needed"
         )
     return longest
 

@@ -19,7 +19,7 @@ from anabranch.orchestrator.core.job import division, larger_parts
 from anabranch.orchestrator.core.job.equal_loss import speedup
 from anabranch.orchestrator.core.job.progress import RANGES
 from anabranch.orchestrator.core.rounds import short_interval
-from anabranch.orchestrator.core.rounds.eligibility import MOST_HELD
+from anabranch.orchestrator.core.rounds.eligibility import MAX_HELD
 from anabranch.simulate.merge_time import merge_seconds, typical_fragment
 from anabranch.spec import RoundsSpec
 from benchmarks.common.tables import markdown, rewrite
@@ -71,7 +71,7 @@ def estimate(job: Job, mbit: float, drift: float, workers: int = 4) -> tuple[int
     steps = _h(step_s, needed_s)
     # The first worker trains alone while it uploads the model, as far as the ranges reach that it may hold.
     alone_s, start_s = job.steps * job.step_s, job.weight_bytes * size / bytes_per_s
-    ahead_s = MOST_HELD * max(1, job.steps // RANGES) * job.step_s
+    ahead_s = MAX_HELD * max(1, job.steps // RANGES) * job.step_s
     if (rest_s := alone_s - min(start_s, ahead_s)) <= 0:
         return steps, alone_s / start_s
     together_s = rest_s / speedup(rest_s, speeds, steps * step_s, link_s, drift)

@@ -121,7 +121,7 @@ def test_an_archive_stays_inside_its_folder_and_size_limit(tmp_path, monkeypatch
         archive.writestr("../outside", "text")
     download._unpack(tmp_path / "zip", tmp_path / "data")
     assert contents(tmp_path).keys() == {"zip", "data/outside"}
-    monkeypatch.setattr(download, "MOST_BYTES", 3)
+    monkeypatch.setattr(download, "MAX_BYTES", 3)
     with pytest.raises(BlobCorrupt, match="larger than"):
         download._unpack(tmp_path / "zip", tmp_path / "other")
 
@@ -136,7 +136,7 @@ def test_an_archive_stays_inside_its_folder_and_size_limit(tmp_path, monkeypatch
     ],
 )
 def test_data_that_cannot_be_shared_is_refused(text, monkeypatch, task, name, words):
-    monkeypatch.setattr(dataset_upload, "MOST_BYTES", 1000)
+    monkeypatch.setattr(dataset_upload, "MAX_BYTES", 1000)
     with pytest.raises(UsageError, match=words):
         dataset_upload._select(task, "data", text / name)
 

@@ -417,7 +417,7 @@ async def test_the_servers_file_is_bounded_by_the_model(tmp_path: Path) -> None:
     name = "auto-aof-rewrite-min-size"
     async with bring_up(tmp_path, make_spec("run"), "run", LeadOptions(page=None)) as running:
         with redis.Redis.from_url(running.server.url) as server:
-            assert server.config_get(name) == {name: str(aof.MOST_BYTES)}
+            assert server.config_get(name) == {name: str(aof.MAX_BYTES)}
             async with at_work({"w": SyntheticWorker(running.url, "w", Pace(step_s=0.005))}):
                 await wait_until(
                     lambda: server.config_get(name) == {name: str(aof.rewritten_from(256))}, "it is told"

@@ -236,7 +236,7 @@ async def test_a_worker_whose_frozen_weights_differ_from_the_faster_upload_stops
     run_url, run_name, uploads, monkeypatch
 ):
     monkeypatch.setattr(core, "ASK_ANOTHER_S", 0.0)
-    monkeypatch.setattr("anabranch.workers.model.selection.MOST_SHARED", 0)
+    monkeypatch.setattr("anabranch.workers.model.selection.MAX_SHARED", 0)
     models = tiny(), tiny()
     for model in models:
         model[0].requires_grad_(False)

@@ -65,7 +65,7 @@ async def is_let_in(http: ClientSession, address: str) -> bool:
 
 
 async def test_who_never_reads_makes_room(run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(page, "MOST_STREAMS", 4)
+    monkeypatch.setattr(page, "MAX_STREAMS", 4)
     monkeypatch.setattr(page, "REFRESH_S", 0.002)
     monkeypatch.setattr(page, "WRITE_S", 0.2)
     async with (

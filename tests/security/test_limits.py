@@ -83,7 +83,7 @@ async def flood(redis, name, stop):
 
 @pytest.mark.processes
 async def test_who_fills_the_server_is_held_back_and_rounds_go_on(tmp_path, monkeypatch):
-    monkeypatch.setattr(payload_quotas, "LEAST_BYTES", 10 * 2**20)
+    monkeypatch.setattr(payload_quotas, "MIN_BYTES", 10 * 2**20)
     monkeypatch.setattr(payload_quotas, "LOOK_EVERY_S", 0.1)
     async with open_run(tmp_path / "run", payloads="") as running:
         guest, synchronizer, stop = await invited(running.url, "guest"), running.synchronizer, asyncio.Event()

@@ -120,7 +120,7 @@ async def test_a_request_cannot_choose_its_destination(gateway, server_factory):
 
 
 async def test_unauthenticated_connections_are_limited_and_do_not_displace_members(gateway, monkeypatch):
-    monkeypatch.setattr(pending, "MOST_PENDING", 2)
+    monkeypatch.setattr(pending, "MAX_PENDING", 2)
     monkeypatch.setattr(pending, "LOGIN_S", 1e6)
     async with connected(gateway.url) as member, connected(gateway.url) as newcomer:
         identity = await member.client_id()

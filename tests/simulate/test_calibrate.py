@@ -62,14 +62,14 @@ def test_settings_that_would_have_hurt_less_than_random_ones(recorded: Loads) ->
 
 @pytest.mark.slow
 def test_a_short_recording_says_nothing(recorded: Loads) -> None:
-    short = Loads(recorded.looks[: int(calibrating.LEAST_S / 2)], recorded.spec)
+    short = Loads(recorded.looks[: int(calibrating.MIN_S / 2)], recorded.spec)
     with pytest.raises(UsageError, match="too short: 600 s"):
         calibrate([short])
 
 
 def test_times_without_load_are_found_and_judged_by_the_other_half(monkeypatch: pytest.MonkeyPatch) -> None:
     """Half a minute of load in each minute, whose requests are late if the worker synchronizes then."""
-    monkeypatch.setattr(calibrating, "LEAST_S", 300.0)
+    monkeypatch.setattr(calibrating, "MIN_S", 300.0)
     monkeypatch.setattr(calibrating, "PATIENCES", (1.0, 3.0))
     monkeypatch.setattr(calibrating, "SMOOTHINGS_S", (1.0,))
     looks = [

@@ -38,7 +38,7 @@ async def leave(session, run, number=1):
 
 
 async def test_frozen_declared_and_outside_parameters_reach_the_next_worker(run_url, run_name, monkeypatch, caplog):
-    monkeypatch.setattr(selection, "MOST_SHARED", 8)
+    monkeypatch.setattr(selection, "MAX_SHARED", 8)
     parts = []
     async with bench(run_url, spec_of(run_name)) as run:
         for seed in (1, 2):
@@ -58,7 +58,7 @@ async def test_frozen_declared_and_outside_parameters_reach_the_next_worker(run_
 
 
 async def test_another_base_model_is_refused_unless_that_is_allowed(run_url, run_name, monkeypatch):
-    monkeypatch.setattr(selection, "MOST_SHARED", 0)
+    monkeypatch.setattr(selection, "MAX_SHARED", 0)
     async with bench(run_url, spec_of(run_name)) as run, joined(run, "first", partly_frozen(1)):
         with pytest.raises(LayoutMismatch, match=r"the frozen tensor '0\.weight' has other values"):
             await asyncio.to_thread(anabranch.join, run.url, partly_frozen(2))

@@ -19,7 +19,7 @@ from anabranch.commands.demo.adapter import question
 from anabranch.terminal.tables import ledger_table, members_table
 from anabranch.terminal.wording import loss_text, quantity
 
-_MOST_SHOWN = 200  # characters of an answer
+_MAX_SHOWN = 200  # characters of an answer
 LINE_EVERY_S = 10.0  # without a terminal: one line of progress
 
 
@@ -103,8 +103,8 @@ def print_summary(console: Console, summary: dict[str, Any], directory: str) -> 
     if answers:
         for title, words in (("asked", "question"), ("before", "before"), ("after", "after")):
             line = " ".join(answers[words].split())
-            if not (len(line) <= _MOST_SHOWN):
-                line = f"{line[:_MOST_SHOWN]} …"
+            if not (len(line) <= _MAX_SHOWN):
+                line = f"{line[:_MAX_SHOWN]} …"
             console.print(f"{title + ':':<8}{line}", highlight=False)
     console.print(ledger_table(summary["workers"], console.width))
     console.print(f"rounds: {how}")

@@ -16,8 +16,8 @@ from anabranch.workers.member.steps.shapes import MIN_SHAPES
 TITLES = {"trainer": "Trainer script", "share": "loop with anabranch.share"}
 # Each of the six runs trains for about this long, within these limits on its steps.
 TRAINING_S = 8.0
-FEWEST_STEPS = 100
-MOST_STEPS = 500
+MIN_STEPS = 100
+MAX_STEPS = 500
 TOLERANCE = 0.05  # by which a launched script's loss may exceed its loss alone
 
 
@@ -28,8 +28,8 @@ def size(quick: bool) -> str:
 def steps(bench: Bench) -> int:
     fitting = int(TRAINING_S / bench.probe["step_s"])
     if bench.quick:
-        return FEWEST_STEPS
-    return min(MOST_STEPS, max(FEWEST_STEPS, fitting))
+        return MIN_STEPS
+    return min(MAX_STEPS, max(MIN_STEPS, fitting))
 
 
 def compare(kind: str, bench: Bench) -> Outcome:

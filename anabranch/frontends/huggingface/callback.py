@@ -16,7 +16,7 @@ from anabranch.frontends.huggingface import shared_training
 from anabranch.frontends.huggingface.group_rates import rate_factors
 from anabranch.frontends.huggingface.problem_type import predicted_problem_type
 from anabranch.frontends.huggingface.step_counter import StepCounter
-from anabranch.frontends.trainers.membership import Membership
+from anabranch.frontends.trainers.callback_base import CallbackBase
 from anabranch.frontends.trainers.supported import refuse_deepspeed
 from anabranch.frontends.trainers.token_count import Count, is_countable_on_host, predictions
 from anabranch.workers import data_order
@@ -26,7 +26,7 @@ from anabranch.workers.session.participation import Participation
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
-class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # transformers is not followed by mypy
+class AnabranchCallback(CallbackBase, TrainerCallback):  # type: ignore[misc]  # transformers is not followed by mypy
     """Joins a Hugging Face `Trainer` to a run: `Trainer(..., callbacks=[AnabranchCallback(url)])`.
 
     The callback joins when training begins, after any checkpoint is loaded, and synchronizes after each optimizer

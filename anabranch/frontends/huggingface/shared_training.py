@@ -12,7 +12,7 @@ from anabranch.frontends.huggingface.checkpoints import resuming, save_in_turn
 from anabranch.frontends.huggingface.script import script_of
 from anabranch.frontends.huggingface.shared_loop import Emit, SharedLoop
 from anabranch.frontends.huggingface.trl_generation import check_trainer
-from anabranch.frontends.trainers.membership import Membership
+from anabranch.frontends.trainers.callback_base import CallbackBase
 from anabranch.frontends.trainers.supported import check_library, refuse_deepspeed
 from anabranch.identity.script import Script
 from anabranch.job.worker import JobWorker
@@ -90,9 +90,9 @@ class _EventRouter:
         return control
 
 
-def _sharing_callback(trainer: Any) -> Membership | None:
+def _sharing_callback(trainer: Any) -> CallbackBase | None:
     for callback in trainer.callback_handler.callbacks:
-        if isinstance(callback, Membership) and callback.share_job:
+        if isinstance(callback, CallbackBase) and callback.share_job:
             return callback
     return None
 

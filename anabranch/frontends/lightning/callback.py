@@ -12,8 +12,8 @@ from pytorch_lightning import Callback  # the package `lightning` has it, too
 from anabranch.errors import UsageError
 from anabranch.frontends.lightning.checks import callbacks_of_kind
 from anabranch.frontends.lightning.script import script_of
-from anabranch.frontends.lightning.shared_training import SharedLoop
-from anabranch.frontends.trainers.membership import Membership
+from anabranch.frontends.lightning.shared_training import SharedEpochLoop
+from anabranch.frontends.trainers.callback_base import CallbackBase
 from anabranch.frontends.trainers.token_count import Count, is_countable_on_host, predictions
 from anabranch.spec import is_running
 from anabranch.workers import data_order
@@ -28,7 +28,7 @@ _SHARDED = ("fsdp", "deepspeed", "model_parallel", "modelparallel")
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
-class AnabranchCallback(Membership, Callback):
+class AnabranchCallback(CallbackBase, Callback):
     """Joins a Lightning `Trainer` to a run: `Trainer(callbacks=[AnabranchCallback(url)])`.
 
     The callback joins when training begins, synchronizes after each optimizer step, and reports the loss from
@@ -99,7 +99,7 @@ class AnabranchCallback(Membership, Callback):
             trainer.callbacks = [self, *(callback for callback in trainer.callbacks if callback is not self)]
         self._prepare_loaders(trainer.fit_loop, data_order.reseed)
         if script is not None:
-            replace(self._heeding, self, "loop", SharedLoop(trainer, self, script, self._heeding))
+            replace(self._heeding, self, "loop", SharedEpochLoop(trainer, self, script, self._heeding))
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         """With `reload_dataloaders_every_n_epochs`, new loaders come with the script's own seeds."""

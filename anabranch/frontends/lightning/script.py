@@ -21,7 +21,7 @@ from anabranch.launch.hook.options import with_launch_options
 from anabranch.workers.common.patching import replace
 from anabranch.workers.sampling.iterables import Batches
 
-MOST_STEPS = 2**31  # of a recipe
+MAX_STEPS = 2**31  # of a recipe
 _COMPARED = ("gradient_clip_algorithm", "min_epochs", "min_steps", "overfit_batches", "check_val_every_n_epoch")
 
 
@@ -65,7 +65,7 @@ def _job_steps(trainer: Any, epochs: int, epoch_batches: float) -> int:
         limits.append(math.ceil(trainer.max_steps / optimizer_steps(trainer)))
     if epochs > 0 and not math.isinf(epoch_batches):
         limits.append(epochs * math.ceil(epoch_batches / trainer.accumulate_grad_batches))
-    if not limits or min(limits) > MOST_STEPS:
+    if not limits or min(limits) > MAX_STEPS:
         raise UsageError("the job has no known length: set max_steps, or max_epochs for a loader that ends")
     return int(min(limits))
 

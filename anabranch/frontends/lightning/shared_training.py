@@ -47,7 +47,7 @@ class _Fetcher:
         return self._batch, 0, 0
 
 
-class SharedLoop:
+class SharedEpochLoop:
     """Takes over the epoch loop until `stack` closes. The callback creates it after it has joined the run.
 
     Lightning calls `_run_epoch` for each epoch, which calls `_pass_step` for each of its steps, and `_end` after the

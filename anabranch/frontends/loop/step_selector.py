@@ -22,7 +22,7 @@ from anabranch.job.worker import JobWorker
 
 SLACK_STEPS = 2  # steps by which a marked step may be trained before or after the job's
 RECORDS_PER_JOB = 64  # in a loop that has neither epochs nor marked steps
-LEAST_INTERVAL = 8  # steps between them
+MIN_INTERVAL = 8  # steps between them
 
 
 class StepSelector:
@@ -53,7 +53,7 @@ class StepSelector:
         if self._plan.every:
             self._interval = 0
         else:
-            self._interval = max(LEAST_INTERVAL, self._plan.steps // RECORDS_PER_JOB)
+            self._interval = max(MIN_INTERVAL, self._plan.steps // RECORDS_PER_JOB)
 
     @property
     def end(self) -> int:

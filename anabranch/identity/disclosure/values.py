@@ -13,7 +13,7 @@ import torch
 from anabranch.errors import UsageError
 from anabranch.queue.protocol.messages import FACT_LIMIT, pack
 
-MOST_ITEMS = 32  # A longer list is data.
+MAX_ITEMS = 32  # A longer list is data.
 WORD = re.compile(r"\w{0,40}")
 UNSENT: Any = object()  # stands for a value that has no stored form
 
@@ -33,7 +33,7 @@ def encoded(value: Any, depth: int = 3) -> Any:
         return encoded(value.item())
     if kind is torch.Tensor and value.ndim == 0 and _is_plain(value) and not value.requires_grad:
         return ["tensor", value.item(), value.dtype == torch.float64, _DTYPES.index(value.dtype), value.is_cpu]
-    if kind in (list, tuple, dict) and depth and len(value) <= MOST_ITEMS:
+    if kind in (list, tuple, dict) and depth and len(value) <= MAX_ITEMS:
         items = [kind.__name__]
         entries = value.items() if kind is dict else enumerate(value)
         for key, part in entries:

@@ -33,7 +33,7 @@ TOLERANCE = 1e-4  # relative, for float32 on a CPU
 ROUGH_TOLERANCE = 1e-2  # relative, for 16 bits or a GPU's TF32
 ROUNDING = 0.1  # the share of that tolerance which rounding alone may take
 SPREAD_TOLERANCE = 0.1  # as a share of the difference between the parts' losses
-LEAST_SPREAD = 1e-4  # relative; any way of combining equal losses looks like their mean
+MIN_SPREAD = 1e-4  # relative; any way of combining equal losses looks like their mean
 
 #: The quantile of the noise under each seed. A loss may mix its examples only after a rare draw.
 QUANTILES = (0.7, 0.01, 0.1, 0.2, 0.3, 0.4, 0.55, 0.6, 0.8, 0.9, 0.95, 0.99)
@@ -129,7 +129,7 @@ class LossComparison:
         tolerance = self._tolerance()
         losses = [part.loss for part in parts]
         spread = max(losses, default=0.0) - min(losses, default=0.0)
-        is_flat = spread <= LEAST_SPREAD * size
+        is_flat = spread <= MIN_SPREAD * size
         allowed = tolerance * size
         if not is_flat and not self._trial.is_known_flat:
             allowed = min(allowed, SPREAD_TOLERANCE * spread)

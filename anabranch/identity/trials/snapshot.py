@@ -24,7 +24,7 @@ from anabranch.identity.trials.reachable import MutableObject, Reachable, Slots
 from anabranch.identity.trials.state_restore import restore_class, restore_items, restore_table
 
 COPIED_BYTES = 2**26  # of the tensors that have a version counter, from the smallest
-MOST_BYTES = 2**28  # of the arrays and tensors that have none
+MAX_BYTES = 2**28  # of the arrays and tensors that have none
 
 _MISSING = object()
 _FLAGS = frozenset({"_state_is_copy"})  # Reading a member of a `MetricCollection` sets it.
@@ -55,7 +55,7 @@ class StateSnapshot:
         self.obstacle = ""
         if not reachable.is_complete:
             self.obstacle = "the script holds too many objects to compare"
-        elif sum(_unversioned_bytes(found.value) for found in reachable.found) > MOST_BYTES:
+        elif sum(_unversioned_bytes(found.value) for found in reachable.found) > MAX_BYTES:
             self.obstacle = "the script holds arrays that are too large to compare"
         else:
             self._record(reachable.found)

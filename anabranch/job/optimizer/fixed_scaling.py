@@ -17,7 +17,7 @@ from anabranch.job.optimizer.scaling import Factors
 from anabranch.workers.model.optimizer_copies import has_hooks, inner
 
 ADAM = re.compile(r"(Fused|Paged)?AdamW?(\d+bit)?")  # class names in torch, Apex, bitsandbytes and torchao
-MOST_LIMIT = 8.0  # Beyond this factor, a slow worker would hardly clip at all.
+MAX_LIMIT = 8.0  # Beyond this factor, a slow worker would hardly clip at all.
 
 
 def fixed_factors(optimizer: object, part: int, batch: int) -> Factors:
@@ -25,7 +25,7 @@ def fixed_factors(optimizer: object, part: int, batch: int) -> Factors:
     if isinstance(optimizer, torch.optim.SGD):
         return Factors(rate=math.sqrt(min(1.0, part / batch)))
     if part and is_adam(optimizer):
-        return Factors(limit=min(MOST_LIMIT, max(1.0, batch / part)))
+        return Factors(limit=min(MAX_LIMIT, max(1.0, batch / part)))
     return Factors()
 
 

@@ -2,7 +2,7 @@
 
 In each epoch, every range is delivered exactly once or logged as redone from some position. A range is done when its
 worker reports it *settled*, with no tokens pending in any fragment. Returned ranges are leased first, and the next
-epoch starts as soon as all are leased. Nothing settles without merges, so a worker may hold at most `MOST_HELD`
+epoch starts as soon as all are leased. Nothing settles without merges, so a worker may hold at most `MAX_HELD`
 ranges (`rounds/eligibility.py`); further requests wait for a merge.
 
 A new release may read the same files as a different dataset. A resumed run switches to it, at the same relative
@@ -26,9 +26,9 @@ from anabranch.orchestrator.core.state import DataQueue, LeasedRange, Member, St
 from anabranch.queue.protocol.messages import Farewell, Lease, Leases, RangeProgress, RangeRequest
 
 RANGES_WANTED = 512  # per epoch, unless `data.range_items` is set
-LEAST_ITEMS = 16  # the smallest automatic range size
-MOST_ITEMS = 65_536  # the largest
-MOST_WANTED = 64  # ranges per message (`messages.Leased`)
+MIN_ITEMS = 16  # the smallest automatic range size
+MAX_ITEMS = 65_536  # the largest
+MAX_WANTED = 64  # ranges per message (`messages.Leased`)
 MIN_RANGES = 16  # minimum number of ranges, so that every worker gets part of a small dataset
 
 
@@ -67,7 +67,7 @@ def asked(state: State, event: Received, request: RangeRequest) -> Iterator[Inst
         state.changed.add(member.incarnation)
     yield from progress.admit(state, data, member, request)
     unseen = [lease for lease in member.leases.values() if lease.number > request.after]
-    member.wants = min(max(0, request.wanted - len(unseen)), MOST_WANTED if data.in_order else _share(state, data))
+    member.wants = min(max(0, request.wanted - len(unseen)), MAX_WANTED if data.in_order else _share(state, data))
     yield from _grant(state, member, unseen, answer=True)
 
 
@@ -116,8 +116,8 @@ def _share(state: State, data: DataQueue) -> int:
 def _cut(state: State, message: RangeRequest) -> DataQueue:
     length = state.spec.data.range_items
     if length is None:
-        least = min(LEAST_ITEMS, max(1, message.items // MIN_RANGES))
-        length = min(MOST_ITEMS, max(least, message.items // RANGES_WANTED))
+        least = min(MIN_ITEMS, max(1, message.items // MIN_RANGES))
+        length = min(MAX_ITEMS, max(least, message.items // RANGES_WANTED))
     return DataQueue(message.items, message.fingerprint, length, reading=_reading(state))
 
 

@@ -29,7 +29,7 @@ LOOK_EVERY_S = 1.0
 ENFORCED_FROM_SHARE = 0.5  # share of server memory above which quotas are enforced
 #: The quota. Per parameter, optimizer state for a peer takes 8 bytes, the initial model and a contribution take 4
 #: each, and several contributions may be pending.
-LEAST_BYTES = 64 * 2**20
+MIN_BYTES = 64 * 2**20
 BYTES_PER_PARAMETER = 32
 VIOLATIONS_UNTIL_REVOKED = 3  # violations within `FORGIVEN_S`
 FORGIVEN_S = 60.0
@@ -65,7 +65,7 @@ class PayloadQuotas:
         parameters = self._parameters()
         if not parameters or _full(await redis.info("memory")) < ENFORCED_FROM_SHARE:
             return
-        allowed = LEAST_BYTES + BYTES_PER_PARAMETER * parameters
+        allowed = MIN_BYTES + BYTES_PER_PARAMETER * parameters
         for name, held in (await held_by_members(redis, self._context.keys)).items():
             if held.size <= allowed:
                 continue

@@ -23,7 +23,7 @@ OVER_S = 30.0  # time without a finding before it counts as resolved
 LOOK_S = 1.0
 POST_S = 10.0
 AGAIN_S = 30.0  # between two tries to reach the receiver
-MOST_WAITING = 100  # alerts queued for an unreachable receiver; the oldest are dropped
+MAX_WAITING = 100  # alerts queued for an unreachable receiver; the oldest are dropped
 
 Finding = dict[str, str]  # as in status snapshots
 
@@ -119,7 +119,7 @@ async def send_alerts(
                 found = shown["findings"]
                 if not shown["leader"] and (notified := alerts.notified):
                     found = [*found, *await leader.still(notified, now)]
-                waiting = [*waiting, *alerts.take(found, now)][-MOST_WAITING:]
+                waiting = [*waiting, *alerts.take(found, now)][-MAX_WAITING:]
             while waiting and now - failed_at >= AGAIN_S:
                 try:
                     async with http.post(url, json=waiting[0]) as answer:

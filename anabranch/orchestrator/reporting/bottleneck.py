@@ -11,7 +11,7 @@ from anabranch.orchestrator.core.status.findings import Finding
 from anabranch.orchestrator.core.tuning import H_CHOICES
 
 SAMPLES_KEPT = 2  # samples per fragment; the fastest counts, which filters out stalls
-LEAST_S = 0.1  # Faster rounds are dominated by fixed costs, which the remedies do not lower.
+MIN_S = 0.1  # Faster rounds are dominated by fixed costs, which the remedies do not lower.
 MIN_SHARE = 0.25  # With a smaller share of the round or of H, the cause lies elsewhere.
 
 
@@ -31,7 +31,7 @@ class Bottleneck:
             return None
         merging_s, storing_s = (sum(column) / len(best) for column in zip(*best, strict=True))
         steps = rounds.fragments * (merging_s + storing_s) / (rounds.in_flight * step_s)
-        if merging_s + storing_s < max(LEAST_S, MIN_SHARE * state.averages.takes_s):
+        if merging_s + storing_s < max(MIN_S, MIN_SHARE * state.averages.takes_s):
             return None
         if steps > rounds.inner_steps:
             effect = f"stretches a cycle to at least {steps:.0f} steps (H = {rounds.inner_steps})"

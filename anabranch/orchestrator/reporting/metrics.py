@@ -19,7 +19,7 @@ from anabranch.orchestrator.core.status.view import needs_attention
 from anabranch.queue.protocol.messages import Progress, Rejection
 
 PREFIX = "anabranch_"
-MOST_MEMBERS = 256  # members with their own series; those that need attention come first
+MAX_MEMBERS = 256  # members with their own series; those that need attention come first
 MEMBERS_KNOWN = 2048  # members whose last heartbeat is remembered
 LAG_EVERY_S = 0.5
 _SECONDS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)
@@ -57,7 +57,7 @@ def _each(key: str, part: str | None = None) -> Callable[[StatusSnapshot], Value
     def read(shown: StatusSnapshot) -> Values:
         workers = [m for m in shown["members"] if m["role"] == "worker" and m["condition"] != "left"]
         workers.sort(key=lambda member: (not needs_attention(member), member["name"]))
-        of = [(member["name"], member if part is None else member[part]) for member in workers[:MOST_MEMBERS]]
+        of = [(member["name"], member if part is None else member[part]) for member in workers[:MAX_MEMBERS]]
         return {(name,): found[key] for name, found in of if found is not None}  # The live incarnation wins.
 
     return read

@@ -39,13 +39,13 @@ if TYPE_CHECKING:
     from anabranch.orchestrator.synchronizer import Synchronizer
 
 REFRESH_S = 0.25  # at most four snapshots per second and page
-MOST_BUSY = 0.05  # share of the event loop's time that snapshots may take
+MAX_BUSY_SHARE = 0.05  # share of the event loop's time that snapshots may take
 RETRY_MS = 1000  # how soon a page that lost its stream asks again
-MOST_STREAMS = 32  # held open at the same time
-MOST_ANSWERED = 4 * MOST_STREAMS  # including those that get one snapshot and reconnect
-MOST_HERE = 5  # per address: a browser has six connections to a host and needs one for other requests
+MAX_STREAMS = 32  # held open at the same time
+MAX_ANSWERED = 4 * MAX_STREAMS  # including those that get one snapshot and reconnect
+MAX_HERE = 5  # per address: a browser has six connections to a host and needs one for other requests
 CONTROL_S = 5.0  # a command that Redis does not take for so long fails
-MOST_LINE = 64 * 1024  # bytes of a header's line or an address: cookies of everything on localhost come along
+MAX_LINE_BYTES = 64 * 1024  # bytes of a header's line or an address: cookies of everything on localhost come along
 SHUTDOWN_S = 1.0  # for requests under way; streams are ended
 WRITE_S = 20.0  # a page that takes nothing for so long is gone
 _ENTRY = re.compile(r"\d{1,20}-\d{1,20}")  # a stream's
@@ -107,8 +107,8 @@ async def serve_page(synchronizer: Synchronizer, options: PageOptions) -> AsyncI
         make_app(synchronizer, options),
         access_log=None,
         shutdown_timeout=SHUTDOWN_S,
-        max_line_size=MOST_LINE,
-        max_field_size=MOST_LINE,
+        max_line_size=MAX_LINE_BYTES,
+        max_field_size=MAX_LINE_BYTES,
     )
     await runner.setup()
     try:
@@ -274,8 +274,8 @@ class _Frames:
         self._frame = b""
 
     def newest(self, now: float) -> bytes:
-        """Return the snapshot as JSON, rebuilt twice per refresh interval unless that exceeds `MOST_BUSY`."""
-        if now - self._made_at >= max(REFRESH_S / 2, self._took_s / MOST_BUSY):
+        """Return the snapshot as JSON, rebuilt twice per refresh interval unless that exceeds `MAX_BUSY_SHARE`."""
+        if now - self._made_at >= max(REFRESH_S / 2, self._took_s / MAX_BUSY_SHARE):
             began = time.perf_counter()
             self._frame = self.current()
             self._made_at = now
@@ -289,19 +289,19 @@ class _Frames:
 async def _stream(request: web.Request) -> web.StreamResponse:
     """Stream `status` snapshots, changed member `names` and new `tape` events, resuming by Last-Event-ID.
 
-    Streams beyond `MOST_HERE` would exhaust a browser's connections, so they end with `again` after one snapshot and
-    the page polls. So do those beyond `MOST_STREAMS`, because detecting a dead reader takes minutes. A page
+    Streams beyond `MAX_HERE` would exhaust a browser's connections, so they end with `again` after one snapshot and
+    the page polls. So do those beyond `MAX_STREAMS`, because detecting a dead reader takes minutes. A page
     asks for this with `poll=1` if a proxy holds streams back.
     """
     synchronizer = request.app[SYNCHRONIZER]
     streams = request.app[STREAMS]
     frames = request.app[FRAMES]
-    if len(streams) >= MOST_ANSWERED:
-        raise web.HTTPServiceUnavailable(text=f"too many open status pages (limit {MOST_ANSWERED})\n")
+    if len(streams) >= MAX_ANSWERED:
+        raise web.HTTPServiceUnavailable(text=f"too many open status pages (limit {MAX_ANSWERED})\n")
     task = asyncio.current_task()
     loop = asyncio.get_running_loop()
     assert task is not None
-    held = len(streams) < MOST_STREAMS and list(streams.values()).count(request.remote) < MOST_HERE
+    held = len(streams) < MAX_STREAMS and list(streams.values()).count(request.remote) < MAX_HERE
     held = held and request.query.get("poll") != "1"
     streams[task] = request.remote
     owner = synchronizer.owner

@@ -38,9 +38,9 @@ from anabranch.queue.protocol.keys import Keys
 
 ASK_S = 1.0  # delay before the next node is queried in parallel
 SILENT_S = 2.0  # longer than any blocking read; after this, other nodes are asked for the owner
-_MOST_NODES = 100
+_MAX_NODES = 100
 _SLOTS = 16384
-_MOST_PAYLOAD_SLOTS = 1 << 16
+_MAX_PAYLOAD_SLOTS = 1 << 16
 
 T = TypeVar("T")
 
@@ -167,7 +167,7 @@ class Slot:
                 self._epoch = int(epoch)
                 found = node
         if primaries or not self.nodes:  # a node that restarted without its data lists only itself
-            self.nodes = tuple(nodes[:_MOST_NODES])
+            self.nodes = tuple(nodes[:_MAX_NODES])
             self.primaries = tuple(primaries)
         return found
 
@@ -190,7 +190,7 @@ def spread_slots(run: str, nodes: int) -> tuple[int, ...]:
     share = key_slot(keys.at(0).encode()) * nodes // _SLOTS
     free = set(range(nodes)) - {share}
     extra_slots = []
-    for payload_slot in range(1, _MOST_PAYLOAD_SLOTS):
+    for payload_slot in range(1, _MAX_PAYLOAD_SLOTS):
         if not free:
             break
         share = key_slot(keys.at(payload_slot).encode()) * nodes // _SLOTS

@@ -49,7 +49,7 @@ OUTAGE = (RedisConnectionError, RedisTimeoutError, OSError)
 
 CONNECT_S = 10.0
 
-LEAST_BULK_BYTES = 512 * 1024  # every server takes values of this length: its limits are at least 1 MiB
+MIN_BULK_BYTES = 512 * 1024  # every server takes values of this length: its limits are at least 1 MiB
 
 _AROUND_BYTES = 64 * 1024  # command overhead, which must also fit in the query buffer
 
@@ -242,14 +242,14 @@ class RunClient(Redis):
             await self._check_size(args)
             raise refused(error, args) from None
         except OUTAGE as error:
-            if largest(args) <= LEAST_BULK_BYTES:
+            if largest(args) <= MIN_BULK_BYTES:
                 raise
             # A server closes the connection on a value it does not take, often before its reply is read.
             await self._check_size(args)
             raise RedisConnectionError(f"{error}; {perhaps_too_large(args)}") from None
 
     async def _check_size(self, args: tuple[Any, ...]) -> None:
-        if largest(args) > LEAST_BULK_BYTES:
+        if largest(args) > MIN_BULK_BYTES:
             limit = await value_limit(self)
             if limit is not None and largest(args) > limit.bytes:
                 raise too_large(args, limit.bytes, limit.setting)

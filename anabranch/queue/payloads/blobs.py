@@ -21,7 +21,7 @@ from redis.exceptions import RedisError
 from anabranch._util.loops import INLINE_BYTES, off_loop, run_all
 from anabranch.errors import BlobCorrupt, BlobMissing, CommandRefused, ServerError
 from anabranch.queue.client.connection import (
-    LEAST_BULK_BYTES,
+    MIN_BULK_BYTES,
     at_once,
     at_slot,
     extra_slots_of,
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from anabranch.queue.protocol.keys import Keys
 
 CHUNK_BYTES = 4 * 1024 * 1024
-_MOST_CHUNKS = 1024  # per blob, so that its reference fits in an envelope
+_MAX_CHUNKS = 1024  # per blob, so that its reference fits in an envelope
 _CHUNK_S = 180.0  # for one chunk: two at a time come through at 0.4 Mbit/s
 _CONCURRENT = 4  # parallel chunks on the fallback path
 _KEEP_S = 60.0  # minimum TTL during a download
@@ -79,7 +79,7 @@ def digest_of(data: memoryview, chunk_bytes: int) -> bytes:
 
 
 def _chunk_bytes(size: int, most_bytes: int | None) -> int:
-    return max(min(CHUNK_BYTES, most_bytes or CHUNK_BYTES), -(-size // _MOST_CHUNKS))
+    return max(min(CHUNK_BYTES, most_bytes or CHUNK_BYTES), -(-size // _MAX_CHUNKS))
 
 
 def _hash(part: memoryview | bytes) -> bytes:
@@ -138,7 +138,7 @@ class RedisBlobs:
 
     async def _most_bytes(self, size: int) -> int | None:
         # Asked each time: it may be lowered while we run, and costs little beside an upload.
-        if size > LEAST_BULK_BYTES:
+        if size > MIN_BULK_BYTES:
             limit = await value_limit(self._redis)
         else:
             limit = None

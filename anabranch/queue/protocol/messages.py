@@ -37,8 +37,8 @@ def _printable(text: str) -> str:
     return "".join(c if c.isprintable() else "\ufffd" for c in text)
 
 
-MOST_TOKENS = 2**53
-Count = Annotated[int, Field(ge=0, le=MOST_TOKENS)]
+MAX_TOKENS = 2**53
+Count = Annotated[int, Field(ge=0, le=MAX_TOKENS)]
 Tokens = Annotated[int, Field(ge=1, le=2**40)]  # per contribution; sums must fit HINCRBY's 63 bits
 Figure = Annotated[int, Field(ge=0, le=2**48)]  # a cumulative ledger column of one worker
 Version = Annotated[int, Field(ge=-1, le=2**53)]  # -1: none
@@ -58,7 +58,7 @@ V = TypeVar("V")
 Later = Annotated[V, Field(exclude_if=lambda value: not value)]  # omitted when empty, for older schemas
 SAMPLE_LIMIT = 1000  # characters of generated text
 Prompt = Annotated[str, Field(max_length=PROMPT_LIMIT)]
-MOST_LOGGED = 16  # custom metrics per member
+MAX_LOGGED = 16  # custom metrics per member
 DATASET_SIZE = "dataset_size"  # the custom metric that `merge.weighting = "dataset"` reads
 
 
@@ -366,7 +366,7 @@ class Progress(Message):
     leases: Holding = []  # unlisted leases up to `leased` are fully settled
     idle: bool = False  # makes no steps because there is no data left for it
     load: Load | None = None  # None: its machine serves nothing
-    logged: Annotated[dict[Label, Loss], Field(max_length=MOST_LOGGED)] = {}  # custom metrics
+    logged: Annotated[dict[Label, Loss], Field(max_length=MAX_LOGGED)] = {}  # custom metrics
     transfer_s: Seconds = 0.0  # transfer time of a fragment in the slower direction; 0 if unknown
     diverged: bool = False  # its loss, left out here, is not a number
     evaluating: bool = False  # makes no steps because it evaluates a checkpoint

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from redis.asyncio import Redis
 
 DATA_OPTIONS = ("data", "eval_data")
-MOST_BYTES = 10**9  # per option, before compression; the server keeps the archive in memory
+MAX_BYTES = 10**9  # per option, before compression; the server keeps the archive in memory
 CHUNK_BYTES = 512 * 1024  # Every server accepts values of this size.
 
 
@@ -24,7 +24,7 @@ class SharedArchive(BaseModel):
     source: str  # the value of the task option that it replaces
     is_folder: bool
     size_bytes: int  # compressed
-    chunks: list[Annotated[str, Field(pattern="^[0-9a-f]{64}$")]] = Field(max_length=2 * MOST_BYTES // CHUNK_BYTES)
+    chunks: list[Annotated[str, Field(pattern="^[0-9a-f]{64}$")]] = Field(max_length=2 * MAX_BYTES // CHUNK_BYTES)
 
     @property
     def digest(self) -> str:

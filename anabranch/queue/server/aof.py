@@ -15,15 +15,15 @@ from pathlib import Path
 FOLDER = "appendonlydir"
 _TOOL = "valkey-check-aof"
 
-MOST_BYTES = 2 << 30
-_LEAST_BYTES = 64 << 20
+MAX_BYTES = 2 << 30
+_MIN_BYTES = 64 << 20
 _PARAMETER_BYTES = 80  # ten times the server's memory per parameter
 
 
 def rewritten_from(parameters: int) -> int:
     """Return the minimum file size for a rewrite (it must also have doubled). Each rewrite forks and delays rounds,
     so the threshold grows with the model."""
-    return max(_LEAST_BYTES, min(MOST_BYTES, _PARAMETER_BYTES * parameters))
+    return max(_MIN_BYTES, min(MAX_BYTES, _PARAMETER_BYTES * parameters))
 
 
 @dataclass(frozen=True)

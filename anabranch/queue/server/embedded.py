@@ -470,7 +470,7 @@ class EmbeddedServer:
             settings += [
                 ("appendonly", "yes"),
                 ("appendfsync", options.appendfsync),
-                (_REWRITTEN_FROM, str(aof.MOST_BYTES)),  # until `expect` lowers it
+                (_REWRITTEN_FROM, str(aof.MAX_BYTES)),  # until `expect` lowers it
             ]
         if self._socket is not None:
             settings += [("unixsocket", str(self._socket)), ("unixsocketperm", "700")]

@@ -6,7 +6,7 @@ import asyncio
 
 from aiohttp.web import RequestHandler
 
-MOST_PENDING = 256
+MAX_PENDING = 256
 LOGIN_S = 15.0
 
 
@@ -19,7 +19,7 @@ class Pending:
 
     def add(self, connection: RequestHandler) -> RequestHandler:
         if connection not in self._deadlines:
-            if len(self._deadlines) >= MOST_PENDING:
+            if len(self._deadlines) >= MAX_PENDING:
                 self._drop(next(iter(self._deadlines)))
             self._deadlines[connection] = asyncio.get_running_loop().call_later(LOGIN_S, self._drop, connection)
         return connection

@@ -103,7 +103,8 @@ class Renderer:
         return Rendered(after, [(start, len(after))])
 
     def _apply(self, example: Example, messages: list[Message], *, prompt: bool = False) -> Rendered:
-        template = self.templates["tools" in example.arguments]
+        without_tools, with_tools = self.templates
+        template = with_tools if "tools" in example.arguments else without_tools
         try:
             texts, spans = self._jinja(
                 conversations=[messages], chat_template=template, add_generation_prompt=prompt,

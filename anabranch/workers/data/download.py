@@ -18,7 +18,7 @@ from anabranch._util.values import size_text
 from anabranch.errors import BlobCorrupt, BlobMissing
 from anabranch.queue.client.url import RunUrl, bytes_per_s
 from anabranch.queue.payloads.wire import Throttle
-from anabranch.queue.protocol.shared_data import CHUNK_BYTES, MOST_BYTES, SharedArchive, digest_of, read_manifest
+from anabranch.queue.protocol.shared_data import CHUNK_BYTES, MAX_BYTES, SharedArchive, digest_of, read_manifest
 from anabranch.workers.data.tokens import cache_folder
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.log_lines import Waiting, part_of
@@ -97,8 +97,8 @@ def _unpack(packed: Path, place: Path) -> None:
         shutil.rmtree(leftover, ignore_errors=True)
     try:
         with zipfile.ZipFile(packed) as archive:
-            if sum(entry.file_size for entry in archive.infolist()) > MOST_BYTES:
-                raise zipfile.BadZipFile(f"it is larger than {size_text(MOST_BYTES)}")
+            if sum(entry.file_size for entry in archive.infolist()) > MAX_BYTES:
+                raise zipfile.BadZipFile(f"it is larger than {size_text(MAX_BYTES)}")
             archive.extractall(unfinished)
     except zipfile.BadZipFile as error:
         raise BlobCorrupt(f"the shared data cannot be unpacked ({error}): {_SHARE_AGAIN}") from None

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from anabranch.queue.protocol.messages import Message
 
-MOST_AT_ONCE = 32  # Messages share a round trip, so that a distant worker keeps up with a script's short steps.
+MAX_AT_ONCE = 32  # Messages share a round trip, so that a distant worker keeps up with a script's short steps.
 
 
 class Results:
@@ -35,6 +35,6 @@ class Results:
             await self._sending
 
     async def _send(self) -> None:
-        while batch := self._waiting[:MOST_AT_ONCE]:
-            del self._waiting[:MOST_AT_ONCE]
+        while batch := self._waiting[:MAX_AT_ONCE]:
+            del self._waiting[:MAX_AT_ONCE]
             await self._post_all(batch)

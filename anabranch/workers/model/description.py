@@ -35,7 +35,7 @@ from anabranch.workers.model.tensors import Selection, plain_name, unwrapped
 
 log = logging.getLogger("anabranch.worker")
 
-_MOST_BUFFERS = 32
+_MAX_BUFFERS = 32
 _DISPENSABLE = ("buffers", "frozen", "files", "vocabulary", "extra")  # dropped in this order if space runs out
 
 
@@ -64,7 +64,7 @@ def full_description(
         "extra": list(selection.extra),
         "trained_child": selection.child,
         "frozen": fingerprint(frozen_tensors(inner)),
-        "buffers": fingerprint(buffers, _MOST_BUFFERS),
+        "buffers": fingerprint(buffers, _MAX_BUFFERS),
         **_settings(inner, processor),
     }
     description = described(selection) | {key: value for key, value in more.items() if value}

@@ -21,7 +21,7 @@ from anabranch.spec import is_running
 from anabranch.workers.model.samples import distance, unequal
 from anabranch.workers.model.tensors import is_sharded, local, persistent_buffers, plain_name, share_in, unwrapped
 
-MOST_TENSORS = 256
+MAX_TENSORS = 256
 _VALUES = 32  # sampled per tensor
 _UNRELATED = 0.5  # relative distance: 4 bits give about 0.1, and independent values about 1.4
 _GOLDEN = (math.sqrt(5) - 1) / 2  # Its multiples spread evenly over rows and columns of any length.
@@ -89,7 +89,7 @@ def sample(tensor: torch.Tensor) -> Samples:
     return values
 
 
-def fingerprint(tensors: Mapping[str, torch.Tensor], most: int = MOST_TENSORS) -> dict[str, list[Any]]:
+def fingerprint(tensors: Mapping[str, torch.Tensor], most: int = MAX_TENSORS) -> dict[str, list[Any]]:
     """Map at most `most` names, evenly spread and with the first and the last, to their shapes and samples."""
     names = list(tensors)
     chosen = [names[place] for place in np.linspace(0, len(names) - 1, min(most, len(names))).round().astype(int)]

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 DEPTH = 4  # of nested containers
-MOST_ITEMS = 256  # of one container
+MAX_ITEMS = 256  # of one container
 
 _OF_EVERY_MODULE = frozenset(vars(torch.nn.Module()))
 
@@ -45,10 +45,10 @@ def _tensors_in(name: str, value: Any, depth: int) -> Iterator[tuple[str, torch.
     elif not depth:
         return
     elif isinstance(value, list | tuple | deque):
-        for item in islice(reversed(value), MOST_ITEMS):
+        for item in islice(reversed(value), MAX_ITEMS):
             yield from _tensors_in(name, item, depth - 1)
     elif isinstance(value, dict):
-        for key, item in islice(value.items(), MOST_ITEMS):
+        for key, item in islice(value.items(), MAX_ITEMS):
             yield from _tensors_in(f"{name}[{key!r}]", item, depth - 1)
     elif isinstance(value, SimpleNamespace) or dataclasses.is_dataclass(type(value)):
         for field, item in getattr(value, "__dict__", {}).items():

@@ -26,7 +26,7 @@ from anabranch.workers.model.tensors import is_sharded, local, share_in, trainab
 log = logging.getLogger("anabranch.worker")
 
 ABOUT = "/about"  # JSON: no parameter has an empty name
-LEAST_COVERED = 0.9  # fraction of trainable elements that a peer's state must cover
+MIN_COVERED = 0.9  # fraction of trainable elements that a peer's state must cover
 _NOT_NEGATIVE = {"exp_avg_sq", "max_exp_avg_sq", "square_avg", "sum", "exp_inf", "acc_delta", "row_var", "col_var"}
 
 State = dict[str, torch.Tensor]
@@ -164,7 +164,7 @@ class OptimizerState:
         self._check_is_new()  # it may have made steps since the first part
         size = sum(parameter.numel() for _, parameter in trainable(self._model) if parameter.requires_grad)
         covered = sum(parameter.numel() for parameter in self._taken)
-        if covered < LEAST_COVERED * size:
+        if covered < MIN_COVERED * size:
             raise StateUnusable(f"the peer's state covers only {covered / size:.0%} of the parameters")
         taken = self._taken
         self._taken = {}

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 _ROUNDING = 2.0**-7  # relative; twice the error of bfloat16
 _SMALLEST = 1e-7  # float16 rounds smaller values to zero
-_FEWEST = 16  # distinct samples for a statement about their distribution
+_MIN_DISTINCT = 16  # distinct samples for a statement about their distribution
 _CORRELATED = 0.95
 _RESCALED = 4.0
 
@@ -42,7 +42,7 @@ def are_two_draws(a: Values, b: Values) -> bool:
     Two draws are uncorrelated and equally spread. Two checkpoints of one model are correlated, and training also
     changes the tensors that begin as constants.
     """
-    if a.size < _FEWEST:
+    if a.size < _MIN_DISTINCT:
         return a.size < 2 or (np.ptp(a) > 0) == (np.ptp(b) > 0)
     least, most = sorted([float(a.std()), float(b.std())])
     return most < _RESCALED * least and float(np.corrcoef(a, b)[0, 1]) < _CORRELATED

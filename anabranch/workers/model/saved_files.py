@@ -25,8 +25,8 @@ GENERATION = "generation_config.json"
 MODULES = "modules.json"  # marks the folder of a SentenceTransformer
 OMITTED = "omitted"  # stands for a large part of tokenizer.json
 OUTSIDE = "optimizer_only."  # starts the names of parameters that are not in the model
-MOST_PACKED = 120_000  # characters
-_MOST_UNPACKED = 64 * 1024 * 1024  # bytes
+MAX_PACKED = 120_000  # characters
+_MAX_UNPACKED = 64 * 1024 * 1024  # bytes
 _TEXT = (".json", ".jinja", ".txt")
 _OF_WEIGHTS = ("config.json", "adapter_config.json", "model.safetensors.index.json")  # An export writes these itself.
 _VOCABULARIES = ("vocab.json", "vocab.txt", "merges.txt", "normalizer.json")
@@ -77,16 +77,16 @@ def digests(files: Mapping[str, str]) -> dict[str, str]:
 
 def pack(files: Mapping[str, str]) -> str:
     """Compress the files, without the vocabulary if they are too large. Raises `ValueError` if that is not enough."""
-    if sum(map(len, files.values())) < 8 * MOST_PACKED and len(whole := _compressed(files)) <= MOST_PACKED:
+    if sum(map(len, files.values())) < 8 * MAX_PACKED and len(whole := _compressed(files)) <= MAX_PACKED:
         return whole
     small = {name: text for name, text in files.items() if name not in _VOCABULARIES}
     for part in ("model", "normalizer"):  # SentencePiece's normalizer is a large table.
         if TOKENIZER in small:
             small[TOKENIZER] = json.dumps({**json.loads(small[TOKENIZER]), part: OMITTED})
         packed = _compressed(small)
-        if len(packed) <= MOST_PACKED:
+        if len(packed) <= MAX_PACKED:
             return packed
-    raise ValueError(f"they take {len(packed):,} bytes, and at most {MOST_PACKED:,} are stored")
+    raise ValueError(f"they take {len(packed):,} bytes, and at most {MAX_PACKED:,} are stored")
 
 
 def _compressed(files: Mapping[str, str]) -> str:
@@ -96,7 +96,7 @@ def _compressed(files: Mapping[str, str]) -> str:
 def unpack(packed: object) -> dict[str, str]:
     """Invert `pack`. A worker wrote the data, so only text files inside the folder are accepted."""
     try:
-        files = dict(json.loads(zlib.decompressobj().decompress(base64.b64decode(str(packed)), _MOST_UNPACKED)))
+        files = dict(json.loads(zlib.decompressobj().decompress(base64.b64decode(str(packed)), _MAX_UNPACKED)))
     except (TypeError, ValueError, zlib.error) as error:
         raise CheckpointError(f"the run's stored settings are damaged ({error}): use --format safetensors") from None
     for name, text in files.items():

@@ -24,7 +24,7 @@ from anabranch.workers.model.tensors import Selection, is_sharded, local, plain_
 log = logging.getLogger("anabranch.worker")
 
 ALSO_SYNC_VARIABLE = "ANABRANCH_ALSO_SYNC"
-MOST_SHARED = 1 << 22  # frozen elements that are shared unasked; they add at most 2 MB to a sync period
+MAX_SHARED = 1 << 22  # frozen elements that are shared unasked; they add at most 2 MB to a sync period
 _LARGEST_VALUE = 1e4  # A larger value is a mask, and the run would refuse its norm.
 
 AlsoSync = Iterable[str | torch.nn.Module | torch.nn.Parameter] | str | torch.nn.Module | torch.nn.Parameter
@@ -163,7 +163,7 @@ def declared_names(model: torch.nn.Module, also_sync: AlsoSync | None) -> list[s
 
 
 def _small_and_unpublished(model: torch.nn.Module, frozen: _Named) -> _Named:
-    """Return the frozen parameters that each worker may have initialized randomly, up to `MOST_SHARED` elements."""
+    """Return the frozen parameters that each worker may have initialized randomly, up to `MAX_SHARED` elements."""
     inner = unwrapped(model)
     used = frozen_tensors(model)
     bases = tuple(
@@ -177,7 +177,7 @@ def _small_and_unpublished(model: torch.nn.Module, frozen: _Named) -> _Named:
         if name in used and (not in_base or (marked and not _was_loaded(parameter))):
             groups.setdefault(name if in_base else name.partition(".")[0], {})[name] = parameter
     shared: _Named = {}
-    room = MOST_SHARED
+    room = MAX_SHARED
     for size, key in sorted((sum(p.numel() for p in group.values()), key) for key, group in groups.items()):
         room = room - size
         if room < 0:

@@ -16,7 +16,7 @@ from anabranch.workers.sampling.generators import seeded
 from anabranch.workers.sampling.order import is_stream
 from anabranch.workers.sampling.sources import PlannedSampler, loader_following
 
-LEAST_CONTENT = 256  # bytes of the examples from which a key is derived
+MIN_CONTENT = 256  # bytes of the examples from which a key is derived
 
 
 def has_numbered_batches(loader: Any) -> bool:
@@ -58,7 +58,7 @@ class HeldOut:
         for data in map(_bytes, leaves(batches)):
             content.update(data)
             size += len(data)
-        if size >= LEAST_CONTENT:
+        if size >= MIN_CONTENT:
             return content.hexdigest()
         return ""
 

@@ -32,7 +32,7 @@ from anabranch.errors import LayoutMismatch, MemberRefused, UsageError
 from anabranch.launch.hook.options import with_launch_options
 from anabranch.merge.fragments import Layout
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
-from anabranch.queue.protocol.messages import BEGUN_STEPS, LABEL_LIMIT, MOST_LOGGED, MOST_TOKENS, JobStatus
+from anabranch.queue.protocol.messages import BEGUN_STEPS, LABEL_LIMIT, MAX_LOGGED, MAX_TOKENS, JobStatus
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.serving.readings import Source
 from anabranch.spec import RunSpec
@@ -377,8 +377,8 @@ class Session(Participation):
     def log(self, figures: Mapping[str, torch.Tensor | float]) -> None:
         checked = {name: _figure(name, value) for name, value in figures.items()}
         logged = self._client.vitals.logged | checked
-        if len(logged) > MOST_LOGGED:
-            raise UsageError(f"log: {len(logged)} names ({', '.join(logged)}); at most {MOST_LOGGED} are shown")
+        if len(logged) > MAX_LOGGED:
+            raise UsageError(f"log: {len(logged)} names ({', '.join(logged)}); at most {MAX_LOGGED} are shown")
         self._client.vitals.logged = logged
 
     @property
@@ -451,7 +451,7 @@ class Session(Participation):
             loss: The held-out loss in nats per token.
             tokens: The session's `tokens` at the time of the evaluated model.
         """
-        tokens = whole("tokens", tokens, 0, most=MOST_TOKENS)
+        tokens = whole("tokens", tokens, 0, most=MAX_TOKENS)
         checked = one_value("loss", loss)
         value = None if checked is None else float(checked)
         vitals = self._client.vitals

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 from anabranch.errors import UsageError
 from anabranch.frontends.huggingface import callback as huggingface
 from anabranch.frontends.lightning import callback as lightning
-from anabranch.frontends.lightning.shared_training import SharedLoop
+from anabranch.frontends.lightning.shared_training import SharedEpochLoop
 from anabranch.identity.source_code import is_project
 from anabranch.job.micro_batches import WHOLE_BATCHES
 from anabranch.job.optimizer.step import OptimizerStep
@@ -267,7 +267,7 @@ def test_a_rehearsal_restores_statistics_without_copying_quantized_weights():
     module.qweight.to = module.qweight.clone = lambda *_, **__: copied.append("qweight")
     loop = SimpleNamespace(_module=module, _trainer=SimpleNamespace(optimizers=[]))
     loop.worker = SimpleNamespace(optimizer_step=OptimizerStep([]))
-    with SharedLoop._rehearsal(loop):
+    with SharedEpochLoop._rehearsal(loop):
         module(torch.ones(2, 1))
     assert (module.running_mean.item(), module.num_batches_tracked.item(), copied) == (0, 0, [])
 

@@ -19,7 +19,7 @@ from safetensors.numpy import load_file
 from anabranch.errors import LayoutMismatch, UsageError
 from anabranch.frontends.huggingface.callback import AnabranchCallback
 from anabranch.frontends.huggingface.step_counter import StepCounter
-from anabranch.frontends.trainers import membership
+from anabranch.frontends.trainers import callback_base
 from anabranch.frontends.trainers.token_count import predictions
 from anabranch.spec import RunSpec
 from anabranch.workers.common.notice import ShutdownNotice
@@ -441,7 +441,7 @@ def test_tokens_and_loss_are_summed_over_a_step_and_not_over_evaluation(compiled
 @pytest.fixture
 def session(monkeypatch):
     made = Mock(stopped=None, notice=ShutdownNotice(lambda: None), name="w", tokens=0, data_seed=1)
-    monkeypatch.setattr(membership, "join", made.join)
+    monkeypatch.setattr(callback_base, "join", made.join)
     made.join.return_value = made
     return made
 
@@ -520,7 +520,7 @@ def test_a_trainer_joins_anew_and_stops_at_once_if_the_run_is_over(monkeypatch, 
         stopped="epochs are done", notice=ShutdownNotice(lambda: None), name="w", tokens=0,
         close=lambda reason, contribute, final_s: left.append((reason, contribute)),
     )  # fmt: skip
-    monkeypatch.setattr(membership, "join", lambda *given, **options: session)
+    monkeypatch.setattr(callback_base, "join", lambda *given, **options: session)
     callback, control = AnabranchCallback(nobody), SimpleNamespace(should_training_stop=False)
     args = SimpleNamespace(load_best_model_at_end=False, fsdp="", deepspeed=None, n_gpu=1)
     model = torch.nn.Linear(1, 1)

@@ -12,7 +12,7 @@ import torch
 
 from anabranch.errors import UsageError
 from anabranch.frontends.lightning.callback import AnabranchCallback, _by_name, _model_of
-from anabranch.frontends.trainers import membership
+from anabranch.frontends.trainers import callback_base
 from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notice import ShutdownNotice
 from tests.support.harness import bench, make_spec
@@ -86,7 +86,7 @@ def test_workers_have_their_own_order_from_the_first_batch_and_after_a_reload(
             epochs.append(batch.tolist())
 
     epochs, session = [], Mock(stopped=None, notice=ShutdownNotice(lambda: None), name="w", tokens=0)
-    monkeypatch.setattr(membership, "join", lambda *where, **options: session)
+    monkeypatch.setattr(callback_base, "join", lambda *where, **options: session)
     for session.data_seed, reseed in ((1, True), (2, True), (3, False), (4, False)):
         callback = AnabranchCallback(nobody, reseed=reseed)
         trainer_of(tmp_path, callback, max_steps=2, reload_dataloaders_every_n_epochs=1).fit(Seeded())
@@ -144,7 +144,7 @@ class TwoOptimizers(Transfer):
 
 @pytest.mark.parametrize("case", ["unfrozen later", "two optimizers", "moving average"])
 async def test_the_run_gets_all_that_a_module_trains(run_url, run_name, tmp_path, monkeypatch, caplog, case):
-    monkeypatch.setattr("anabranch.workers.model.selection.MOST_SHARED", 0)
+    monkeypatch.setattr("anabranch.workers.model.selection.MAX_SHARED", 0)
     module = Transfer() if case == "unfrozen later" else TwoOptimizers()
     start = {name: tensor.clone() for name, tensor in module.state_dict().items()}
 
@@ -170,7 +170,7 @@ async def test_the_run_gets_all_that_a_module_trains(run_url, run_name, tmp_path
 def test_a_minimum_length_does_not_outlast_the_run(nobody, tmp_path, monkeypatch, least):
     session = Mock(stopped=None, notice=ShutdownNotice(lambda: None), name="w", tokens=0, data_seed=1)
     session.step.side_effect = lambda *_: setattr(session, "stopped", "the run has stopped")
-    monkeypatch.setattr(membership, "join", lambda *where, **options: session)
+    monkeypatch.setattr(callback_base, "join", lambda *where, **options: session)
     (trainer := trainer_of(tmp_path, AnabranchCallback(nobody), **least)).fit(Module(), loader())
     assert trainer.global_step == 1
     assert {name: getattr(trainer, name) for name in least} == least
@@ -204,7 +204,7 @@ def test_a_loss_is_told_as_it_was_returned_however_many_batches_a_step_has(nobod
         name="w", tokens=0,
         close=lambda *reason, **options: None, data_seed=1, log=lambda figures: None,
     )  # fmt: skip
-    monkeypatch.setattr(membership, "join", lambda *where, **options: session)
+    monkeypatch.setattr(callback_base, "join", lambda *where, **options: session)
     trainer_of(tmp_path, AnabranchCallback(nobody), accumulate_grad_batches=4, max_steps=2).fit(Recording(), loader())
     assert told == [float(loss) for loss in returned[3::4]]
 

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader
 from anabranch.errors import UsageError
 from anabranch.frontends.huggingface.predictions import divide_predictions
 from anabranch.frontends.lightning.validation import divide_validation
-from anabranch.identity.captured_values import MOST_OBJECTS
+from anabranch.identity.captured_values import MAX_OBJECTS
 from anabranch.identity.trials.snapshot import StateSnapshot
 from anabranch.workers.common.patching import wrap
 from tests.support.training.divided_evaluations import FIRST, SECOND, Facts, division_of, prepare, simulate
@@ -354,7 +354,7 @@ def test_a_step_may_note_its_time_but_not_collect_times(clock):
 
 def test_the_vocabulary_of_a_tokenizer_is_not_compared():
     tokenizer = transformers.ByT5Tokenizer()
-    tokenizer.init_kwargs["merges"] = [["a", "b"] for _ in range(MOST_OBJECTS)]
+    tokenizer.init_kwargs["merges"] = [["a", "b"] for _ in range(MAX_OBJECTS)]
     assert not StateSnapshot({"the tokenizer": tokenizer}).obstacle
     assert "too many objects" in StateSnapshot({"the merges": tokenizer.init_kwargs}).obstacle
 

@@ -340,7 +340,7 @@ def test_who_holds_all_the_ranges_it_may_gets_more_as_soon_as_a_merge_settles_so
     bench.worker("a")
     bench.command("pause")
     last = full_hands(bench, "a")
-    assert last == eligibility.MOST_HELD
+    assert last == eligibility.MAX_HELD
     assert view(bench.state, bench.now)["members"][0]["condition"] == "waits for a merge"
     held = [(number, LENGTH, 0) for number in range(4, last + 1)]
     assert [lease.number for lease in granted(say(bench, "a", last, *held))] == [last + 1, last + 2], "unasked"

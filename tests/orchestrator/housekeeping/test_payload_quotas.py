@@ -9,7 +9,7 @@ import pytest
 
 from anabranch.orchestrator.core.events import Troubled
 from anabranch.orchestrator.housekeeping import expiry, payload_quotas
-from anabranch.orchestrator.housekeeping.payload_quotas import LEAST_BYTES, VIOLATIONS_UNTIL_REVOKED, PayloadQuotas
+from anabranch.orchestrator.housekeeping.payload_quotas import MIN_BYTES, VIOLATIONS_UNTIL_REVOKED, PayloadQuotas
 from anabranch.queue.client.access import UsersNotManaged
 from anabranch.queue.client.runs import MemberUsage
 from anabranch.queue.client.url import Invitation
@@ -17,7 +17,7 @@ from anabranch.queue.protocol.keys import Keys
 
 CROWDED = {"maxmemory": 1000, "used_memory": 900, "mem_not_counted_for_evict": 400}
 PARAMETERS = 10**6
-SHARE = LEAST_BYTES + 32 * PARAMETERS
+SHARE = MIN_BYTES + 32 * PARAMETERS
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ import pytest
 from anabranch.orchestrator.core.status.view import ledger_rows, view
 from anabranch.orchestrator.reporting import metrics as module
 from anabranch.orchestrator.reporting.history import RunHistory
-from anabranch.orchestrator.reporting.metrics import MOST_MEMBERS, PREFIX, Metrics
+from anabranch.orchestrator.reporting.metrics import MAX_MEMBERS, PREFIX, Metrics
 from anabranch.queue.protocol import messages
 from anabranch.workers.member.metrics import _Worker
 from tests.support.core.bench import Bench, make_spec
@@ -78,11 +78,11 @@ def test_two_lives_of_a_name_are_one_series(bench: Bench) -> None:
 def test_series_of_members_are_bounded(bench: Bench) -> None:
     picture = shown(bench)
     [member, _] = picture["members"]
-    picture["members"] = [{**member, "name": f"w{n:04}"} for n in range(2 * MOST_MEMBERS)]
+    picture["members"] = [{**member, "name": f"w{n:04}"} for n in range(2 * MAX_MEMBERS)]
     picture["members"][-1]["condition"] = "stuck"
     names = scraped(Metrics(), picture)["anabranch_member_steps_total"]
-    assert len(names) == MOST_MEMBERS
-    assert (f"w{2 * MOST_MEMBERS - 1:04}",) in names, "who needs attention is among them"
+    assert len(names) == MAX_MEMBERS
+    assert (f"w{2 * MAX_MEMBERS - 1:04}",) in names, "who needs attention is among them"
 
 
 def test_events_are_counted_and_timed() -> None:

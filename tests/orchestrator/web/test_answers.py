@@ -68,7 +68,7 @@ async def test_events_are_asked_for_page_by_page(run_url):
     assert await found(2, "", 2) == ([3, 5], ""), "what came later, from there on"
 
 
-@pytest.mark.parametrize(("takes_s", "again_at"), [(0.0, page.REFRESH_S / 2), (0.1, 0.1 / page.MOST_BUSY)])
+@pytest.mark.parametrize(("takes_s", "again_at"), [(0.0, page.REFRESH_S / 2), (0.1, 0.1 / page.MAX_BUSY_SHARE)])
 def test_pages_take_no_more_than_a_little_of_the_loops_time(takes_s, again_at, monkeypatch):
     """A picture is made once for all of them, and less often if that takes long."""
     now, made = 0.0, []

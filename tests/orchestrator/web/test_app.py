@@ -476,7 +476,7 @@ async def test_an_id_of_another_life_gets_everything(run_url: str, run_name: str
 async def test_beyond_those_that_are_held_a_page_gets_a_picture_and_asks_again(
     run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(page, "MOST_STREAMS", 2)
+    monkeypatch.setattr(page, "MAX_STREAMS", 2)
     monkeypatch.setattr(page, "REFRESH_S", 0.05)
     async with _starting(run_url, run_name) as (address, http):
         url = address + "api/stream"
@@ -486,7 +486,7 @@ async def test_beyond_those_that_are_held_a_page_gets_a_picture_and_asks_again(
             for _ in range(3):
                 async with http.get(url) as third:
                     assert re.findall(r"^event: (.*)$", await third.text(), re.MULTILINE) == ["status", "again"]
-            monkeypatch.setattr(page, "MOST_ANSWERED", 2)
+            monkeypatch.setattr(page, "MAX_ANSWERED", 2)
             async with http.get(url) as refused:
                 assert (refused.status, await refused.text()) == (503, "too many open status pages (limit 2)\n")
 
@@ -507,7 +507,7 @@ async def test_streams_leave_a_browser_a_connection(
     run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Those beyond end after one picture, and go on where they were."""
-    monkeypatch.setattr(page, "MOST_HERE", 1)
+    monkeypatch.setattr(page, "MAX_HERE", 1)
     async with served(run_url, run_name) as shown:
         url = shown.address + "api/stream"
         async with shown.http.get(url) as held:

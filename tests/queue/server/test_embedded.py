@@ -408,7 +408,7 @@ def test_every_setting_of_a_server_is_written_down(tmp_path: Path, kept: bool) -
         server._socket = tmp_path / "socket"
         own = {
             "port": "0", "protected-mode": "no", "appendonly": "yes", "appendfsync": "everysec",
-            "auto-aof-rewrite-min-size": str(aof.MOST_BYTES), "unixsocket": f"{tmp_path}/socket",
+            "auto-aof-rewrite-min-size": str(aof.MAX_BYTES), "unixsocket": f"{tmp_path}/socket",
             "unixsocketperm": "700", "aclfile": f"{tmp_path}/{access.USERS_FILE}",
         }  # fmt: skip
     else:

@@ -45,7 +45,7 @@ from tests.support.harness import Bench, bench, life_of, stored_core
 from tests.support.wait import PATIENCE_S, wait_until
 
 NEW_VERSIONS = 3  # what counts as progress
-MOST_AT_ONCE = 3  # faults in a row without waiting for progress
+MAX_AT_ONCE = 3  # faults in a row without waiting for progress
 POINTS = ("after read", "after fetch", "after merge", "before commit", "after commit", "during checkpoint")
 
 # --- the storm --------------------------------------------------------------------------------------------
@@ -209,7 +209,7 @@ class Storm:
             self.struck[name] += 1
             self.check()
             in_a_row += 1
-            if in_a_row < MOST_AT_ONCE and self.random.random() < self.plan.impatience:
+            if in_a_row < MAX_AT_ONCE and self.random.random() < self.plan.impatience:
                 continue
             in_a_row = 0
             await self.progress(f"fault {number}, {name}")

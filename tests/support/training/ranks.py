@@ -452,7 +452,7 @@ def partly_frozen(url: str, rank: int, *, shards: bool, seed: int, most_shared: 
     """Join with a frozen first layer, and return that layer's weights."""
     model = sharded(seed) if shards else tiny(seed)
     model.get_submodule("0").requires_grad_(False)
-    with patch("anabranch.workers.model.selection.MOST_SHARED", most_shared), anabranch.join(url, model):
+    with patch("anabranch.workers.model.selection.MAX_SHARED", most_shared), anabranch.join(url, model):
         pass
     return {"frozen": gathered(model.get_parameter("0.weight")).tolist()}
 

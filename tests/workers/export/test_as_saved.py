@@ -138,7 +138,7 @@ async def test_adapters_of_tied_embeddings_are_exported(tmp_path, lora):
 
 
 async def test_a_large_vocabulary_comes_from_its_origin_with_the_changes_of_training(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(saved_files, "MOST_PACKED", 1500)
+    monkeypatch.setattr(saved_files, "MAX_PACKED", 1500)
     model, words, *_ = llama(tmp_path / "base")
     export = await exporter(tmp_path, model, words)
     assert settings(export()) == settings(publish(tmp_path / "own", model, words))

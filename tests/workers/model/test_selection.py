@@ -39,7 +39,7 @@ def test_only_the_frozen_tensors_that_a_base_model_lacks_are_shared(tmp_path):
 
 
 def test_small_frozen_modules_are_shared_but_not_large_ones_masks_or_copies(monkeypatch):
-    monkeypatch.setattr(module, "MOST_SHARED", 60)
+    monkeypatch.setattr(module, "MAX_SHARED", 60)
     model = transfer()
     model["large"], model["target"] = nn.Linear(8, 8), copy.deepcopy(model.head)
     model.mask = nn.Parameter(torch.tensor([0, -torch.inf]))

@@ -219,7 +219,7 @@ def test_before_it_joined_there_is_no_step(nobody: str) -> None:
 
 
 async def test_a_large_frozen_layer_stays_local(run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("anabranch.workers.model.selection.MOST_SHARED", 8)
+    monkeypatch.setattr("anabranch.workers.model.selection.MAX_SHARED", 8)
     first, second = tiny(1), tiny(2)
     for model in (first, second):
         model[0].requires_grad_(False)

@@ -15,7 +15,7 @@ from anabranch.job.worker import JobWorker
 from anabranch.workers.sampling.examples import leaves
 
 WATCHED_STEPS = 3
-MOST_MODULES = 16
+MAX_MODULES = 16
 
 _STATES = frozenset({"h", "h0", "hx", "hidden", "hiddens", "state", "states", "mem", "mems", "memory", "carry"})
 # Samples of a module's first inputs and last outputs in this step. A hook that held them could not be pickled.
@@ -32,7 +32,7 @@ class CarriedStateGuard:
         self._outputs: dict[torch.nn.Module, list[torch.Tensor]] = {}  # of the last step
         self._passes = 0
         modules = model.modules() if may_carry_state(worker) else ()
-        self._modules = list(filter(_takes_a_state, modules))[:MOST_MODULES]
+        self._modules = list(filter(_takes_a_state, modules))[:MAX_MODULES]
         for module in self._modules:
             self._hooks.enter_context(module.register_forward_hook(_note, with_kwargs=True))
 

@@ -22,8 +22,8 @@ from anabranch.workers.common.notes import is_rank_0
 Key = tuple[int, str]  # a group's index among those of all optimizers, and the name of its setting
 
 LASTING = "lasting settings"
-MOST_PROBES = 8
-MOST_PUBLISHED = 32
+MAX_PROBES = 8
+MAX_PUBLISHED = 32
 STEADY_STEPS = 8  # without a change of `requires_grad`, after which one is no part of a regular alternation
 _FROM_THE_STEP = (
     "Set it in every step as a function of job.step or of the index from job.batches(numbered=True), pass its "
@@ -149,7 +149,7 @@ class SettingsGuard:
         self._check_assignments(step)
         if not step.is_marked:
             started = changed.keys() - self._last.keys()
-            self.wants_probe = bool(changed.keys() - self._probed or (started and self._probes < MOST_PROBES))
+            self.wants_probe = bool(changed.keys() - self._probed or (started and self._probes < MAX_PROBES))
             is_steady = step.follows and self._passes > 1
             self._sudden = self._sudden - changed.keys()
             if is_steady:
@@ -198,7 +198,7 @@ class SettingsGuard:
 
     def _publish(self, number: int, values: list[Any], trained: list[bool]) -> None:
         self._published += 1
-        if is_rank_0() and self._published <= MOST_PUBLISHED:
+        if is_rank_0() and self._published <= MAX_PUBLISHED:
             self._worker.facts.append(LASTING, [self._worker.to_job_step(number), values, trained], within_s=1.0)
 
     def published(self) -> list[Any]:

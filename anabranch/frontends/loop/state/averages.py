@@ -28,9 +28,9 @@ EXPONENTIAL = "exponential averages"
 MEASURE_EVERY = 256  # steps of this worker, after more frequent measurements at first
 TOLERANCE = 0.05  # between two rates that count as equal
 MUCH_LATER = 1.5  # as a ratio of the job's steps
-MOST_RESIDUAL = 0.2  # of an update that may point elsewhere than at the model, because of rounding
-MOST_RATE = 0.5  # A faster average has forgotten a skipped step almost at once.
-LEAST_CORRECTION = 0.02  # of the way to the model. Smaller ones are collected, since each searches the variables.
+MAX_RESIDUAL = 0.2  # of an update that may point elsewhere than at the model, because of rounding
+MAX_RATE = 0.5  # A faster average has forgotten a skipped step almost at once.
+MIN_CORRECTION = 0.02  # of the way to the model. Smaller ones are collected, since each searches the variables.
 
 
 @dataclass
@@ -109,7 +109,7 @@ class WeightAverages:
         for path, average in self._averages.items():
             average.lacking = max(-self._most_skipped, average.lacking + skipped)
             weight = 1 - (1 - average.rate) ** max(0, average.lacking)
-            if average.is_exponential and weight >= LEAST_CORRECTION:
+            if average.is_exponential and weight >= MIN_CORRECTION:
                 due[path] = weight
                 average.lacking = 0
         found = self._find() if due else {}
@@ -159,7 +159,7 @@ def _measure(before: dict[str, torch.Tensor], pairs: Pairs) -> tuple[float, list
         return 0.0, []
     move, gap = map(torch.cat, zip(*updated.values(), strict=True))
     rate = float(move @ gap / (gap @ gap))
-    fits = 0 < rate <= MOST_RATE and (move - rate * gap).norm() <= MOST_RESIDUAL * move.norm()
+    fits = 0 < rate <= MAX_RATE and (move - rate * gap).norm() <= MAX_RESIDUAL * move.norm()
     if fits:
         return rate, list(updated)
     return 0.0, []

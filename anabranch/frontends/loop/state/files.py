@@ -28,7 +28,7 @@ from anabranch.workers.common.patching import replace
 log = logging.getLogger("anabranch.worker")
 
 TAIL_BYTES = 2**16  # The end of an archive has the checksums of its parts.
-MOST_FILES = 16  # that are followed between two records
+MAX_FILES = 16  # that are followed between two records
 
 
 class SavedFiles:
@@ -73,7 +73,7 @@ class SavedFiles:
                 self._worker.note_checkpoint(step)
                 self._warn_if_skippable(path, step)
             original(obj, f, *args, **named)
-            if not self.is_late and (name in self._saved or len(self._saved) < MOST_FILES):
+            if not self.is_late and (name in self._saved or len(self._saved) < MAX_FILES):
                 self._saved[name] = step, folder
                 self._lacking.pop(name, None)
                 self._worker.propose(f"file {self._references.of(_digest(path))[1:]}", step)

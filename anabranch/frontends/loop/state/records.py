@@ -30,7 +30,7 @@ log = logging.getLogger("anabranch.worker")
 
 RESUMED = "resumed state"
 RESUMED_WAIT_S = 30.0  # to wait for it, while the first worker has yet to begin its loop
-MOST_BYTES = 2**24  # of a decompressed description
+MAX_BYTES = 2**24  # of a decompressed description
 MAX_NAMED_VARIABLES = 8  # variables in a message
 _SETTINGS = ("optimizer", "scheduler", "ema")  # A site with its own data describes only these.
 
@@ -270,5 +270,5 @@ def _variable(path: Path) -> str:
 
 def _effects(record: list[Any]) -> dict[str, Any]:
     if len(record) > 2:
-        return dict(unpack(zlib.decompressobj().decompress(record[2], MOST_BYTES)))
+        return dict(unpack(zlib.decompressobj().decompress(record[2], MAX_BYTES)))
     return {}

@@ -26,7 +26,7 @@ from anabranch.identity.names import is_clock_reading
 
 Change = list[Any]  # a path, "set", "append" or "replace", the encoded value, and what the list was before
 
-MOST_ELEMENTS = 256  # of a tensor that is described
+MAX_ELEMENTS = 256  # of a tensor that is described
 _DATA = (torch.Tensor, np.ndarray, dict, list, tuple, str, float, int)
 
 
@@ -48,7 +48,7 @@ class _List:
 
 def _is_small_array(value: Any) -> TypeGuard[torch.Tensor]:
     is_plain = type(value) is torch.Tensor and is_dense(value) and not value.requires_grad
-    return is_plain and value.is_floating_point() and value.ndim > 0 and value.numel() <= MOST_ELEMENTS
+    return is_plain and value.is_floating_point() and value.ndim > 0 and value.numel() <= MAX_ELEMENTS
 
 
 def _summary(value: Any) -> Any:

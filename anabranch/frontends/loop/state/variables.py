@@ -26,7 +26,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 from anabranch.frontends.loop.plan import LoopPlan
 from anabranch.identity.captured_values import attributes, slots
 from anabranch.identity.disclosure.references import DictKey, is_reference
-from anabranch.identity.disclosure.values import MOST_ITEMS
+from anabranch.identity.disclosure.values import MAX_ITEMS
 from anabranch.identity.names import SourceNames, names_in, project_names
 from anabranch.workers.model.optimizer_copies import inner
 from anabranch.workers.model.tensors import unwrapped
@@ -34,8 +34,8 @@ from anabranch.workers.model.tensors import unwrapped
 Path = tuple[str | int, ...]
 Found = dict[Path, Any]
 
-MOST_KEYS = 256  # A larger dictionary is data.
-MOST_OBJECTS = 2000  # below one variable, apart from the attributes of modules
+MAX_KEYS = 256  # A larger dictionary is data.
+MAX_OBJECTS = 2000  # below one variable, apart from the attributes of modules
 MAX_DEPTH = 24
 ATOMS = frozenset({int, float, bool, str, type(None)})
 _STATEFUL = (torch.nn.Module, DataLoader, Dataset, Sampler, Namespace, SimpleNamespace)
@@ -186,7 +186,7 @@ class _Search:
         self._objects_left = 0
 
     def start(self, path: Path, value: Any, *, is_declared: bool = False) -> None:
-        self._objects_left = MOST_OBJECTS
+        self._objects_left = MAX_OBJECTS
         self._visit(path, value, is_declared=is_declared)
 
     def _visit(self, path: Path, value: Any, *, is_declared: bool = False) -> None:
@@ -215,12 +215,12 @@ class _Search:
     def _children(self, value: Any, *, is_declared: bool) -> Iterable[tuple[Any, Any]]:
         kind = type(value)
         if issubclass(kind, dict):
-            if dict.__len__(value) > MOST_KEYS:
+            if dict.__len__(value) > MAX_KEYS:
                 return ()
             items = list(dict.items(value))
             return [(key, item) for key, item in items if type(key) is str or (type(key) is int and abs(key) < 2**63)]
         if kind in (list, tuple):
-            if len(value) <= MOST_ITEMS and not set(map(type, value)) <= ATOMS:
+            if len(value) <= MAX_ITEMS and not set(map(type, value)) <= ATOMS:
                 return list(enumerate(value))
             return ()
         if kind in (FunctionType, MethodType, CellType, ModuleType):

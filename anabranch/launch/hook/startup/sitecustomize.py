@@ -57,7 +57,9 @@ class FilesSeen:
 
         vars(sys)["anabranch_files"] = self
         loader.get_code = noting_get_code  # type: ignore[assignment, method-assign]
-        builtins.open = io.open = _Open(self._open, self)
+        noting_open = _Open(self._open, self)
+        builtins.open = noting_open
+        io.open = noting_open
         self.note(getattr(sys, "argv", [""])[0], "run")
 
     def note(self, file: Any, mode: str) -> None:
@@ -228,7 +230,8 @@ class _Loader:
     def exec_module(self, module: Any) -> None:
         self._loader.exec_module(module)
         if module.__name__ in GENERATORS:
-            module.__loader__ = module.__spec__.loader = self._loader
+            module.__loader__ = self._loader
+            module.__spec__.loader = self._loader
         self._after_import(module)
 
 

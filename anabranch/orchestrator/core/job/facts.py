@@ -19,8 +19,8 @@ from anabranch.queue.protocol.messages import Facts, FactsRequest, Proposal
 
 PAGE_BYTES = 16 * 1024  # A page takes no further fact beyond this size.
 ENTRY_BYTES = 8  # msgpack's own, at most
-MOST_PAGES = 256  # The first page has the job's settings and stays; the second is dropped to make room.
-MOST_TRANSIENT = 1024
+MAX_PAGES = 256  # The first page has the job's settings and stays; the second is dropped to make room.
+MAX_TRANSIENT = 1024
 
 
 def asked(state: State, event: Received, message: Proposal | FactsRequest) -> Iterator[Instruction]:
@@ -38,7 +38,7 @@ def asked(state: State, event: Received, message: Proposal | FactsRequest) -> It
         return
     if message.transient:
         transient = state.job_end.transient
-        if message.key not in transient and len(transient) >= MOST_TRANSIENT:
+        if message.key not in transient and len(transient) >= MAX_TRANSIENT:
             del transient[next(iter(transient))]
         value = transient.setdefault(message.key, message.value)
     elif (stored := next((page[message.key] for page in job.facts if message.key in page), None)) is not None:
@@ -60,5 +60,5 @@ def _store(job: JobState, key: str, value: bytes) -> None:
     if not last or sum(len(name.encode()) + len(data) + ENTRY_BYTES for name, data in last.items()) >= PAGE_BYTES:
         job.facts.append({})
     job.facts[-1][key] = value
-    if len(job.facts) > MOST_PAGES:
+    if len(job.facts) > MAX_PAGES:
         del job.facts[1]

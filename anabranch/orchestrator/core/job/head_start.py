@@ -14,8 +14,8 @@ from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.core.state import JobState, Member, State
 from anabranch.queue.protocol.messages import Progress, RangeRequest
 
-MOST_DRIFT = 32  # steps without a merge, times the number of other workers (docs/algorithm.md)
-MOST_SHARE = 1 / 3  # of the job, so that a short one has steps left in which to recover
+MAX_DRIFT = 32  # steps without a merge, times the number of other workers (docs/algorithm.md)
+MAX_SHARE = 1 / 3  # of the job, so that a short one has steps left in which to recover
 
 
 def is_allowed(state: State, member: Member, request: RangeRequest) -> bool:
@@ -51,7 +51,7 @@ def review(state: State) -> Iterator[Instruction]:
     others = sorted(workers)[1:]
     before = job.spares
     steps = _done(job) / job.recipe.batch
-    is_far = steps * len(others) >= MOST_DRIFT or steps >= MOST_SHARE * (job.recipe.steps - job.recipe.start)
+    is_far = steps * len(others) >= MAX_DRIFT or steps >= MAX_SHARE * (job.recipe.steps - job.recipe.start)
     job.spares = {n: before.get(n) or job.batches.get(n, workers[n].most) for n in others if is_far or n in before}
     if job.spares and not before:
         yield Note(

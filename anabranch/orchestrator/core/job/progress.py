@@ -27,7 +27,7 @@ RANGES = 1024  # per job, up to twice as many; a range has a whole number of the
 AHEAD_SHARE = 1 / 16  # of a worker's remaining work that it may hold, so that all workers end together
 AHEAD_STEPS = 2  # It may always hold so many steps, to hide the time that a request takes,
 AHEAD_S = 0.5  # and the work of so many seconds.
-MOST_WORKERS = 2048  # as many as one announcement can list; later ones wait for a place
+MAX_WORKERS = 2048  # as many as one announcement can list; later ones wait for a place
 LAST_STEPS = 2  # Reports of the trained items may trail the updates by a step.
 LITTLE_GAIN = 0.2  # Below this power of the oversize, the user is told. Noisy gradients reach 0.5.
 SETTLED_STEPS = 30  # Gradients have unusually little noise for so many steps,
@@ -73,7 +73,7 @@ def admit(state: State, data: DataQueue, member: Member, request: RangeRequest) 
 
 def workers(state: State) -> dict[int, Capacity]:
     live = ((n, m.capacity) for n, m in state.members.items() if m.capacity is not None and m.live and not m.leave)
-    return dict(islice(live, MOST_WORKERS))
+    return dict(islice(live, MAX_WORKERS))
 
 
 def _training(state: State, job: JobState) -> dict[int, Capacity]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from statistics import median_low
 
 from anabranch.orchestrator.core.state import Member, State
-from anabranch.queue.protocol.messages import DATASET_SIZE, MOST_TOKENS
+from anabranch.queue.protocol.messages import DATASET_SIZE, MAX_TOKENS
 
 SIZE_CAP = 100  # A dataset counts as at most this many times the median size.
 
@@ -32,7 +32,7 @@ def sizes(state: State) -> dict[int, float]:
             size = None
         if member.shares_data and state.data is not None:
             found[incarnation] = state.data.items / max(1, sharing)
-        elif member.is_worker and size is not None and 1 <= size <= MOST_TOKENS:
+        elif member.is_worker and size is not None and 1 <= size <= MAX_TOKENS:
             found[incarnation] = size
     return found
 

@@ -12,7 +12,7 @@ from anabranch.orchestrator.core.state import FragmentState, State
 from anabranch.queue.protocol.messages import Born, Init
 
 ASK_ANOTHER_S = 15.0
-MOST_UPLOADS = 2  # Each takes server memory for a float32 model, and they may share the server's link.
+MAX_UPLOADS = 2  # Each takes server memory for a float32 model, and they may share the server's link.
 
 
 def ask_another(state: State, now: float) -> Iterator[Instruction]:
@@ -32,7 +32,7 @@ def ask_another(state: State, now: float) -> Iterator[Instruction]:
     is_shared = state.initial is not None
     helps = is_remote and is_shared and other.capacity is not None
     # Two workers that divide an upload take the memory of one, so a closer worker may still overtake them.
-    has_room = len(asked) < MOST_UPLOADS or (is_shared and is_closer)
+    has_room = len(asked) < MAX_UPLOADS or (is_shared and is_closer)
     if has_room and (is_closer or helps or waited_s >= ASK_ANOTHER_S):
         state.init_requests[other.incarnation] = now
         yield leaving.request_init(state, other, asked[0] if asked and helps and not is_closer else None)

@@ -175,7 +175,7 @@ def merged(state: State, event: MergeFinished, now: float) -> Iterator[Instructi
         claim=event.claim,
         closed=round_.closed,
         verdicts=verdicts,
-        tokens=min(state.tokens, messages.MOST_TOKENS),
+        tokens=min(state.tokens, messages.MAX_TOKENS),
         reason=outcomes.shortened(round_.reason),
     )
     weights = [

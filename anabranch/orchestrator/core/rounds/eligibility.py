@@ -15,7 +15,7 @@ from anabranch.orchestrator.core.state import FragmentState, Member, Round, Stat
 EXPIRY_HEARTBEATS = 2.5  # a sweep every half heartbeat then finds it within 3
 STUCK_MINIMUM_HEARTBEATS = 3.0  # Progress is coalesced, so a shorter gap proves nothing.
 
-MOST_HELD = 256  # leases per worker: as many as a heartbeat may list (`messages.Holding`)
+MAX_HELD = 256  # leases per worker: as many as a heartbeat may list (`messages.Holding`)
 
 #: Released values of the JSON API and metric labels. "set aside" means quarantined.
 Condition = Literal[
@@ -74,7 +74,7 @@ def candidates(state: State, now: float) -> list[Member]:
 
 def holds_all_it_may(member: Member) -> bool:
     """Whether the worker has reached its lease limit."""
-    return len(member.leases) >= MOST_HELD
+    return len(member.leases) >= MAX_HELD
 
 
 def waits_for_merge(member: Member) -> bool:

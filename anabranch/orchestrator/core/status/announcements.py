@@ -6,13 +6,13 @@ from anabranch.orchestrator.core import ranges
 from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.core.rounds import opening
 from anabranch.orchestrator.core.state import Member, State
-from anabranch.queue.protocol.messages import MOST_TOKENS, Head, Own, Verdict
+from anabranch.queue.protocol.messages import MAX_TOKENS, Head, Own, Verdict
 
 
 def head(state: State) -> Head:
     return Head(
         timeline=state.timeline,
-        tokens=min(state.tokens, MOST_TOKENS),
+        tokens=min(state.tokens, MAX_TOKENS),
         paused=state.paused,
         stopped=state.stopped,
         asked_init=state.asked_init,

@@ -12,7 +12,7 @@ from anabranch.orchestrator.core.members import deferral, distance
 from anabranch.orchestrator.core.rounds import eligibility
 from anabranch.orchestrator.core.state import Departed, Earlier, Member, Round, State
 from anabranch.orchestrator.core.status import diagnosis, goodput
-from anabranch.queue.protocol.messages import DATASET_SIZE, MOST_LOGGED
+from anabranch.queue.protocol.messages import DATASET_SIZE, MAX_LOGGED
 
 _PHASES = {"overtime": "grace", "short": "collecting"}  # simplified round stages
 
@@ -84,7 +84,7 @@ def _reported(members: Sequence[Member]) -> dict[str, Any]:
         for name, value in report.logged.items():
             if value is not None and name != DATASET_SIZE:
                 logged.setdefault(name, []).append(value)
-    means = {name: sum(v / len(values) for v in values) for name, values in list(logged.items())[:MOST_LOGGED]}
+    means = {name: sum(v / len(values) for v in values) for name, values in list(logged.items())[:MAX_LOGGED]}
     return {"learning_rate": median_high(rates) if rates else None, "logged": means}
 
 

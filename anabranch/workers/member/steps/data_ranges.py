@@ -22,7 +22,7 @@ from anabranch.queue.protocol.messages import Lease
 from anabranch.queue.protocol.refusals import DataRefusal, data_refusal
 from anabranch.workers.member.updates.ledger import Ledger
 
-MOST_AT_ONCE = 64  # as many as a request may ask for (`messages.RangeRequest`)
+MAX_AT_ONCE = 64  # as many as a request may ask for (`messages.RangeRequest`)
 PREFETCHED_RANGES = 2  # unfinished ranges to hold: the current one and the next
 PREFETCHED_S = 60.0  # seconds of data to prefetch, which bridges a server outage of that length
 ITEM_TIME_SMOOTHING = 0.1  # smoothing factor of the time per item
@@ -122,7 +122,7 @@ class DataFeed:
         with self._changed:
             if self.refusal is not None:
                 return 0
-            return min(MOST_AT_ONCE, max(0, PREFETCHED_RANGES - len(self._open), self._missing()))
+            return min(MAX_AT_ONCE, max(0, PREFETCHED_RANGES - len(self._open), self._missing()))
 
     def _missing(self) -> int:
         """Estimate how many more ranges are needed to fill the prefetch buffer."""

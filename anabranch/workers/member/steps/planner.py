@@ -18,9 +18,9 @@ from anabranch.workers.member.steps.step_sizes import StepSizes
 LAG_S = 0.25  # by which an announcement may trail the training
 UNCONFIRMED = 3  # such lags of the other workers' work count without an announcement
 BOOST_POWER = 0.25  # measured on up to eight workers, as is the limit below
-MOST_BOOST = 2.0
+MAX_BOOST = 2.0
 UNEVEN = 1.3  # by which rounded parts may lengthen a worker's stride
-MOST_OWED = 8  # steps of the recipe that later strides make up for
+MAX_OWED = 8  # steps of the recipe that later strides make up for
 
 
 class StepPlanner:
@@ -97,7 +97,7 @@ class StepPlanner:
             return 1.0
         if status.recipe.averaged:
             return 1.0
-        return float(min(MOST_BOOST, max(1.0, status.recipe.batch / self._part) ** BOOST_POWER))
+        return float(min(MAX_BOOST, max(1.0, status.recipe.batch / self._part) ** BOOST_POWER))
 
     def _next_stride(self, items: int) -> tuple[float, float]:
         """A long stride would be unstable, so the steps after a large one, as in a trial of sizes, share its excess.
@@ -114,7 +114,7 @@ class StepPlanner:
         work = self._gain * items
         longest = UNEVEN * math.sqrt(max(1.0, oversize)) * batch
         covered = min(work + self._owed, longest)
-        self._owed = min(self._owed + work - covered, MOST_OWED * batch)
+        self._owed = min(self._owed + work - covered, MAX_OWED * batch)
         return covered / batch, max(work, covered) / discount
 
     @property

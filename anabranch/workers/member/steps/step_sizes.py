@@ -20,7 +20,7 @@ from anabranch.workers.member.steps.shapes import Shapes
 
 LARGE_LEAD = 5  # pairs by which the larger size must be ahead to win a trial
 SMALL_LEAD = 3  # likewise for the smaller size
-MOST_PAIRS = 20  # An undecided trial keeps the smaller size.
+MAX_PAIRS = 20  # An undecided trial keeps the smaller size.
 FLAT_TIME_POWER = (
     0.35  # The larger size wins if the time grows by less than this power of the size. 0.5 would be a tie.
 )
@@ -149,7 +149,7 @@ class StepSizes:
             trial.small_s = 0.0
             flat = (trial.large / trial.small) ** FLAT_TIME_POWER
             lead = sum(_lead_of(ratio, flat) for ratio in trial.ratios)
-            if not -SMALL_LEAD < lead < LARGE_LEAD or len(trial.ratios) >= MOST_PAIRS:
+            if not -SMALL_LEAD < lead < LARGE_LEAD or len(trial.ratios) >= MAX_PAIRS:
                 self._decide(trial, median(trial.ratios), is_flat=lead >= LARGE_LEAD)
 
     def _measure(self) -> None:

@@ -29,7 +29,7 @@ from anabranch.workers.member.versions.initial_model import as_version
 
 log = logging.getLogger("anabranch.worker")
 
-MOST_DIFFERENCES = 8  # a longer chain is at least as large as the full version
+MAX_DIFFERENCES = 8  # a longer chain is at least as large as the full version
 MISSING_RETRY_S = 0.25  # retry delay when the current version's blob is missing
 
 
@@ -69,7 +69,7 @@ class Fetcher:
         """Fetch this version: now, after the download that is under way, or once the worker is no longer deferred."""
         self._wanted[fragment] = record
         if record.difference is not None:
-            self._with_difference[fragment] = [*self._with_difference.get(fragment, ())[-MOST_DIFFERENCES:], record]
+            self._with_difference[fragment] = [*self._with_difference.get(fragment, ())[-MAX_DIFFERENCES:], record]
         if not self.deferred:
             self._begin(fragment)
 

@@ -45,10 +45,10 @@ def test_a_joiner_reads_all_facts_in_pages_that_fit_a_message(state):
 
 
 def test_a_full_store_forgets_old_facts_but_not_the_first(state):
-    for number in range(facts.MOST_PAGES + 10):
+    for number in range(facts.MAX_PAGES + 10):
         ask(state, "a", Proposal, key=str(number), value=bytes(facts.PAGE_BYTES))
     kept = [int(key) for page in state.job.facts for key in page]
-    assert kept == [0, *range(11, facts.MOST_PAGES + 10)]
+    assert kept == [0, *range(11, facts.MAX_PAGES + 10)]
 
 
 def test_a_site_with_its_own_data_leaves_an_evaluation_to_the_others(state):
@@ -60,7 +60,7 @@ def test_a_site_with_its_own_data_leaves_an_evaluation_to_the_others(state):
 
 
 def test_transient_facts_are_few_and_never_stored(state, monkeypatch):
-    monkeypatch.setattr(facts, "MOST_TRANSIENT", 2)
+    monkeypatch.setattr(facts, "MAX_TRANSIENT", 2)
 
     def propose(key, value):
         return ask(state, "a", Proposal, key=key, value=value, transient=True).facts[key]

@@ -92,7 +92,7 @@ def test_a_head_start_that_is_under_way_invites_nobody():
     assert told(JobStatus, bench.log)[-1].initial is None
 
 
-@pytest.mark.parametrize(("limit", "steps"), [("MOST_DRIFT", 1), ("MOST_SHARE", 101)])
+@pytest.mark.parametrize(("limit", "steps"), [("MAX_DRIFT", 1), ("MAX_SHARE", 101)])
 def test_only_one_worker_trains_on_once_they_would_drift_too_far(monkeypatch, limit, steps):
     bench = waiting()
     leases = {name: ask(bench, name, initial=SAME) for name in "ab"}

@@ -363,7 +363,7 @@ def test_who_holds_all_the_data_it_may_lacks_no_data() -> None:
     bench = Bench(make_spec(quorum=2))
     bench.worker("a")
     member = next(iter(bench.state.members.values()))
-    member.leases = {n: LeasedRange(n, 0, n, 0, 10, 10, 0) for n in range(eligibility.MOST_HELD)}
+    member.leases = {n: LeasedRange(n, 0, n, 0, 10, 10, 0) for n in range(eligibility.MAX_HELD)}
     bench.puppets["a"].extra = {"idle": True}
     bench.send(bench.puppets["a"].heartbeat())
     assert said(bench)["below quorum"].startswith("quorum 1/2; needs 1 more worker to merge: start one")

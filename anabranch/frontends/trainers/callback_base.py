@@ -34,7 +34,7 @@ _JOIN_OPTIONS = ("name", "label", "duty", "warm_start", "on_adopt", "offload_bas
 
 
 @dataclass(eq=False, repr=False)  # The URL contains a password.
-class Membership:
+class CallbackBase:
     """Owns the session while a trainer trains.
 
     As a context manager, it leaves without contributing if training fails, since a half-finished step is

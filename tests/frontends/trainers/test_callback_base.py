@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 from tqdm import tqdm
 
-from anabranch.frontends.trainers import membership as membership_module
-from anabranch.frontends.trainers.membership import Membership
+from anabranch.frontends.trainers import callback_base as membership_module
+from anabranch.frontends.trainers.callback_base import CallbackBase
 from anabranch.workers.common import notes
 from anabranch.workers.common.notes import show
 
@@ -26,7 +26,7 @@ class Session:
 
 @pytest.fixture
 def membership():
-    made = Membership(None, name=None, label="", duty=1.0, warm_start=False, on_adopt=None)
+    made = CallbackBase(None, name=None, label="", duty=1.0, warm_start=False, on_adopt=None)
     made.session = Session()
     return made
 
@@ -65,7 +65,7 @@ def test_it_joins_as_it_was_told_and_heeds_signals_while_it_trains(monkeypatch):
     session.notice = SimpleNamespace(heeded=heeded)
     monkeypatch.setattr(membership_module, "join", lambda *given, **named: joined.append((given, named)) or session)
     options = {"name": "w", "label": "A100", "duty": 0.5, "warm_start": True, "on_adopt": print, "offload_base": True}
-    made = Membership("url", **options)
+    made = CallbackBase("url", **options)
     defaults = {"also_sync": None, "allow_differences": False, "processor": None}
     assert made._join("model", "optimizer") is made.session is session
     assert (joined, heeding) == ([(("url", "model", "optimizer"), options | defaults)], ["begins"])
