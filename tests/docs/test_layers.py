@@ -131,6 +131,15 @@ def test_every_row_of_the_table_is_a_layer_that_is_there() -> None:
         assert (PACKAGE / layer).is_dir() or (PACKAGE / f"{layer}.py").exists(), layer
 
 
+def test_every_file_and_folder_that_the_page_names_is_there() -> None:
+    """The page may leave out the first folders of a path."""
+    paths = [path for top in ("anabranch", "tests", "docs") for path in (ROOT / top).rglob("*")]
+    existing = [path.as_posix() for path in paths if "__pycache__" not in path.parts]
+    named = set(re.findall(r"`([\w/]+(?:\.py|\.md|/))`", (ROOT / "ARCHITECTURE.md").read_text()))
+    assert len(named) > 50
+    assert [name for name in named if not any(path.endswith(f"/{name.rstrip('/')}") for path in existing)] == []
+
+
 def test_nothing_outside_the_core_changes_its_state() -> None:
     """It is looked at everywhere, and assigned nowhere."""
     assigned, called = r"(\[[^\]]*\])?\s*(=(?!=)|\+=|-=)", r"\.(append|add|pop|clear|update|remove|discard)\("
