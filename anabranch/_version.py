@@ -1,3 +1,3 @@
 """The single source of the package version."""
 
-VERSION = "0.13.0"
+VERSION = "0.13.1"
