@@ -54,11 +54,11 @@ KEPT_BRIEFLY: dict[str, float] = {
     "core.state.DEPARTED_KEPT": 4,
     "core.state.EARLIER_KEPT": 4,
     "core.rounds.opening.ROUNDS_KEPT": 8,
-    "model.duplicates.ABSENT": 8,
+    "model.duplicates.MERGES_UNTIL_FORGOTTEN": 8,
     "reporting.history.NAMES_KEPT": 6,
     "reporting.history.RUN_ROWS": 4,
     "reporting.history.MEMBER_ROWS": 4,
-    "reporting.history.LATELY_S": 2.0,
+    "reporting.history.RATE_WINDOW_S": 2.0,
     "reporting.history.WRITE_EVERY_S": 0.5,
     "reporting.tape._RECENT": 20,
 }

@@ -201,7 +201,7 @@ async def test_what_encrypts_is_started_until_it_starts(tmp_path, monkeypatch):
     monkeypatch.setattr(encryption, "MAX_WAIT_S", 0.3)
     monkeypatch.setattr(encryption, "asyncio", SimpleNamespace(sleep=sleep))
     with pytest.raises(Over):
-        await front._keep()
+        await front._keep_running()
     assert told == ["in use; trying again", "no memory; trying again", "in use; trying again", None]
     assert slept == [0.1, 0.2, 0.3]
 

@@ -209,7 +209,7 @@ def _sealed(stored: str) -> Outline:
 
 
 def sealed_description(key: Key, description: Mapping[str, Any]) -> dict[str, Any]:
-    """Seal what a `Source` says about the data of a worker that has joined."""
+    """Seal what a `BatchSource` says about the data of a worker that has joined."""
     return {
         name: key.digest(value) if isinstance(value, str) else key.blurred(value)
         for name, value in description.items()

@@ -106,7 +106,7 @@ class Merge(Instruction):
     base: int
     parts: tuple[tuple[Offer, float], ...]  # with token weights, in a fixed order by worker
     last: bool = False  # The result may be final, and should need no further download (`merge/version_parts.py`).
-    averaged: bool = False  # as in `Recipe`
+    averaged: bool = False  # as in `JobRecipe`
 
     @property
     def flags(self) -> list[bool]:

@@ -1,4 +1,4 @@
-"""The `Source` of a stream, whose items are the micro-batches of the script's loader.
+"""The `BatchSource` of a stream, whose items are the micro-batches of the script's loader.
 
 Each worker reads the whole stream and skips the others' items. It cannot go back, so it replaces a dead worker's
 items with the next ones. One pass is an epoch, and the positions after its last item are empty up to the
