@@ -15,6 +15,8 @@ from tests.support.wait import wait_until_sync
 
 pytestmark = pytest.mark.long
 
+# A busy processor makes the links look slow, and the launcher then chooses another machine for the host.
+HOST_HERE = ("--host-on", "local")
 TOKEN = "hf_0123456789abcdef"
 ARGUMENTS = [
     "--tag",
@@ -46,7 +48,7 @@ def test_one_command_trains_on_two_machines_and_a_second_sends_only_the_edit(lap
     (project / "large.bin").write_bytes(bytes(3 << 20))
     (project / ".gitignore").write_text("data/\ncache/\n")
     laptop.variables["HF_TOKEN"] = TOKEN
-    options = "--env", "HF_TOKEN", "--remote-dir", "~/a 'b' $(c) ü"
+    options = "--env", "HF_TOKEN", "--remote-dir", "~/a 'b' $(c) ü", *HOST_HERE
     first = laptop.launch("gpu1,gpu2,nowhere.invalid,stranger", *options, arguments=[*ARGUMENTS, "--data=data"])
     laptop.joined("gpu1", "gpu2")
     lines = [one.info["line"] for one in laptop.machines.leftovers()]
@@ -109,7 +111,7 @@ def test_a_killed_worker_is_restarted_and_an_added_machine_joins_both_without_an
 
 @pytest.mark.release
 def test_a_worker_comes_back_after_its_connection_was_cut(laptop):
-    launch = laptop.launch("gpu2")
+    launch = laptop.launch("gpu2", *HOST_HERE)
     launch.says("anabranch: step ")
     laptop.machines.net.set_link("jump", "gpu2", "down")  # Neither side is told.
     try:
@@ -263,7 +265,7 @@ def test_the_users_own_host_on_loopback_serves_a_machine_that_cannot_reach_it(la
 
 
 def test_a_killed_host_is_started_again_and_another_terminal_can_stop_the_job(laptop):
-    launch = laptop.launch("gpu2")
+    launch = laptop.launch("gpu2", *HOST_HERE)
     launch.says("anabranch: step ")
     [host] = [one for one in laptop.machines.net.processes("laptop") if " -m anabranch up " in one.info["line"]]
     host.kill()
