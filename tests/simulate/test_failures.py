@@ -16,7 +16,7 @@ from anabranch.simulate.failures import Failures, TimeShares, elastic, rigid, st
 from anabranch.simulate.published import bandwidth_gbit, bandwidth_table, goodput_table
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_published_goodput_comes_out() -> None:
     found = goodput_table()
     assert len(found["cells"]) == 30
@@ -63,7 +63,7 @@ def test_without_failures_nothing_is_lost() -> None:
     assert found == pytest.approx((1.0, 1.0))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_slices_that_never_fail_together_cost_only_their_own_time() -> None:
     """No blocks: a slice is away for the share of time that a queue of this load has."""
     rate = 1 / 86_400
@@ -112,7 +112,7 @@ def test_more_bandwidth_is_needed_to_compute_more_of_the_time() -> None:
         assert needed == sorted(needed)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_large_fleet_is_better_off_in_several_learners() -> None:
     found = estimate(Fleet(chips=1_200_000))
     goodput = {row["learners"]: row["goodput"] for row in found["rows"]}

@@ -154,6 +154,7 @@ async def test_a_scripts_curves_are_drawn_over_its_steps(browser: Browser, run_u
         assert await plot.get_attribute("aria-valuetext") == "step 20: held out 3.500, workers' own 3.000"
 
 
+@pytest.mark.release
 async def test_curves_are_read_by_pointer_and_by_keys(browser: Browser, run_url: str, run_name: str) -> None:
     """Together, where they have the same axis. With figures that stand still."""
     run = {
@@ -213,6 +214,7 @@ async def test_curves_are_read_by_pointer_and_by_keys(browser: Browser, run_url:
         assert shown.complaints == []
 
 
+@pytest.mark.release
 async def test_the_measured_sync_interval_stands_beside_h(browser: Browser, run_url: str, run_name: str) -> None:
     async with bench(run_url, small(run_name)) as run:
         run.add("only", Pace(step_s=0.01))
@@ -223,6 +225,7 @@ async def test_the_measured_sync_interval_stands_beside_h(browser: Browser, run_
             assert shown.complaints == []
 
 
+@pytest.mark.release
 async def test_the_tape_can_be_filtered_and_held(browser: Browser, run_url: str, run_name: str) -> None:
     async with bench(run_url, small(run_name)) as run:
         run.add("only", Pace(step_s=0.01))
@@ -256,6 +259,7 @@ async def test_the_tape_can_be_filtered_and_held(browser: Browser, run_url: str,
             assert shown.complaints == []
 
 
+@pytest.mark.release
 async def test_older_events_can_be_asked_for_after_an_outage(browser: Browser, run_url: str, run_name: str) -> None:
     async with (
         bench(run_url, small(run_name)) as run,
@@ -382,6 +386,7 @@ async def test_who_was_thrown_out_is_listed_with_the_reason(browser: Browser, ru
             assert all("401" in line for line in shown.complaints), "the browser's own remark"
 
 
+@pytest.mark.release
 async def test_a_control_asks_for_some_seconds_whenever_it_was_pressed_before(
     browser: Browser, run_url: str, run_name: str
 ) -> None:
@@ -406,6 +411,7 @@ async def test_a_control_asks_for_some_seconds_whenever_it_was_pressed_before(
         assert await shown.read(pause) == "Pause"
 
 
+@pytest.mark.release
 async def test_the_countdown_of_a_round_runs(browser: Browser, run_url: str, run_name: str) -> None:
     spec = small(run_name, quorum=2, deadline_min_s=600.0)
     async with bench(run_url, spec) as run, serve_page(run.synchronizer, PageOptions()) as address:
@@ -423,6 +429,7 @@ async def test_the_countdown_of_a_round_runs(browser: Browser, run_url: str, run
             await wait_until(falls, "less time is left")
 
 
+@pytest.mark.release
 async def test_curves_are_whole_after_another_synchronizer_took_over(
     browser: Browser, run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -452,6 +459,7 @@ async def test_curves_are_whole_after_another_synchronizer_took_over(
 OVERLAPS = (Path(__file__).parent / "overlaps.js").read_text()
 
 
+@pytest.mark.release
 async def test_no_two_texts_overlap_on_a_narrow_phone(browser: Browser, run_url: str, run_name: str) -> None:
     async with bench(run_url, small(run_name)) as run, serve_page(run.synchronizer, PageOptions()) as address:
         for name in (LONG, "b"):
@@ -467,6 +475,7 @@ async def test_no_two_texts_overlap_on_a_narrow_phone(browser: Browser, run_url:
                 assert await shown.ask(OVERLAPS) == []
 
 
+@pytest.mark.release
 async def test_machines_that_also_serve_have_a_table(browser: Browser, run_url: str, run_name: str) -> None:
     spec = make_spec(run_name, serving={"policy": "fixed", "every_s": 1e6})
     async with bench(run_url, spec) as run, serve_page(run.synchronizer, PageOptions()) as address:
@@ -542,6 +551,7 @@ async def test_it_says_when_it_shows_old_data_and_recovers(browser: Browser, run
         assert all("Failed to load resource" in line for line in shown.complaints), "the browser's own remark"
 
 
+@pytest.mark.release
 async def test_more_windows_than_a_browser_has_connections(browser: Browser, run_url: str, run_name: str) -> None:
     """Chromium has six to a host. All are in one context, since each of these has connections of its own."""
     async with (
@@ -653,6 +663,7 @@ async def jobs_page(browser, run_url, run_name, jobs, size=DESK) -> AsyncIterato
         assert shown.complaints == []
 
 
+@pytest.mark.release
 async def test_jobs_are_listed_and_the_chosen_ones_are_compared(browser, run_url, run_name, host) -> None:
     jobs = [listed(number) for number in range(1, 8)]
     async with jobs_page(browser, run_url, run_name, jobs) as shown:

@@ -41,7 +41,7 @@ def theirs(row, reads, template):
 @pytest.mark.parametrize(
     "name",
     [
-        pytest.param(path.stem, marks=() if path.stem in QUICK else pytest.mark.slow)
+        pytest.param(path.stem, marks=() if path.stem in QUICK else pytest.mark.release)
         for path in sorted(PUBLISHED.glob("*.jinja"))
         if not path.stem.endswith("_training")
     ],

@@ -37,7 +37,7 @@ BUDGETED = ("fixed", "gate", "random", "workload-aware")
 # --- what is published and does not hold (../shared/reference/workload-aware.md) ---------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_flaw_1_one_draw_per_opportunity_not_one_that_all_have_to_agree_on() -> None:
     """Eight workers that draw at random synchronize as often as one does."""
     counts = Fleet({"policy": "random"}, served=8).run().synchronizations()
@@ -45,7 +45,7 @@ def test_flaw_1_one_draw_per_opportunity_not_one_that_all_have_to_agree_on() -> 
     assert all(abs(count - 1800 / EVERY_S) <= 3 for count in counts), counts
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_flaw_2_policies_have_the_same_rate_per_second_not_the_same_number_of_steps() -> None:
     """Whatever the pressure, and however long a synchronization takes."""
     for pressure in (waves, lambda now: 0.9, lambda now: 0.01 + 0.9 * (now % 300 < 30)):
@@ -54,7 +54,7 @@ def test_flaw_2_policies_have_the_same_rate_per_second_not_the_same_number_of_st
         assert abs(rates["workload-aware"] - 1800 / EVERY_S) <= 3, rates
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_flaw_3_load_windows_and_budget_are_on_one_clock() -> None:
     """A synchronization happens while the pressure is what it was decided by: low."""
     fleet = Fleet({"policy": "workload-aware"}).run()
