@@ -95,10 +95,14 @@ async def test_who_fills_the_server_is_held_back_and_rounds_go_on(tmp_path, monk
             await flooding
             with pytest.raises(InvitationOver):
                 await greedy.ping()
-            reasons = [event["reason"] for event in synchronizer.tape.recent if event["kind"] == "trouble"]
-            assert len(reasons) >= payload_quotas.VIOLATIONS_UNTIL_REVOKED
-            assert all(reason.startswith("guest had ") for reason in reasons)
-            assert any(reason.endswith("its data was deleted, and its invitation was revoked") for reason in reasons)
+
+            def reasons():
+                return [event["reason"] for event in synchronizer.tape.recent if event["kind"] == "trouble"]
+
+            # The guest is cut off before the synchronizer records why.
+            await wait_until(lambda: len(reasons()) >= payload_quotas.VIOLATIONS_UNTIL_REVOKED, "all is recorded")
+            assert all(reason.startswith("guest had ") for reason in reasons())
+            assert any(reason.endswith("its data was deleted, and its invitation was revoked") for reason in reasons())
             before = [fragment.version for fragment in synchronizer.core.state.fragments]
             await wait_until(
                 lambda: all(f.version > v for f, v in zip(synchronizer.core.state.fragments, before, strict=True)),
