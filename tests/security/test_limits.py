@@ -102,7 +102,8 @@ async def test_who_fills_the_server_is_held_back_and_rounds_go_on(tmp_path, monk
             # The guest is cut off before the synchronizer records why.
             await wait_until(lambda: len(reasons()) >= payload_quotas.VIOLATIONS_UNTIL_REVOKED, "all is recorded")
             assert all(reason.startswith("guest had ") for reason in reasons())
-            assert any(reason.endswith("its data was deleted, and its invitation was revoked") for reason in reasons())
+            revoked = "its data was deleted, and its invitation was revoked"
+            assert any(reason.endswith(revoked) for reason in reasons())
             before = [fragment.version for fragment in synchronizer.core.state.fragments]
             await wait_until(
                 lambda: all(f.version > v for f, v in zip(synchronizer.core.state.fragments, before, strict=True)),
