@@ -2,9 +2,11 @@
 
     python -m benchmarks.clock --data FOLDER
     python -m benchmarks.clock --data FOLDER --account
+    python -m benchmarks.clock short-steps [--help]
 
 The first command takes two hours. The second takes under five minutes, and only prints where a shorter job's time
 goes, beside the previous release. Both need root for their network namespaces, and BANKING77 in the folder.
+The third is `short_steps.py`, which needs no data.
 """
 
 from __future__ import annotations
@@ -72,6 +74,13 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
 
 
 def main(arguments: list[str] | None = None) -> None:
+    if arguments is None:
+        arguments = sys.argv[1:]
+    if arguments[:1] == ["short-steps"]:
+        from benchmarks.clock import short_steps
+
+        short_steps.main(arguments[1:])
+        return
     options = _options(arguments)
     from benchmarks.clock import script
 

@@ -13,7 +13,7 @@ import os
 import shutil
 import sys
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
@@ -97,11 +97,13 @@ def table(rows: dict[str, Row]) -> str:
     return markdown(lines)
 
 
-def prepare(parser: argparse.ArgumentParser, cases: Collection[str]) -> argparse.Namespace:
+def prepare(
+    parser: argparse.ArgumentParser, cases: Collection[str], arguments: Sequence[str] | None = None
+) -> argparse.Namespace:
     """Read the options of a benchmark with named cases on rate-limited links, and get ready to time it."""
     parser.add_argument("cases", nargs="*", default=list(cases), help=", ".join(cases))
     parser.add_argument("--keep", type=Path, help="folder in which to keep the logs")
-    options = parser.parse_args()
+    options = parser.parse_args(arguments)
     if unknown := set(options.cases).difference(cases):
         parser.error(f"unknown case {min(unknown)}: choose from {', '.join(cases)}")
     if os.geteuid() != 0 or not shutil.which("tc"):

@@ -40,6 +40,7 @@ class Setup:
     example_s: float = 0.06  # on a worker of speed 1
     keep: Path | None = None  # a folder for the logs
     script: str = "benchmarks.clock.script"
+    launch_options: tuple[str, ...] = ()
 
 
 @dataclass
@@ -54,7 +55,7 @@ class Scripts:
         self, job: str, batch: int, speed: float = 1.0, *flags: str, prefix: Sequence[str] = (), url: str = ""
     ) -> None:
         setup, own = self.setup, self.folder / str(len(self.processes))
-        options = ["--name", f"w{own.name}", "--ignore", "example-s", "--ignore", "score"]
+        options = ["--name", f"w{own.name}", "--ignore", "example-s", "--ignore", "score", *setup.launch_options]
         launch = ["anabranch", "launch", url, *options, "--", sys.executable, "-m"] if url else []
         sizes = [f"--steps={setup.steps}", f"--batch={batch}", f"--example-s={setup.example_s / speed}"]
         data = [f"--data={setup.data}"] if setup.data else []
@@ -179,7 +180,7 @@ def ddp(setup: Setup, job: str, link: str, hook: str, copies: int = 1) -> list[R
             started.append(run := stack.enter_context(scripts(setup, f"ddp {job} {link} {hook}")))
             for rank, machine in enumerate(hosts[1:]):
                 flags = [f"--hook={hook}", *["--score"] * (rank == 0)]
-                run.start(job, BATCH // WORKERS, 1.0, *flags, prefix=_as_rank(machine, rank, hosts))
+                run.start(job, BATCH // WORKERS, 1.0, *flags, prefix=as_rank(machine, rank, hosts))
         for run in started:
             run.await_ready()
         began = []
@@ -197,7 +198,7 @@ def _ddp_result(run: Scripts, began: float) -> Row:
     return summary(run.results())
 
 
-def _as_rank(machine: Host, rank: int, hosts: Sequence[Host]) -> list[str]:
+def as_rank(machine: Host, rank: int, hosts: Sequence[Host]) -> list[str]:
     """Return a prefix with the variables that torchrun sets."""
     group = [f"WORLD_SIZE={len(hosts) - 1}", f"MASTER_ADDR={hosts[1].address}", "MASTER_PORT=29500"]
     return [*machine.prefix, f"RANK={rank}", "LOCAL_RANK=0", "LOCAL_WORLD_SIZE=1", *group]

@@ -1,11 +1,12 @@
 """The manual shows the recorded clock times, and the benchmark refuses what it cannot publish."""
 
+import inspect
 import json
 
 import pytest
 
 from benchmarks.clock import __main__ as clock
-from benchmarks.clock import advice, other_jobs, paced, plan, tables
+from benchmarks.clock import advice, other_jobs, paced, plan, short_steps, short_steps_script, tables
 from benchmarks.common.hosts import bits_per_s
 
 
@@ -80,3 +81,17 @@ def test_the_manual_shows_the_recorded_times_of_grpo_and_evaluation():
     rows = json.loads(other_jobs.RESULTS.read_text())
     assert other_jobs.table(rows) in (other_jobs.DOCS / "speed.md").read_text()
     assert [rows["evaluation"][run]["largest_difference"] for run in ("launched", "killed")] == [0, 0]
+
+
+def test_the_script_with_short_steps_is_unchanged_and_has_the_size_of_a_small_detector():
+    assert "anabranch" not in inspect.getsource(short_steps_script).lower()
+    sizes = [parameter.numel() for parameter in short_steps_script.Model().parameters()]
+    assert len(sizes) == 261
+    assert sum(sizes) == pytest.approx(2.6e6, rel=0.01)
+
+
+def test_short_steps_are_compared_with_the_run_alone_or_else_with_the_padding():
+    two = {"seconds": 50.0, "before_s": 2.0, "after_s": 0.5, "interval": 12.0, "ddp_seconds": 500.0}
+    measured = short_steps.report({"alone": {"seconds": 100.0}, "two": two}, 600)
+    assert measured.splitlines()[-1] == "| two equal workers | 50.0 | 2.0 | 0.5 | 12.0 | 2.00× | 1.80× | 0.20× |"
+    assert short_steps.report({"two": two}, 600).endswith("| 1.80× | 1.80× | 0.18× |")
