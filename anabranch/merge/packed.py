@@ -12,6 +12,10 @@ from anabranch.merge._blocks import BLOCK, Float32, scratch
 from anabranch.merge.codecs import SHARING, Codec, decode, decode_groups, encoded_bytes, linear_bytes, linear_parts
 from anabranch.merge.kernels import kernels_for
 
+#: Elements up to which an update is decoded at once. A merge reads it three times, and tensor by tensor, which for
+#: small tensors takes far longer than the decoding itself.
+PACKED_ABOVE = 4 * BLOCK
+
 
 class PackedUpdate:
     """An int4 payload that can be sliced like the float32 vector it encodes."""
@@ -83,6 +87,6 @@ def add_multiple(update: Update, total: Float32, start: int, coefficient: np.flo
 
 def open_update(codec: Codec, payload: bytes | memoryview, size: int, exact: int = 0) -> Update:
     """Like `decode`, but leave a large int4 payload packed."""
-    if codec == "int4" and size > BLOCK and len(payload) == encoded_bytes(codec, size, exact):
+    if codec == "int4" and size > PACKED_ABOVE and len(payload) == encoded_bytes(codec, size, exact):
         return PackedUpdate(payload, size, exact)
     return decode(codec, payload, size, exact)

@@ -14,7 +14,7 @@ from anabranch.merge.codecs import decode, encode
 from anabranch.merge.fragments import Fragment, TensorSpec
 from anabranch.merge.merger import inspect
 from anabranch.merge.next_version import VersionData, next_version
-from anabranch.merge.packed import PackedUpdate, open_update
+from anabranch.merge.packed import PACKED_ABOVE, PackedUpdate, open_update
 from anabranch.merge.version_parts import complete, follow, lack, split
 from anabranch.model import merger_for
 from anabranch.spec import parse_spec
@@ -142,3 +142,9 @@ def test_a_truncated_cache_file_is_replaced(tmp_path, monkeypatch, suffix, kept_
     build()(*np.full((2, 1), 0x3F80, np.uint16), out)
     assert out == 2
     assert build().stats.cache_hits
+
+
+def test_only_a_large_update_stays_packed():
+    assert SIZE > PACKED_ABOVE  # The other tests rely on that.
+    for size, kind in ((PACKED_ABOVE, np.ndarray), (PACKED_ABOVE + 1, PackedUpdate)):
+        assert isinstance(open_update("int4", encode("int4", np.ones(size, np.float32)), size), kind)

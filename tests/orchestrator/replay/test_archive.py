@@ -22,7 +22,7 @@ from anabranch.merge.average import MergeRules
 from anabranch.merge.codecs import encode
 from anabranch.merge.merger import inspect
 from anabranch.merge.next_version import next_version
-from anabranch.merge.packed import open_update
+from anabranch.merge.packed import PACKED_ABOVE, open_update
 from anabranch.model import layout_for, merger_for
 from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.instructions import Merge
@@ -121,7 +121,7 @@ async def test_a_parcel_goes_no_further_again_than_the_answers(tmp_path: Path) -
     assert (again.difference, again.contributions) == (None, 3)
 
 
-@pytest.mark.parametrize("size", [3, 300_000], ids=["decoded", "packed"])
+@pytest.mark.parametrize("size", [3, PACKED_ABOVE], ids=["decoded", "packed"])
 async def test_two_pushes_of_a_variance_do_not_add_up_and_are_replayed(tmp_path: Path, size: int) -> None:
     spec, kept = make_spec("kept", workers={"codec": "int4"}, rounds={"fragments": 1}), Archive(tmp_path, 2**26)
     layout = layout_for(spec, [("a", (size,)), ("variance", (1,))], {"variance": "statistic"})
