@@ -17,16 +17,35 @@ their mean follows the data at full speed, and they differ by no more than the c
 
 from __future__ import annotations
 
+from collections import defaultdict
+from typing import NamedTuple
+
 import torch
 
-from anabranch.workers.model.tensors import Buffer, local
+from anabranch.merge.names import Kind
+from anabranch.workers.model.tensors import Buffer, is_sharded, joined, local, replacement
+
+SMALL = 1 << 12  # elements up to which calling an operation takes longer than its work
+
+
+class _Form(NamedTuple):
+    """Buffers of one form can be handled as one vector."""
+
+    kind: Kind
+    dtype: torch.dtype
+    device: torch.device
 
 
 class FragmentBuffers:
-    """The buffers at the end of one fragment, as a flat float32 vector. Nothing here waits for a device."""
+    """The buffers at the end of one fragment, as a flat float32 vector. Nothing here waits for a device.
+
+    Each BatchNorm has three small buffers, so a fragment may have dozens. They share their operations where possible.
+    """
 
     def __init__(self, parts: list[tuple[Buffer, slice]], size: int) -> None:
         self._parts = parts
+        self._sizes = [place.stop - place.start for _, place in parts]
+        self._counters = [at for at, (buffer, _) in enumerate(parts) if buffer.kind == "counter"]
         self._base = torch.zeros(size, dtype=torch.float32, device="cpu")
         self._carried: torch.Tensor | None = None  # Δ right after the last adoption; None: zeros
         self.pushed = False  # whether updates on this base were pushed, each with the buffers' whole Δ
@@ -35,8 +54,13 @@ class FragmentBuffers:
     def tensors(self) -> list[torch.Tensor]:
         return [there for buffer, _ in self._parts if (there := buffer.value) is not None]
 
+    @torch.no_grad()
     def read(self, out: torch.Tensor) -> torch.Tensor:
         """Write the live values into `out`, or the base for a buffer that is missing."""
+        tensors = self.tensors
+        is_complete = len(tensors) == len(self._parts)
+        if tensors and is_complete and all(_is_small(there) and there.device == out.device for there in tensors):
+            return out.copy_(joined(there if there.dtype == out.dtype else there.float() for there in tensors))
         for buffer, place in self._parts:
             if buffer.value is None:
                 out[place] = self._base[place]
@@ -50,8 +74,33 @@ class FragmentBuffers:
         return out
 
     def show_base(self) -> None:
-        for buffer, place in self._parts:
-            buffer.put(self._base[place])
+        self._put(self._base)
+
+    @torch.no_grad()
+    def _put(self, values: torch.Tensor) -> None:
+        """Do `Buffer.put` for all buffers."""
+        if not self._parts:
+            return
+        groups = defaultdict[_Form, list[tuple[torch.Tensor, torch.Tensor]]](list)
+        for (buffer, _), value in zip(self._parts, values.split_with_sizes(self._sizes), strict=True):
+            there = buffer.value
+            if there is not None and _is_small(there):
+                groups[_Form(buffer.kind, there.dtype, there.device)].append((there, value))
+            else:
+                buffer.put(value)
+        for form, pairs in groups.items():
+            tensors = [there for there, _ in pairs]
+            new = replacement(joined(tensors), joined(value for _, value in pairs).to(form.device), form.kind)
+            for there, piece in zip(tensors, new.split_with_sizes([there.numel() for there in tensors]), strict=True):
+                there.copy_(piece if there.ndim == 1 else piece.view(there.shape))
+
+    def _with_counters(self, values: torch.Tensor, counted: torch.Tensor) -> torch.Tensor:
+        """Return a copy of `values` in which the counters are those of `counted`."""
+        pieces = list(values.split_with_sizes(self._sizes))
+        others = counted.split_with_sizes(self._sizes)
+        for at in self._counters:
+            pieces[at] = others[at]
+        return torch.cat(pieces)
 
     def reset(self) -> None:
         self.show_base()
@@ -78,33 +127,36 @@ class FragmentBuffers:
         values = live + theirs.sign() * (theirs.abs() - own.abs()).clamp(min=0)
         highest = torch.maximum(live, target)
         values = torch.maximum(torch.minimum(values, highest), torch.minimum(live, target))  # despite rounding
-        counted = torch.where(own > 0, highest, live)
-        for buffer, place in self._parts:
-            if buffer.kind == "counter":  # A number in between may mean nothing, as for an index.
-                values[place] = counted[place]
+        if self._counters:  # A number in between may mean nothing, as for an index.
+            values = self._with_counters(values, torch.where(own > 0, highest, live))
         values = torch.where(own == 0, target, values)
         return torch.where(values.isfinite() & live.isfinite(), values, version)
 
     def adopt(self, version: torch.Tensor, values: torch.Tensor | None) -> None:
         """Make `version` the base, and `values` live if given. It can be repeated after a lack of memory."""
         self._base = self._rounded(version)
-        for buffer, place in self._parts:
-            buffer.put((self._base if values is None else values)[place])
         if values is None:
+            self._put(self._base)
             self._carried = None
         else:
+            self._put(values)
             self._carried = self.delta(torch.empty_like(version))
         self.pushed = False
 
     def _rounded(self, version: torch.Tensor) -> torch.Tensor:
         """Round as the buffers do, so that Δ is exactly zero until they change."""
-        values = version.clone()
+        if self._counters:
+            values = self._with_counters(version, version.round())
+        else:
+            values = version.clone()
         for buffer, place in self._parts:
-            if buffer.kind == "counter":
-                values[place].round_()
-            elif (there := buffer.value) is not None and there.dtype != values.dtype:
+            if buffer.kind != "counter" and (there := buffer.value) is not None and there.dtype != values.dtype:
                 values[place] = values[place].to(there.dtype)
         return values
+
+
+def _is_small(tensor: torch.Tensor) -> bool:
+    return tensor.numel() <= SMALL and not is_sharded(tensor)
 
 
 def flattened(tensor: torch.Tensor) -> torch.Tensor:

@@ -115,13 +115,7 @@ class PackedStore(TorchStore, PackedParameters):
         raw = torch.empty(size, dtype=torch.uint8, device=device if self.placement.is_resident else "cpu")
         payload = Int4(raw, cover.size)
         edges = []
-        for span, pieces in self._chunks(fragment):
-            allocate = torch.zeros if cover.shared.size else torch.empty  # Other ranks' elements are not written.
-            values = allocate(span.stop - span.start, dtype=torch.float32, device=device)
-            for name, parameter, own, place in pieces:
-                if own.start == 0:
-                    live = self._flat(parameter)
-                values[place].copy_(self._bases[name][own].to(device)).sub_(live[own].to(device))
+        for span, values in self._changes(fragment, device):
             if earlier:
                 values -= _total(version.read(span, device) for version in earlier)
             first, end = cover.edges.searchsorted([span.start, span.stop])
@@ -134,6 +128,31 @@ class PackedStore(TorchStore, PackedParameters):
                 values -= self._floats([version.buffers for version in earlier])
             payload.buffers.copy_(values.view(torch.uint8))
         return payload, edges
+
+    def _changes(self, fragment: int, device: torch.device) -> Iterator[tuple[slice, torch.Tensor]]:
+        """Yield each chunk of Δ in new memory."""
+        cover = self._covers[fragment]
+        if self._is_one_vector(fragment):
+            values = self._joined(fragment)
+            yield slice(0, cover.size), torch.sub(self._joined_bases[fragment].to(device), values, out=values)
+            return
+        for span, pieces in self._chunks(fragment):
+            allocate = torch.zeros if cover.shared.size else torch.empty  # Other ranks' elements are not written.
+            values = allocate(span.stop - span.start, dtype=torch.float32, device=device)
+            for name, parameter, own, place in pieces:
+                if own.start == 0:
+                    live = self._flat(parameter)
+                values[place].copy_(self._bases[name][own].to(device)).sub_(live[own].to(device))
+            yield span, values
+
+    @property
+    def _chunk_size(self) -> int:
+        if self._home.type == "cpu":
+            return BLOCK
+        return CHUNK
+
+    def _is_one_vector(self, fragment: int) -> bool:
+        return self._covers[fragment].size <= self._chunk_size and self._can_join(fragment, self._device)
 
     def _encode_shared(self, fragment: int, edges: list[torch.Tensor], raw: torch.Tensor) -> None:
         """Encode the shared groups again with all their elements, so that every rank has the same scale and codes."""
@@ -167,8 +186,11 @@ class PackedStore(TorchStore, PackedParameters):
         tail = host[2 * weights :]
         steps = self.placement.attempt(partial(self._differences, fragment, version))
         self._digests.pop(fragment, None)
-        self._put(self._new_values(fragment, base, steps, applied))
+        if applied is None or not self._rebase_as_one_vector(fragment, base, steps, applied):
+            self._put(self._new_values(fragment, base, steps, applied))
         base = self._halves.get(fragment, base)
+        if fragment in self._joinable:
+            self._joined_bases[fragment] = base
         self._bases |= {name: base[span.start : span.stop] for name, span in self._covers[fragment].spans.items()}
         tail = steps[-1].buffers if steps else tail
         if len(tail):
@@ -199,6 +221,29 @@ class PackedStore(TorchStore, PackedParameters):
             return []
         self._uploading += (sources := [_bytes(difference) for difference in version.differences])
         return [Int4(upload(source, self._home), weights) for source in sources]
+
+    def _rebase_as_one_vector(
+        self, fragment: int, base: torch.Tensor, steps: list[Int4], applied: list[Int4]
+    ) -> bool:
+        """Return False, having changed nothing, if the parameters cannot be joined."""
+
+        def rebased() -> tuple[torch.Tensor, torch.Tensor] | None:
+            if not self._is_one_vector(fragment):
+                return None
+            new, merged = self._new_chunk(fragment, slice(0, len(base)), base, steps, applied)
+            values = self._joined(fragment).sub_(self._joined_bases[fragment].to(self._device)).add_(new)
+            if merged is not None:
+                values.add_(merged)
+            return values, new
+
+        result = self.placement.attempt(rebased)
+        if result is None:
+            return False
+        values, new = result
+        self._put(self._separated(fragment, values))
+        if fragment in self._halves:
+            self._halves[fragment].copy_(new)
+        return True
 
     def _new_values(
         self, fragment: int, base: torch.Tensor, steps: list[Int4], applied: list[Int4] | None
@@ -249,7 +294,7 @@ class PackedStore(TorchStore, PackedParameters):
 
     def _chunks(self, fragment: int) -> Iterator[tuple[slice, list[_Piece]]]:
         """An empty shard has a piece too, so that `on_adopt` gets the same names on all ranks."""
-        size = BLOCK if self._home.type == "cpu" else CHUNK
+        size = self._chunk_size
         cover = self._covers[fragment]
         chunks: dict[int, list[_Piece]] = {low: [] for low in range(0, max(cover.size, 1), size)}
         for name, parameter, _, _ in self._parts[fragment]:

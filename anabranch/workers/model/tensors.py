@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -187,13 +187,22 @@ class Buffer:
         there = self.value
         if there is None:
             return
-        new = value.to(there.device).view(self.shape)
-        same = there.float() == new
-        if self.kind == "counter":
-            limits = torch.iinfo(there.dtype)
-            most = limits.max - limits.max // 2**24  # in float32: MPS has no wider numbers
-            new = new.round().clamp(limits.min, most)
-        there.copy_(torch.where(same, there, new.to(there.dtype)))
+        there.copy_(replacement(there, value.to(there.device).view(self.shape), self.kind))
+
+
+def replacement(there: torch.Tensor, new: torch.Tensor, kind: Kind) -> torch.Tensor:
+    """Return what `Buffer.put` stores for the float32 values `new`, in the type of `there`."""
+    same = there.float() == new
+    if kind == "counter":
+        limits = torch.iinfo(there.dtype)
+        most = limits.max - limits.max // 2**24  # in float32: MPS has no wider numbers
+        new = new.round().clamp(limits.min, most)
+    return torch.where(same, there, new.to(there.dtype))
+
+
+def joined(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
+    """Copy tensors of one type and device into a new vector. Call it without gradients."""
+    return torch.cat([tensor if tensor.ndim == 1 else tensor.reshape(-1) for tensor in tensors])
 
 
 def buffers_of(model: torch.nn.Module, settings: MergeSpec) -> dict[str, Buffer]:

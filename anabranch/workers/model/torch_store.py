@@ -16,16 +16,24 @@ from numpy.typing import NDArray
 from anabranch.launch.hook.options import launched
 from anabranch.merge.fragments import Fragment, Layout, TensorSpec
 from anabranch.workers.member.versions.adoption import Float32
-from anabranch.workers.model.buffers import FragmentBuffers
+from anabranch.workers.model.buffers import SMALL, FragmentBuffers
 from anabranch.workers.model.devices import accelerators, forked_rng
 from anabranch.workers.model.optimizer_copies import Adopter
 from anabranch.workers.model.placement import BasePlacement
-from anabranch.workers.model.tensors import Buffer, local, reshard, trainable
+from anabranch.workers.model.tensors import Buffer, is_sharded, joined, local, reshard, trainable
 
 log = logging.getLogger("anabranch.worker")
 
+# A fragment of many small parameters is copied into one vector, which takes a few operations in all instead of a
+# dozen for each. Every operation is a kernel launch, and gives the interpreter's lock to the I/O thread.
+JOINED_FROM = 8  # parameters
+JOINED_UP_TO = 1 << 22  # elements in all
+JOINED_MEAN_UP_TO = 1 << 16  # elements of the average parameter
+
 _Change = Callable[[torch.Tensor, torch.Tensor, torch.Tensor, slice], torch.Tensor]
 """Maps a flat parameter, its old base, its new base and its place in the fragment to its new value."""
+
+_Value = tuple[str, torch.nn.Parameter, torch.Tensor]  # a parameter with its name and its new flat value
 
 
 class TorchStore:
@@ -85,6 +93,8 @@ class TorchStore:
             cautious=launched() is not None,
         )
         self._bases: dict[str, torch.Tensor] = {}  # by parameter name, once adopted
+        self._joinable = {f.index for f in whole.fragments if self.is_whole and _has_small_parameters(f)}
+        self._joined_bases: dict[int, torch.Tensor] = {}  # of joinable fragments: the vectors behind `_bases`
         self.carries_buffers = True  # False replays the traces of releases before 0.8.0
         self._uploading: list[torch.Tensor] = []  # sources of asynchronous copies, kept until the next wait
         self.assumes_finite = False  # set by the session for a boundary, if the store `can_adopt_unchecked`
@@ -111,6 +121,22 @@ class TorchStore:
 
     def _release(self) -> None:
         self._bases = {name: base.cpu() for name, base in self._bases.items()}
+        self._joined_bases = {fragment: base.cpu() for fragment, base in self._joined_bases.items()}
+
+    def _can_join(self, fragment: int, device: torch.device) -> bool:
+        """Whether the parameters can be handled as one vector on `device`, with the same result."""
+        return fragment in self._joined_bases and all(
+            p.dtype == torch.float32 and p.device == device and not is_sharded(p)
+            for _, p, _, _ in self._parts[fragment]
+        )
+
+    def _joined(self, fragment: int) -> torch.Tensor:
+        return joined(parameter for _, parameter, _, _ in self._parts[fragment])
+
+    def _separated(self, fragment: int, values: torch.Tensor) -> Iterator[_Value]:
+        parts = self._parts[fragment]
+        pieces = values.split_with_sizes([stop - start for _, _, start, stop in parts])
+        return ((name, parameter, piece) for (name, parameter, _, _), piece in zip(parts, pieces, strict=True))
 
     def _beside_base(self, parameter: torch.Tensor) -> torch.Tensor:
         """Return the flat local values, on the device that computes with them."""
@@ -135,6 +161,15 @@ class TorchStore:
 
     def _delta(self, fragment: int) -> Float32:
         result = _room(self._fragments[fragment].size, self._staging(fragment))
+        weights = self._fragments[fragment].weights
+        if self._can_join(fragment, result.device):
+            torch.sub(self._joined_bases[fragment].to(result.device), self._joined(fragment), out=result[:weights])
+        else:
+            self._subtract_each(fragment, result)
+        self._buffers[fragment].delta(result[weights:])
+        return _to_numpy(result)
+
+    def _subtract_each(self, fragment: int, result: torch.Tensor) -> None:
         for name, parameter, start, stop in self._parts[fragment]:
             live = self._beside_base(parameter)
             base = self._bases[name].to(live.device, torch.float32)
@@ -142,8 +177,6 @@ class TorchStore:
                 torch.sub(base, live, out=result[start:stop])
             else:  # A float64 parameter is rounded once, after the subtraction.
                 result[start:stop] = base - live
-        self._buffers[fragment].delta(result[self._fragments[fragment].weights :])
-        return _to_numpy(result)
 
     def snapshot(self, fragment: int) -> Float32:
         return self.delta(fragment)
@@ -176,7 +209,7 @@ class TorchStore:
                 return out
             return out.add_(merged[place].to(live.device))
 
-        return self._replace(fragment, theta, moved, merged)
+        return self._replace(fragment, theta, moved, merged, may_join=True)
 
     @torch.no_grad()
     def recover(self, fragment: int) -> bool:
@@ -240,8 +273,19 @@ class TorchStore:
     def _staged(self, fragment: int, theta: Float32) -> torch.Tensor:
         return self.placement.attempt(lambda: from_numpy(theta).to(self._staging(fragment)))
 
-    def _replace(self, fragment: int, theta: Float32, change: _Change, applied: torch.Tensor | None = None) -> bool:
-        """Change each parameter by `change`. False, and nothing changed, if one is not finite."""
+    def _replace(
+        self,
+        fragment: int,
+        theta: Float32,
+        change: _Change,
+        applied: torch.Tensor | None = None,
+        *,
+        may_join: bool = False,
+    ) -> bool:
+        """Change each parameter by `change`. False, and nothing changed, if one is not finite.
+
+        With `may_join`, the rounding of `change` must not depend on an element's position, as that of `lerp` may.
+        """
         if not self._is_finite(fragment, buffers=False):
             return False
         new = self._staged(fragment, theta)
@@ -250,16 +294,27 @@ class TorchStore:
             live = self._beside_base(parameter).float()
             return change(live, self._bases[name], new[place].to(live.device), place)
 
-        self._put(
-            (name, p, self.placement.attempt(partial(changed, name, p, slice(start, stop))))
-            for name, p, start, stop in self._parts[fragment]
-        )
-        self.placement.attempt(partial(self._set_base, fragment, new))
+        def all_changed() -> torch.Tensor | None:
+            device = self._staging(fragment)
+            if not (may_join and self._can_join(fragment, device)):
+                return None
+            place = slice(0, weights)
+            return change(self._joined(fragment), self._joined_bases[fragment], new[place].to(device), place)
+
         weights = self._fragments[fragment].weights
+        values = self.placement.attempt(all_changed)
+        if values is None:
+            self._put(
+                (name, p, self.placement.attempt(partial(changed, name, p, slice(start, stop))))
+                for name, p, start, stop in self._parts[fragment]
+            )
+        else:
+            self._put(self._separated(fragment, values))
+        self.placement.attempt(partial(self._set_base, fragment, new))
         self._adopt_buffers(fragment, new[weights:], None if applied is None else applied[weights:], keep=True)
         return True
 
-    def _put(self, values: Iterable[tuple[str, torch.nn.Parameter, torch.Tensor]]) -> None:
+    def _put(self, values: Iterable[_Value]) -> None:
         """Write the values one after the other, so that there is never a second copy of all of them."""
         reshard(self._model)
         self._adopter.put(values)
@@ -267,6 +322,7 @@ class TorchStore:
     def _set_base(self, fragment: int, new: torch.Tensor) -> None:
         """Keep views of `new` as the base, unless it has to be rounded: new memory costs more than the copy."""
         new = new.cpu() if self._offload_base else new
+        self._joined_bases.pop(fragment, None)
         rounds = any(part[1].dtype.itemsize < new.dtype.itemsize for part in self._parts[fragment])
         for name, parameter, start, stop in self._parts[fragment]:
             if rounds:
@@ -274,6 +330,8 @@ class TorchStore:
             else:
                 base = new[start:stop]
             self._bases[name] = base if self._offload_base else base.to(parameter.device)
+        if fragment in self._joinable and not rounds:
+            self._joined_bases[fragment] = new[: self._fragments[fragment].weights]
 
     def _adopt_buffers(
         self, fragment: int, version: torch.Tensor, applied: torch.Tensor | None = None, *, keep: bool
@@ -305,8 +363,22 @@ def _share_of(layout: Layout, named: Mapping[str, torch.nn.Parameter]) -> Layout
     return Layout(tuple(map(share, layout.tensors)), fragments)
 
 
+def _has_small_parameters(fragment: Fragment) -> bool:
+    count = len(fragment.tensors) - len(fragment.buffers)
+    return count >= JOINED_FROM and fragment.weights <= min(JOINED_UP_TO, count * JOINED_MEAN_UP_TO)
+
+
 def _sum(tensors: Sequence[torch.Tensor], device: torch.device) -> torch.Tensor:
-    sums = [tensor.sum(dtype=torch.float32).to(device) for tensor in tensors]
+    small = []
+    others = []
+    for tensor in tensors:
+        if tensor.numel() <= SMALL and tensor.dtype == torch.float32 and tensor.device == device:
+            small.append(tensor)
+        else:
+            others.append(tensor)
+    if small:
+        others.append(joined(small))
+    sums = [tensor.sum(dtype=torch.float32).to(device) for tensor in others]
     if sums:
         return torch.stack(sums).sum()
     return torch.zeros((), dtype=torch.float32, device=device)

@@ -1,5 +1,7 @@
 """Drives a packed store and a float32 store through the same synchronizations, and compares their bits."""
 
+from unittest.mock import patch
+
 import numpy as np
 import torch
 
@@ -102,3 +104,16 @@ def assert_same_bits(device, monkeypatch, variant):
     for name in ("CHUNK", "BLOCK"):
         monkeypatch.setattr(f"anabranch.workers.model.packed_store.{name}", 320)
     assert history(Worker(PackedStore, device, **variant)) == history(Worker(TorchStore, "cpu", **variant))
+
+
+def assert_joining_changes_no_bits(kind, device, variant):
+    """Compare a store that handles its parameters and buffers as vectors with one that handles each by itself."""
+    with patch("anabranch.workers.model.buffers.SMALL", 0):
+        expected = history(Worker(TorchStore, "cpu", **variant))
+    with (
+        patch("anabranch.workers.model.torch_store.JOINED_FROM", 1),
+        patch.object(kind, "_separated", autospec=True, side_effect=kind._separated) as separated,
+    ):
+        assert history(Worker(kind, device, **variant)) == expected
+    is_computed_on_host = kind is TorchStore and device != "cpu" and "offload_base" in variant
+    assert separated.called == ("dtype" not in variant and not is_computed_on_host)

@@ -14,7 +14,7 @@ from anabranch.workers.model.packed_store import PackedStore
 from anabranch.workers.model.torch_store import TorchStore
 from tests.support.harness import bench, shipped_spec
 from tests.support.training.sessions import joined, run_model, tiny, train_until
-from tests.support.training.twins import VARIANTS, Worker, assert_same_bits
+from tests.support.training.twins import VARIANTS, Worker, assert_joining_changes_no_bits, assert_same_bits
 from tests.support.wait import wait_until
 
 TASK = {"name": "x:Y", "options": {}}
@@ -23,6 +23,12 @@ TASK = {"name": "x:Y", "options": {}}
 @pytest.mark.parametrize("variant", VARIANTS, ids=str)
 def test_it_gives_the_same_bits_as_the_host(monkeypatch, variant):
     assert_same_bits("standin:1", monkeypatch, variant)
+
+
+@pytest.mark.parametrize("kind", [PackedStore, TorchStore])
+@pytest.mark.parametrize("variant", VARIANTS, ids=str)
+def test_small_tensors_are_joined_without_changing_any_bits(kind, variant):
+    assert_joining_changes_no_bits(kind, "standin:1", variant)
 
 
 def test_extreme_values_are_encoded_as_on_the_host():

@@ -12,12 +12,18 @@ from anabranch.workers.model.packed_store import PackedStore
 from anabranch.workers.model.store_choice import store_class
 from anabranch.workers.model.tensors import buffers_of, layout_of
 from anabranch.workers.model.torch_store import TorchStore
-from tests.support.training.twins import VARIANTS, assert_same_bits
+from tests.support.training.twins import VARIANTS, assert_joining_changes_no_bits, assert_same_bits
 
 
 @pytest.mark.parametrize("variant", [*VARIANTS, {"dtype": torch.float64}], ids=str)
 def test_it_gives_the_same_bits_as_the_float32_store(monkeypatch, variant):
     assert_same_bits("cpu", monkeypatch, variant)
+
+
+@pytest.mark.parametrize("kind", [PackedStore, TorchStore])
+@pytest.mark.parametrize("variant", VARIANTS, ids=str)
+def test_small_tensors_are_joined_without_changing_any_bits(kind, variant):
+    assert_joining_changes_no_bits(kind, "cpu", variant)
 
 
 @pytest.mark.parametrize("make", [lambda: torch.nn.BatchNorm1d(3), lambda: torch.nn.Linear(COMPILED_FROM + 1, 1)])
