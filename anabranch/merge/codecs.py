@@ -59,24 +59,25 @@ def linear_parts(raw: NDArray[np.uint8], size: int, bits: int) -> tuple[NDArray[
     return raw[: 2 * groups].view("<u2"), raw[2 * groups :].reshape(groups, SHARING * bits // 8)
 
 
-def decode_linear(raw: memoryview, size: int, bits: int) -> Float32:
-    """Decode `size` elements written by `encode_linear`."""
+def decode_linear(raw: memoryview, size: int, room: int, bits: int) -> Float32:
+    """Decode `size` elements written by `encode_linear`, into a vector with `room` for so many more."""
     scales, codes = linear_parts(np.frombuffer(raw, np.uint8), size, bits)
-    return decode_groups(kernels_for(size) if bits == 4 else plain, scales, codes)[:size]
+    return decode_groups(kernels_for(size) if bits == 4 else plain, scales, codes, room)[: size + room]
 
 
-def decode_groups(kernels: ModuleType, scales: plain.Halves, codes: plain.Codes) -> Float32:
-    values = np.empty((len(scales), SHARING), np.float32)
+def decode_groups(kernels: ModuleType, scales: plain.Halves, codes: plain.Codes, room: int = 0) -> Float32:
+    flat = np.empty(len(scales) * SHARING + room, np.float32)
+    values = flat[: len(scales) * SHARING].reshape(-1, SHARING)
     for low, high in spans(0, values.size):
         at = slice(low // SHARING, high // SHARING)
         kernels.decode(scales[at], codes[at], values[at])
-    return values.reshape(-1)
+    return flat
 
 
 class _Implementation(NamedTuple):
     bytes_of: Callable[[int], int]  # encoded size for an element count
     encode: Callable[[Float32], memoryview]
-    decode: Callable[[memoryview, int], Float32]
+    decode: Callable[[memoryview, int, int], Float32]  # so many elements, with room for so many more
 
 
 def encoded_bytes(codec: Codec, size: int, exact: int = 0) -> int:
@@ -114,10 +115,11 @@ def decode(codec: Codec, buffer: bytes | bytearray | memoryview, size: int, exac
     if raw.nbytes != expected:
         raise UnusablePayload(f"payload has {raw.nbytes} bytes, expected {expected} ({size} elements of {codec})")
     if not exact or implementation is _CODECS["fp32"]:
-        flat = implementation.decode(raw, size)
+        flat = implementation.decode(raw, size, 0)
     else:
         cut = implementation.bytes_of(size - exact)
-        flat = np.concatenate([implementation.decode(raw[:cut], size - exact), _decode_fp32(raw[cut:], exact)])
+        flat = implementation.decode(raw[:cut], size - exact, exact)
+        flat[size - exact :] = np.frombuffer(raw[cut:], "<f4")
     flat.flags.writeable = False
     return flat
 
@@ -142,7 +144,8 @@ def _encode_fp32(flat: Float32) -> memoryview:
     return np.ascontiguousarray(flat, dtype="<f4").view(np.uint8).data
 
 
-def _decode_fp32(raw: memoryview, size: int) -> Float32:
+def _decode_fp32(raw: memoryview, size: int, room: int) -> Float32:
+    assert not room  # The exact elements have this codec too.
     return np.frombuffer(raw, dtype="<f4").astype(np.float32, copy=False)
 
 
@@ -154,17 +157,19 @@ def _encode_half(kind: type[Any], flat: Float32) -> memoryview:
     return rounded.view(np.uint16).astype("<u2", copy=False).view(np.uint8).data
 
 
-def _decode_bf16(raw: memoryview, size: int) -> Float32:
+def _decode_bf16(raw: memoryview, size: int, room: int) -> Float32:
     """A bfloat16 is the upper half of a float32: exact, whatever the bits."""
     halves = np.frombuffer(raw, dtype="<u2")
-    flat = np.empty(halves.size, np.float32)
+    flat = np.empty(size + room, np.float32)
     for low, high in spans(0, halves.size):
         widened(halves[low:high], flat[low:high])
     return flat
 
 
-def _decode_fp16(raw: memoryview, size: int) -> Float32:
-    return np.frombuffer(raw, dtype="<f2").astype(np.float32)
+def _decode_fp16(raw: memoryview, size: int, room: int) -> Float32:
+    flat = np.empty(size + room, np.float32)
+    flat[:size] = np.frombuffer(raw, dtype="<f2")
+    return flat
 
 
 _CODECS: dict[Codec, _Implementation] = {
