@@ -16,6 +16,7 @@ from anabranch.workers.model.tensors import local
 
 _TENSORS = 8  # spread over the model
 _VALUES = 64  # per tensor
+_KEPT_UP_TO = 1 << 18  # elements of a tensor whose view is kept, which delays the release of its memory by a step
 _STEPS = 2.0  # the distance, in steps, from which a change counts as a load
 
 
@@ -33,6 +34,7 @@ class LoadedWeights:
         self._mark: torch.Tensor | None = None  # the samples at the last boundary, until an optimizer steps
         self._start: torch.Tensor | None = None  # the samples from which the current step started
         self._step: torch.Tensor | None = None  # the change of the last step
+        self._views: dict[int, tuple[int, torch.Tensor]] = {}  # by position: an address, and the samples there
         self._writes = self._write_counts()
         self._dtypes = [parameter.dtype for parameter in self._parameters]
         self._changed_before = False
@@ -64,7 +66,9 @@ class LoadedWeights:
             hook.remove()
         # A schedule-free optimizer swaps in its own average for evaluation, which is the result of its training.
         averages = any(callable(getattr(optimizer, "eval", None)) for optimizer in self._optimizers)
-        return self._found or (not averages and self._step is not None and self._are_loaded())
+        found = self._found or (not averages and self._step is not None and self._are_loaded())
+        self._views.clear()
+        return found
 
     def _before_step(self, *_: object) -> None:
         # Reading samples would wait for an accelerator, so there only writes that torch has counted are examined.
@@ -96,10 +100,21 @@ class LoadedWeights:
     def _write_counts(self) -> list[int]:
         return [parameter._version for parameter in self._parameters]
 
+    def _view(self, position: int) -> torch.Tensor:
+        """A kept view holds on to its memory, so a parameter with other memory has another address."""
+        parameter = self._parameters[position]
+        if type(parameter) is not torch.nn.Parameter or parameter.numel() > _KEPT_UP_TO:
+            return _spread(local(parameter))
+        kept = self._views.get(position)
+        if kept is None or kept[0] != parameter.data_ptr():
+            kept = (parameter.data_ptr(), _spread(parameter).detach())
+            self._views[position] = kept
+        return kept[1]
+
     @torch.no_grad()
     def _sample(self) -> torch.Tensor:
-        """This runs in every step, so it makes one view per tensor, and usually launches a single kernel."""
-        parts = [_spread(local(parameter)) for parameter in self._parameters]
+        """This runs in every step, so it reuses its views, and usually launches a single kernel."""
+        parts = [self._view(position) for position in range(len(self._parameters))]
         if len({(part.device, part.dtype) for part in parts}) > 1:
             parts = [part.to(parts[0].device, torch.float32) for part in parts]
         return torch.cat(parts).float()

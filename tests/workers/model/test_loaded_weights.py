@@ -58,3 +58,13 @@ def test_weights_that_are_swapped_back_or_adopted_are_not_loaded():
     script.watch.adopted()
     assert not any(script.train(1))
     assert not script.watch.close()
+
+
+def test_parameters_that_get_other_memory_are_still_watched():
+    script = Script()
+    script.train(9)
+    for parameter in script.model.parameters():
+        parameter.data = parameter.data.clone()
+    assert not any(script.train(3))
+    script.load(script.first)
+    assert script.train(2) == [True, False]
