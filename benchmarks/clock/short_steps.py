@@ -39,9 +39,9 @@ LINK = "100mbit"
 ROUND_TRIP_S = 0.02
 DDP_STEPS = 4  # that are timed; the rest is extrapolated
 
-COST_STEPS = 10 * TURNS
+COST_STEPS = 2 * EPOCHS * TURNS
 COST_STEP_S = 0.04
-COST_WARM_UP = 3 * TURNS
+COST_WARM_UP = 2 * TURNS
 MOST_ADDED_MS = 1.0
 RARELY = {"rounds.inner_steps": 128}  # By default, every step of a single worker synchronizes one of eight fragments.
 
@@ -174,8 +174,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--seconds", type=float, default=SECONDS, help="the job's time alone")
     options = paced.prepare(parser, CASES, arguments)
     steps = EPOCHS * round(options.seconds / STEP_S / EPOCHS)
-    if steps < 2 * TURNS:
-        parser.error(f"--seconds {options.seconds:g}: the job needs at least {2 * TURNS * STEP_S:g}")
+    if steps < TURNS:
+        parser.error(f"--seconds {options.seconds:g}: the job needs at least {(TURNS + EPOCHS) * STEP_S:.0f} s")
     setup = Setup(None, steps, STEP_S / BATCH, options.keep, SCRIPT, ("--loss", "mean"))
     rows = {}
     for case in options.cases:

@@ -23,7 +23,7 @@ from benchmarks.common.tensors import SMALL_DETECTOR
 
 EPOCHS = 4
 FEATURES = 256
-TURNS = 16  # steps in which every layer is trained once
+TURNS = 29  # steps in which every layer is trained once
 
 
 class Layer(torch.nn.Module):
