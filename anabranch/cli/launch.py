@@ -26,6 +26,14 @@ Words = Annotated[
 OwnData = Annotated[
     bool, typer.Option("--own-data", help="Train on this machine's dataset although it is not the first worker's.")
 ]
+Loss = Annotated[
+    str,
+    typer.Option(
+        "--loss",
+        help="Divide the batches of an unchanged loop, whose loss is the mean or the sum of independent examples.",
+        metavar="mean|sum",
+    ),
+]
 Again = Annotated[
     bool, typer.Option("--again", help="Train anew, even if a finished or interrupted job has trained the same.")
 ]
@@ -110,6 +118,7 @@ class _WorkerOptions:
     name: Name
     label: Label
     duty: Duty
+    loss: Loss
     own_data: OwnData
     again: Again
     job: Job
@@ -152,6 +161,7 @@ def launch(
     host_on: fleet.HostOn = "",
     detach: fleet.Detach = False,
     at_end: fleet.AtEnd = "",
+    loss: Loss = "",
     name: Name = None,
     label: Label = "",
     duty: Duty = 1.0,
@@ -173,7 +183,7 @@ def launch(
     placeholders: Placeholders = False,
     writer_before: WriterBefore = None,
 ) -> None:
-    """Run an unchanged Trainer, TRL or Lightning program on several machines, or as one worker of a run.
+    """Run an unchanged training program on several machines, or as one worker of a run.
 
     With --on, it copies the current folder to the machines, installs the packages, trains there, and brings back the
     files that the program writes. It starts its own host unless a run is given. The options for several machines may
@@ -183,6 +193,7 @@ def launch(
         name=name,
         label=label,
         duty=duty,
+        loss=loss,
         own_data=own_data,
         again=again,
         job=job,
@@ -236,6 +247,13 @@ def _names_a_run(word: str) -> bool:
 def _check(worker: _WorkerOptions) -> None:
     if not 0 < worker.duty <= 1:
         raise UsageError(f"--duty {worker.duty}: expected a fraction above 0 and at most 1")
+    if worker.loss not in ("", "mean", "sum"):
+        raise UsageError(f"--loss {worker.loss}: expected mean or sum, for how the loss combines a batch's examples")
+    if worker.loss and worker.own_data:
+        raise UsageError(
+            "--loss divides batches that all machines have, and --own-data says that they have different ones: "
+            "sites with their own data need `anabranch.share` (docs/training-loop.md)"
+        )
     if worker.again and worker.job:
         raise UsageError(
             f"--again starts a new job, and --job {worker.job} chooses an existing one: pass only one of them"
@@ -248,6 +266,7 @@ def _launch_on_machines(
     """Run `launch --on` (`launch/ssh/`), which starts `_launch_one_worker` on each machine. Return the status."""
     for_one_worker = {"--name": worker.name, "--group": worker.group, "--dry-run": worker.dry_run}
     for_each_worker = {
+        "--loss": worker.loss,
         "--label": worker.label,
         "--duty": None if worker.duty == 1 else worker.duty,
         "--job": worker.job,
@@ -272,7 +291,8 @@ def _launch_one_worker(where: str, command: list[str], worker: _WorkerOptions) -
     from anabranch.workers.spot import watch
 
     if worker.dry_run:
-        local.exit_like(local.launch("", command, own_data=worker.own_data, ignore=worker.ignore, dry_run=True))
+        options = {"loss": worker.loss, "own_data": worker.own_data, "ignore": worker.ignore}
+        local.exit_like(local.launch("", command, dry_run=True, **options))
     url = running_url(where).limited(worker.max_upload, worker.max_download)
     is_named = bool(worker.name or url.invitation)
     shown_name = name_for(url, worker.name) if is_named else default_name(digits=4)
@@ -312,6 +332,7 @@ def _passed_to_program(worker: _WorkerOptions) -> dict[str, Any]:
         "name": worker.name,
         "label": worker.label,
         "duty": worker.duty,
+        "loss": worker.loss,
         "own_data": worker.own_data,
         "warm_start": worker.warm_start,
         "offload_base": worker.offload_base,

@@ -18,15 +18,18 @@ from anabranch.errors import AnabranchError
 from anabranch.frontends.huggingface.own_seed import note_seed
 from anabranch.launch.hook import guards
 from anabranch.launch.hook.options import launched, note_start
+from anabranch.launch.hook.startup.sitecustomize import TRAINERS
 from anabranch.workers.common.patching import replace, wrap_class
 
 
 def attach(module: ModuleType) -> None:
-    """The start-up hook calls this with the module that defines a library's `Trainer`, once it is imported."""
+    """The start-up hook calls this once it has imported a library's `Trainer`, a tool with its own loop, or torch."""
     if launched() is None:
         return
     _shorten_tracebacks()
-    if module.__name__.startswith("transformers"):
+    if module.__name__ not in TRAINERS:
+        import_module("anabranch.frontends.every_step.hooks").install()
+    elif module.__name__.startswith("transformers"):
         wrap_class(module.Trainer, "__init__", note_seed)
         wrap_class(module.Trainer, "train", _train)
     else:

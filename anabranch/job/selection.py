@@ -100,7 +100,8 @@ def join_job(
         _show_outline_and_exit(launch, script, model, optimizer, options.get("processor"))
     try:
         if is_rank_0():
-            inquiry = _HostInquiry(url, options.get("name"), choice)
+            # Such a script must make all steps itself, so a job that has ended or has no workers is of no use to it.
+            inquiry = _HostInquiry(url, options.get("name"), choice, again=script.is_sliced)
             outline = outline_of(script, model, optimizers_of(optimizer), _first_batches(script, choice))
             answer = inquiry.ask(outline)
     except AnabranchError as error:  # The other ranks must hear of it.
@@ -110,7 +111,7 @@ def join_job(
         raise answer
     assert answer is not None
     # The collectives of further ranks could time out while an evaluation waits for the upload.
-    options |= {"name": answer.name, "head_start": ranks is None}
+    options |= {"name": answer.name, "head_start": ranks is None and not script.is_sliced}
     session = start_session(answer.url, model, optimizer, **options)
     _choices[session] = choice
     return session
@@ -159,11 +160,12 @@ def _first_batches(script: Script, choice: JobChoice) -> list[Any]:
 class _HostInquiry:
     """Asks the host for a script's job, and repeats the question for as long as the host lets the script wait."""
 
-    def __init__(self, url: str | RunUrl | None, name: str | None, choice: JobChoice) -> None:
+    def __init__(self, url: str | RunUrl | None, name: str | None, choice: JobChoice, *, again: bool) -> None:
         if not isinstance(url, RunUrl):
             url = RunUrl.parse(url or os.environ.get(URL_VARIABLE, ""))
         self._url = url
         self._launch = launched() or LaunchOptions("")
+        self._again = again or self._launch.again
         self._choice = choice
         self._cancelled = threading.Event()
         self._history = _histories.setdefault((url.server, url.run), JobHistory())
@@ -218,7 +220,7 @@ class _HostInquiry:
             outline=choice.sealer.outline,
             member=self._name,
             first_job=self._launch.first_job,
-            again=self._launch.again,
+            again=self._again,
             job=job,
             joined=joined,
             finished=finished,

@@ -104,6 +104,8 @@ def progress_line(shown: dict[str, Any], loss: float | None) -> str:
     if job.get("steps"):  # The share follows the whole steps that are shown.
         reached = f"step {job['step']:,} of {job['steps']:,}"
         done = job["step"] / job["steps"]
+    elif job.get("step") is not None:
+        reached = f"batch {job['step']:,}"
     parts = [
         reached if done is None else f"{reached} ({done:.0%})",
         f"loss {loss:.4g}" if loss is not None else "",

@@ -73,7 +73,7 @@ class SituationReader:
             return "finished"
         if state.stopped:
             return "stopped"
-        if state.job is not None and state.job.recipe.steps:  # A script has declared the job.
+        if state.job is not None and state.job.recipe.is_of_a_script:  # A script has declared the job.
             return "running"
         if self._jobs.is_toy(state.spec.task):
             return "toy"

@@ -35,7 +35,7 @@ class Scaling:
         """The optimizer's state may come from `earlier_steps` with the whole batch."""
         self.noise = GradientNoise()
         self._response = response
-        self._batch = batch
+        self.batch = batch  # A script may change its accumulation during the job.
         self._remembered = min(float(earlier_steps), 1 / max(1e-9, 1 - response.memory))  # steps
         self._division = 1.0  # batch ÷ part, averaged as the optimizer averages squared gradients
         self._normalizer = 1.0
@@ -44,12 +44,12 @@ class Scaling:
     def next(self, items: int, stride: float, fleet_items: float) -> Factors:
         """A step trains `items`, while all workers train `fleet_items` and the job advances by `stride` steps."""
         response = self._response
-        division = self._batch / items
+        division = self.batch / items
         self._remembered = response.memory * self._remembered + 1
         self._division += (division - self._division) / self._remembered
         ratio = self._norm_ratio(division)
         # A larger batch allows a longer step only as far as it removes noise (AdaScale, Johnson et al. 2020).
-        stride = min(stride, max(1.0, self._norm_ratio(self._batch / fleet_items) ** -2))
+        stride = min(stride, max(1.0, self._norm_ratio(self.batch / fleet_items) ** -2))
         self._stride = _sticky(self._stride, stride * min(1.0, MAX_NORM_RATIO / ratio))
         self._normalizer = _sticky(self._normalizer, self._norm_ratio(self._division) ** response.normalization)
         decay = 1.0
@@ -59,7 +59,7 @@ class Scaling:
 
     def _norm_ratio(self, division: float) -> float:
         """Return the expected norm of the gradient of batch ÷ `division` items, relative to the whole batch's."""
-        noise = self.noise.scale / self._batch
+        noise = self.noise.scale / self.batch
         return math.sqrt((1 + noise * division) / (1 + noise))
 
 

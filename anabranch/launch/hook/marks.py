@@ -18,6 +18,8 @@ RUNNING = "running"  # The keeper's command has not ended.
 JOINED = "joined"  # The script has joined a job.
 TRAINED = "trained"  # It has the result of the last job that it joined.
 NOT_THE_WRITER = "not-the-writer"  # `job.is_writer` was False when the script last asked.
+DECIDES = "decides"  # Of the workers that run an unchanged loop, this one's files count.
+OWN_CHECKPOINTS = "own-checkpoints"  # The script can continue only from the files that it writes itself.
 NEEDS_ALL_GPUS = "needs-all-gpus"
 NEEDS_OUTPUTS = "needs-outputs"  # It has tried to read a placeholder.
 #: The script cannot go on as it was started.

@@ -17,6 +17,7 @@ from anabranch.launch.hook.startup.sitecustomize import VARIABLE as VARIABLE
 from anabranch.queue.client.url import URL_VARIABLE
 
 STARTUP = Path(__file__).parent / "startup"
+UNFINISHED_SUFFIX = ".unfinished"
 
 
 @dataclass(frozen=True)
@@ -28,6 +29,7 @@ class LaunchOptions:
     label: str = ""
     duty: float = 1.0
     own_data: bool = False
+    loss: str = ""  # "mean" or "sum", if an unchanged loop is to be divided
     warm_start: bool = False
     offload_base: bool = False
     wait_s: float = 0.0  # for a host that does not answer when training begins
@@ -114,6 +116,29 @@ def note_start() -> None:
     if options.own_gpu:
         guards.check_visible_gpus(options.own_folder, options.own_gpu)
     trainers.add_this_process(Path(options.started))
+
+
+def note_unfinished(*, is_unfinished: bool) -> None:
+    """While this holds, `anabranch launch` does not exit with 0, however the program ends."""
+    options = launched()
+    if options is not None:
+        mark = Path(f"{options.started}{UNFINISHED_SUFFIX}")
+        with suppress(FileNotFoundError):  # A container may hide the launcher's folder.
+            if is_unfinished:
+                mark.touch()
+            else:
+                mark.unlink()
+
+
+def note_decider(*, decides: bool) -> None:
+    """Tell `launch --on` whether to prefer this worker's files, from which alone its script can resume."""
+    options = launched()
+    if options is not None and options.own_folder:
+        marks.add(options.own_folder, marks.OWN_CHECKPOINTS)
+        if decides:
+            marks.add(options.own_folder, marks.DECIDES)
+        else:
+            marks.remove(options.own_folder, marks.DECIDES)
 
 
 def note_about_files(message: str) -> None:

@@ -21,7 +21,7 @@ from redis.asyncio import Redis
 from anabranch.errors import CommandRefused, ServerUnreachable, UsageError
 from anabranch.frontends import ATTACH
 from anabranch.launch.hook import marks
-from anabranch.launch.hook.options import LaunchOptions
+from anabranch.launch.hook.options import UNFINISHED_SUFFIX, LaunchOptions
 from anabranch.launch.local import unattached
 from anabranch.launch.local.process_family import Family
 from anabranch.launch.local.supervision import supervise
@@ -38,6 +38,7 @@ from anabranch.queue.protocol.records import no_such_run, read_run
 log = logging.getLogger("anabranch.launch")
 
 RUN_S = 10.0  # for a server that has just started to get its run
+_UNFINISHED = 75  # as a script that leaves an unfinished job
 _RETRY_S = 0.5
 _LOG_INTERVAL_S = 30.0
 _CHECK_INTERVAL_S = 0.5
@@ -154,11 +155,14 @@ def launch(url: str, command: Sequence[str], **options: Any) -> int:
         if status == 0 and not started.exists():
             raise UsageError(
                 f"`{shlex.quote(command[0])}` ended without training in the run: it started no Hugging Face or "
-                "Lightning Trainer. A custom loop needs `anabranch.share` (docs/training-loop.md), and "
-                "Python must not ignore PYTHONPATH (-E, -I, -S)"
+                "Lightning Trainer. A custom loop needs a DataLoader and --loss, or `anabranch.share` "
+                "(docs/training-loop.md), and Python must not ignore PYTHONPATH (-E, -I, -S)"
             )
         if Path(f"{started}.shown").exists():  # A dry run has printed its report, and then failed on purpose.
             return 0
+        if status == 0 and Path(f"{started}{UNFINISHED_SUFFIX}").exists():
+            log.warning("the program has exited with status 0, but its files are not the job's result")
+            return _UNFINISHED
         return status
 
 

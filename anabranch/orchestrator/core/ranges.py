@@ -42,7 +42,7 @@ def asked(state: State, event: Received, request: RangeRequest) -> Iterator[Inst
         or not (state.initialized or head_start.is_allowed(state, member, request))
     ):
         return
-    if state.data is None and request.recipe is not None and request.recipe.steps:
+    if state.data is None and request.recipe is not None and request.recipe.is_of_a_script:
         yield from progress.declare_script(state, member, request, request.recipe)
     if state.data is None:
         state.data = _cut(state, request)
@@ -73,13 +73,15 @@ def asked(state: State, event: Received, request: RangeRequest) -> Iterator[Inst
 
 def _refusal(state: State, data: DataQueue, request: RangeRequest) -> str:
     """Return why the requester cannot take this queue's ranges, or ""."""
-    from_script = request.recipe is not None and request.recipe.steps > 0
+    from_script = request.recipe is not None and request.recipe.is_of_a_script
     if from_script != data.in_order:
         if data.in_order:
             trains = "a script's job"
         else:
             trains = "a shared dataset without a script's job"
         return f"the run already trains {trains}: start a new run (`anabranch up --dir NEW`) for this worker"
+    if state.job is not None and request.recipe is not None and request.recipe.sliced != state.job.recipe.sliced:
+        return "either this script or the job's is an unchanged loop: start a new run (`anabranch up --dir NEW`)"
     if state.job is not None:
         items = state.job.dataset_items
     else:

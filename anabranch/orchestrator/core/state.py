@@ -25,6 +25,7 @@ from anabranch.queue.protocol.messages import (
     JobStage,
     Load,
     Outcome,
+    Positions,
     Progress,
     Register,
     Verdict,
@@ -115,6 +116,27 @@ class JobState:
     spares: dict[int, int] = field(default_factory=dict)  # their last items per step (`job/spares.py`)
     larger_parts: bool | None = None  # `job/larger_parts.py`; None for a job that keeps earlier rules
     link_factor: int = 1  # by which slow links enlarge the parts (`job/larger_parts.py`)
+
+
+@dataclass
+class Stall:
+    """A worker of a sliced job has stayed at one position."""
+
+    position: int
+    since: float
+    awaited_since: float | None = None  # since when another worker is further
+    is_overdue: bool = False  # The others no longer wait for it.
+
+
+@dataclass
+class Slicing:
+    """The timers of a sliced job (`job/slices.py`), and what was last announced about it."""
+
+    stalls: dict[int, Stall] = field(default_factory=dict)  # by incarnation
+    announced: Positions | None = None
+    announced_at: float = 0.0
+    rebalances: int = 0  # new divisions that only the workers' speeds have asked for
+    unbalanced_since: float | None = None
 
 
 @dataclass
@@ -562,6 +584,7 @@ class State:
     data: DataQueue | None = None  # None before the first range request
     job: JobState | None = None
     spares_fit_at: float | None = None  # when the job's spares last were the best choice
+    slicing: Slicing = field(default_factory=Slicing)
     job_end: JobEnd = field(default_factory=JobEnd)
     changed: set[int] = field(default_factory=set)  # members whose record has to be stored
     removed: set[int] = field(default_factory=set)  # members whose record is to be deleted

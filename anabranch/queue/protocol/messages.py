@@ -24,7 +24,7 @@ from anabranch.errors import MalformedMessage, OversizedMessage, SchemaMismatch
 from anabranch.queue.protocol.actions import Action
 from anabranch.spec import ID_PATTERN, PROMPT_LIMIT
 
-SCHEMA = 10
+SCHEMA = 11
 OLDEST_SCHEMA = 1
 ENVELOPE_LIMIT = 64 * 1024  # bytes per message from a member
 STATE_LIMIT = 64 * 1024 * 1024  # bytes per state record that members read
@@ -134,18 +134,31 @@ Rate = Annotated[float, Field(ge=0, le=1e15, allow_inf_nan=False)]
 class JobRecipe(_Body):
     """A job as one machine would train it. An item is an example, or a micro-batch of a custom batch sampler."""
 
-    steps: Annotated[int, Field(ge=0, le=2**31)]  # 0 for a task, whose length is `data.epochs`
+    steps: Annotated[int, Field(ge=0, le=2**31)]  # 0 for a task, whose length is `data.epochs`, and if `sliced`
     batch: Items
     epoch_steps: Count = 0  # 0 for a stream
     start: Count = 0  # the step at which the first worker resumed from its own checkpoint
     seed: Count = 0  # of the data order
     averaged: Later[bool] = False  # from schema 8: the workers scale their steps for a plain mean of the updates
+    sliced: Later[bool] = False  # from schema 11: every worker makes every step, and nobody knows how many there are
+
+    @property
+    def is_of_a_script(self) -> bool:
+        return self.steps > 0 or self.sliced
 
     @model_validator(mode="after")
     def _fits_a_lease(self) -> Self:
         if self.steps * self.batch > 2**44 or self.start > self.steps:
             raise ValueError("expected at most 2⁴⁴ items, and a start within the job")
         return self
+
+
+class Pace(_Body):
+    """Where a worker of a sliced job is in its script. A position counts the script's training batches."""
+
+    position: Count
+    missed: Count = 0  # batches that it has passed without training them
+    overhead: Rate = 0.0  # the time that a batch takes whatever its size, in items
 
 
 class Capacity(_Body):
@@ -157,6 +170,7 @@ class Capacity(_Body):
     items_per_s: Rate = 0.0  # 0 before its first measurement
     alone_per_s: Rate = 0.0  # with the recipe's whole batch
     noise: Later[Rate] = 0.0  # from schema 9: the items whose mean gradient is half noise; 0 if unknown
+    pace: Later[Pace | None] = None  # from schema 11: in a sliced job
 
 
 Leased = Annotated[list[Lease], Field(max_length=64)]
@@ -555,6 +569,15 @@ JOB_RESOLUTION = 4096  # announcements per job that only report progress, at mos
 JobStage = Literal["training", "stopping", "closing", "trained"]  # see `orchestrator/core/job/lifecycle.py`
 
 
+class Positions(_Body):
+    """Where the workers of a sliced job are."""
+
+    workers: list[int]  # the position of each of the job's `incarnations`
+    decider: Count  # the incarnation whose decisions and files count; 0: none
+    merged: int  # Every worker that trains has passed this position, or is there and has no unmerged work.
+    versions: list[Count]  # of the fragments
+
+
 class JobStatus(Message):
     """The job's progress, and each worker's part of its batch. The three lists have one item per worker."""
 
@@ -569,6 +592,7 @@ class JobStatus(Message):
     best: Claim | None = None  # after a request: a msgpack list with the best model's claim for each fragment
     no_best: Text = ""  # or why there is none
     initial: Later[Digest | None] = None  # from schema 10: a worker with this model may join the head start
+    positions: Later[Positions | None] = None  # from schema 11: in a sliced job
 
 
 class Facts(Message):

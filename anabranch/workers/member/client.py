@@ -247,7 +247,7 @@ class Client:
     @property
     def _totals_level(self) -> int:
         """A script's job counts steps, and its trainer shows them."""
-        if self.job is not None and self.job.recipe.steps:
+        if self.job is not None and self.job.recipe.is_of_a_script:
             return logging.DEBUG
         return logging.INFO
 

@@ -60,6 +60,17 @@ class LoadedWeights:
             self._mark = self._start
             self._writes = self._write_counts()
 
+    @property
+    def were_loaded(self) -> bool:
+        """What the next call of `stepped` will return."""
+        return self._found
+
+    def have_changed(self) -> bool:
+        """Whether the script has written to the weights since the last boundary, although it usually does not."""
+        if self._mark is None or self._changed_before:
+            return False
+        return not torch.equal(self._sample().cpu(), self._mark.cpu())
+
     def close(self) -> bool:
         """Stop watching. Returns whether the model holds loaded weights."""
         for hook in self._hooks:

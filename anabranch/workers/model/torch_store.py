@@ -215,9 +215,20 @@ class TorchStore:
     def recover(self, fragment: int) -> bool:
         if self._is_finite(fragment, buffers=True):
             return False
+        self.reset(fragment)
+        return True
+
+    @torch.no_grad()
+    def reset(self, fragment: int) -> None:
+        """Go back to the base."""
         self._put((name, p, self._bases[name]) for name, p, _, _ in self._parts[fragment])
         self._buffers[fragment].reset()
-        return True
+
+    @torch.no_grad()
+    def show(self, fragment: int, theta: Float32) -> None:
+        """Write weights without making them the base. Call `reset` before the next Δ is taken."""
+        new = self._staged(fragment, theta)
+        self._put((name, p, new[start:stop]) for name, p, start, stop in self._parts[fragment])
 
     @contextmanager
     def distrusted(self) -> Iterator[None]:

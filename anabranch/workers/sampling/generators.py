@@ -65,13 +65,13 @@ class PrivateGenerators:
 
     @contextmanager
     def used(self) -> Iterator[None]:
-        self._swap()
+        self.swap()
         try:
             yield
         finally:
-            self._swap()
+            self.swap()
 
-    def _swap(self) -> None:
+    def swap(self) -> None:
         # A further generator may be a global one too, so all states are read before any is written.
         states = self._globals
         further = self._further

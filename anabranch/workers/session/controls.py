@@ -3,13 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from anabranch.merge.fragments import Layout
 from anabranch.queue.protocol.messages import Claim
 from anabranch.workers.member.client import Client
 from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.session.background import Background
+
+
+class WeightWatch(Protocol):
+    """The part of `WeightChecks` that a job needs."""
+
+    @property
+    def step_began_with_loaded_weights(self) -> bool: ...
+    def script_has_written_weights(self) -> bool: ...
+    def after_adoption(self) -> None: ...
 
 
 class Controls(NamedTuple):
@@ -21,6 +30,8 @@ class Controls(NamedTuple):
     await_data: Callable[[bool], bool]  # runs a step boundary, given whether the worker is idle; False: stop waiting
     restart_clock: Callable[[], None]  # keeps the time since the last step out of the training time
     load_final: Callable[[float, Claim | None], None]  # loads the global or a published model within a time limit
+    show_exact: Callable[[float], None]  # as `LocalModel.show_exact`, within a time limit
+    weight_checks: WeightWatch
     store: TorchStore | None
     layout: Layout | None
     initial_step: int | None  # of the run's initial model, if its worker has named one

@@ -13,6 +13,7 @@ from anabranch.merge.fragments import Layout
 from anabranch.queue.protocol.messages import Claim
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.workers.export.adapter_checks import check_exportable
+from anabranch.workers.member.client import Client
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.incarnation import Incarnation
 from anabranch.workers.member.versions.adoption import ParameterStore
@@ -129,6 +130,16 @@ class LocalModel:
         for fragment, theta in fragments:
             store.load(fragment, theta)
             self.companion.adopted([fragment])
+
+    def show_exact(self, client: Client, within_s: float) -> None:
+        """Give an unsharded model the exact global weights, until its store is `reset`. The bases stay rounded."""
+        assert self._prepared is not None
+        assert self.layout is not None
+        assert self.store is not None
+        leftovers = client.current.leftovers() if client.current is not None else None
+        record = self._prepared[0]
+        for fragment, theta in final_fragments(client.connection, record, self.layout, within_s, leftovers=leftovers):
+            self.store.show(fragment, theta)
 
     def reset_non_finite(self) -> None:
         from anabranch.workers.model.optimizer_state import reset_non_finite

@@ -363,6 +363,8 @@ class Session(Participation):
             await_data=self._await_data,
             restart_clock=self._timer.restart_step,
             load_final=self._boundary.load_final,
+            show_exact=partial(self._local.show_exact, self._client),
+            weight_checks=self._weight_checks,
             store=self._local.store,
             layout=self.layout,
             initial_step=self._local.initial_step,

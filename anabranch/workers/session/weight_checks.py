@@ -57,6 +57,15 @@ class WeightChecks:
         if self._loaded is not None:
             self._loaded.adopted()
 
+    @property
+    def step_began_with_loaded_weights(self) -> bool:
+        """Ask after the optimizer's step. `after_step` would then discard these weights."""
+        return self._loaded is not None and self._loaded.were_loaded
+
+    def script_has_written_weights(self) -> bool:
+        """Ask between two steps. This waits for the device."""
+        return self._loaded is not None and self._loaded.have_changed()
+
     def close(self) -> bool:
         """Stop watching for loaded weights. Return whether the script has replaced them since the last step."""
         loaded = self._loaded

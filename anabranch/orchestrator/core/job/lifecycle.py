@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from anabranch.orchestrator.core import ending, evaluations, ranges
 from anabranch.orchestrator.core.events import Received
 from anabranch.orchestrator.core.instructions import Consume, Instruction, Note
-from anabranch.orchestrator.core.job import progress, scores, spares
+from anabranch.orchestrator.core.job import progress, scores, slices, spares
 from anabranch.orchestrator.core.rounds import eligibility, outcomes
 from anabranch.orchestrator.core.state import DataQueue, JobState, Member, State
 from anabranch.queue.protocol.messages import JobReport
@@ -26,13 +26,15 @@ LINGER_S = 1800.0  # for the workers' last evaluation and download
 def reported(state: State, event: Received, report: JobReport) -> Iterator[Instruction]:
     yield Consume("job report read", event.sender, (event.entry,))
     member = yield from outcomes.speaker(state, report.incarnation, event.sender)
-    if member is None or member.capacity is None or (job := state.job) is None or not job.recipe.steps:
+    if member is None or member.capacity is None or (job := state.job) is None or not job.recipe.is_of_a_script:
         return
     match report.what:
         case "evaluating" if state.initialized:
             yield from scores.begun(state, job, member, report.step)
         case "evaluated":
             yield from scores.measured(state, member, report)
+        case "stop" if job.recipe.sliced:
+            slices.end(state, job, member)
         case "stop":
             yield from _stop_early(state, job, f"{member.name} stopped the job early: {report.reason}")
         case "best" if job.stage == "trained":
@@ -53,6 +55,9 @@ def review(state: State, now: float) -> Iterator[Instruction]:
         return
     if job.stage == "trained":
         yield from _close(state, job, now)
+        return
+    if job.recipe.sliced:
+        yield from slices.review(state, now, rebalances=True)
         return
     yield from spares.review(state, job, lambda member: _hangs(member, state, now), now)
     yield from progress.announce(state, job)
@@ -102,6 +107,8 @@ def finish_training(state: State, now: float) -> Iterator[Instruction]:
     job = state.job
     data = state.data
     if job is None or data is None or not data.in_order or job.stage == "trained" or not state.initialized:
+        return
+    if job.recipe.sliced:  # Only its script knows when it ends.
         return
     if job.stage != "closing" and not _is_merged(state, data, job, now):
         return

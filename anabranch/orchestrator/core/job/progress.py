@@ -20,6 +20,7 @@ from anabranch.queue.protocol.messages import (
     Capacity,
     JobRecipe,
     JobStatus,
+    Positions,
     RangeRequest,
 )
 
@@ -32,6 +33,7 @@ LAST_STEPS = 2  # Reports of the trained items may trail the updates by a step.
 LITTLE_GAIN = 0.2  # Below this power of the oversize, the user is told. Noisy gradients reach 0.5.
 SETTLED_STEPS = 30  # Gradients have unusually little noise for so many steps,
 SETTLED_SHARE = 0.1  # or for this share of a shorter job.
+ASSUMED_STEPS = 1000  # at least, of a job whose length is unknown
 REMAINDER_TRANSFERS = 4  # The second half of a model's bits takes as long to download as so many updates.
 SLOW_REMAINDER_S = 1.0  # That download matters from this time.
 
@@ -39,15 +41,19 @@ SLOW_REMAINDER_S = 1.0  # That download matters from this time.
 def declare_script(state: State, member: Member, request: RangeRequest, recipe: JobRecipe) -> Iterator[Instruction]:
     """Make a script's recipe the run's job."""
     range_steps = max(1, recipe.steps // RANGES)
-    data = DataQueue(recipe.steps * recipe.batch, request.fingerprint, range_steps * recipe.batch, in_order=True)
+    items = max(1, recipe.steps) * recipe.batch
+    data = DataQueue(items, request.fingerprint, range_steps * recipe.batch, in_order=True)
     data.epoch, data.next = divmod(recipe.start // range_steps, data.ranges)
     before = float(data.epoch * data.items + data.next * data.range_items)
     state.data = data
     state.job = JobState(recipe, request.items, before, before)
     state.initial = None if state.initialized else request.initial
-    if state.revision >= 9 and recipe.averaged:
-        state.job.larger_parts = False
-    declared = f"{member.name} declared the job: {recipe.steps:,} steps"
+    if recipe.sliced:
+        declared = f"{member.name} declared the job: the steps of an unchanged loop"
+    else:
+        declared = f"{member.name} declared the job: {recipe.steps:,} steps"
+        if state.revision >= 9 and recipe.averaged:
+            state.job.larger_parts = False
     remarks = ""
     if recipe.start:
         remarks += f", resumed at step {recipe.start:,}"
@@ -68,7 +74,8 @@ def admit(state: State, data: DataQueue, member: Member, request: RangeRequest) 
         state.job = JobState(request.recipe, data.items, before, before)
     member.capacity = request.capacity
     state.changed.add(member.incarnation)
-    yield from announce(state, state.job, always=True)
+    if not state.job.recipe.sliced:  # `slices.review` announces those.
+        yield from announce(state, state.job, always=True)
 
 
 def workers(state: State) -> dict[int, Capacity]:
@@ -81,13 +88,22 @@ def _training(state: State, job: JobState) -> dict[int, Capacity]:
 
 
 def length(state: State, job: JobState) -> int | None:
-    """Return the job's work in items, or None for a task without an end."""
+    """Return the job's work in items, or None if no end is known."""
+    if job.recipe.sliced:
+        return None
     if job.recipe.steps:
         return job.recipe.steps * job.recipe.batch
     epochs = state.spec.data.epochs
     if epochs is None:
         return None
     return epochs * job.dataset_items
+
+
+def expected_steps(job: JobState) -> int:
+    """Return the job's steps. A sliced job is assumed to be half done."""
+    if job.recipe.sliced:
+        return max(ASSUMED_STEPS, 2 * int(job.done / job.recipe.batch))
+    return job.recipe.steps
 
 
 def count(state: State, items: int) -> None:
@@ -113,6 +129,8 @@ def may_lease(state: State, data: DataQueue, member: Member) -> bool:
     job = state.job
     capacity = member.capacity
     if job is None or capacity is None or job.stage != "training" or member.incarnation in job.spares:
+        return False
+    if job.recipe.sliced:
         return False
     part = job.batches.get(member.incarnation, capacity.most)
     remaining = (data.items - job.done) * min(1.0, part / max(1, sum(job.batches.values())))
@@ -194,7 +212,16 @@ def status(state: State, job: JobState) -> JobStatus:
         best=end.best_claim,
         no_best=end.no_best,
         initial=state.initial if job.done <= (job.recipe.start + BEGUN_STEPS) * job.recipe.batch else None,
+        positions=_positions(state, list(parts)),
     )
+
+
+def _positions(state: State, incarnations: list[int]) -> Positions | None:
+    """Return the announced positions, unless a worker has gone since then."""
+    announced = state.slicing.announced
+    if announced is None or len(announced.workers) != len(incarnations):
+        return None
+    return announced
 
 
 def cycle_s(state: State) -> float:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from anabranch.orchestrator.core import evaluations, ranges, timelines
 from anabranch.orchestrator.core.instructions import Instruction, Note
-from anabranch.orchestrator.core.job import head_start, lifecycle
+from anabranch.orchestrator.core.job import head_start, lifecycle, slices
 from anabranch.orchestrator.core.ledger import imbalance
 from anabranch.orchestrator.core.members import deferral, joining, leaving
 from anabranch.orchestrator.core.rounds import credit, eligibility, opening, outcomes
@@ -49,6 +49,8 @@ def progressed(state: State, sender: str, message: Progress, now: float) -> Iter
             yield from deferral.look(state, member, earlier, max(0.0, now - before), now)
         if _able(member, state, now) != could:
             yield from opening.became_able(state, member, now)
+        if member.capacity is not None and member.capacity.pace is not None:
+            yield from slices.review(state, now)
         if member.idle:
             yield from lifecycle.finish_training(state, now)
         if fetched and not joining.is_fetching(member, now):

@@ -11,15 +11,17 @@ from anabranch.orchestrator.core.status.findings import Finding
 def rare_merges(state: State, now: float) -> Finding | None:
     """Report a drift that larger parts do not prevent."""
     job = state.job
-    if job is None or not job.recipe.steps or job.stage != "training" or state.merges < len(state.fragments):
+    if job is None or not job.recipe.is_of_a_script or job.stage != "training" or state.merges < len(state.fragments):
         return None
     fleet = {n: worker for n, worker in progress.workers(state).items() if n in job.batches and worker.items_per_s}
     if len(fleet) < 2 or (job.larger_parts is False and larger_parts.are_needed(state, job, fleet)):
         return None
     parts = [job.batches[number] for number in fleet]
     usual = sum(part**2 for part in parts) / sum(parts)  # A small part has little weight in a merge.
-    if not larger_parts.reaches(tuning.HARMFUL_DRIFT, job.recipe.batch / usual, state.inner_steps, job.recipe.steps):
+    steps = progress.expected_steps(job)
+    if not larger_parts.reaches(tuning.HARMFUL_DRIFT, job.recipe.batch / usual, state.inner_steps, steps):
         return None
+    length = "" if job.recipe.sliced else f", in a job of {steps:,} steps"
     if state.spec.rounds.adaptive:
         rounds = ""
     else:
@@ -27,6 +29,6 @@ def rare_merges(state: State, now: float) -> Finding | None:
     return Finding(
         "rare merges",
         f"the model may end worse than on one machine: {len(fleet)} workers merge only every "
-        f"{state.inner_steps:,} steps, in a job of {job.recipe.steps:,} steps",
+        f"{state.inner_steps:,} steps{length}",
         f"{rounds}use fewer workers or faster links, or train fewer parameters",
     )

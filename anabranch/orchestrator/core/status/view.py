@@ -199,6 +199,8 @@ def _progress(state: State) -> float | None:
     job = state.job
     if job is not None and (length := progress.length(state, job)):
         return min(1.0, job.done / length)
+    if job is not None and job.recipe.sliced:
+        return 1.0 if job.stage == "trained" else None
     data = state.data
     if data is None or (epochs := state.spec.data.epochs) is None:
         return None
@@ -207,15 +209,18 @@ def _progress(state: State) -> float | None:
 
 
 def _job(state: State) -> dict[str, Any] | None:
-    """Summarize the shared job. A task's job has no `steps`, because `data` describes its length."""
+    """Summarize the shared job. A task's job has no `steps`, nor has one whose length is unknown."""
     job = state.job
     if job is None:
         return None
     recipe = job.recipe
     members = state.members
+    step = int((job.done + 0.5) / recipe.batch)
+    if not recipe.sliced:
+        step = min(recipe.steps, step)
     return {
         "stage": job.stage,
-        "step": min(recipe.steps, int((job.done + 0.5) / recipe.batch)) if recipe.steps else None,
+        "step": step if recipe.is_of_a_script else None,
         "steps": recipe.steps or None,
         "batch": recipe.batch,
         "batches": {members[number].name: part for number, part in job.batches.items() if number in members},

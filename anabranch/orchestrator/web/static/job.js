@@ -20,7 +20,8 @@ function drawFigures({ data, job, progress, pace, phase, tokens, learning_rate: 
   const left = phase === "stopped" || !pace.left_s ? "–" : duration(pace.left_s);
   const finished = isFinished({ job });
   const figures = [
-    done === null ? ["Progress", count(tokens), `tokens${data ? `, epoch ${whole(epoch)}` : ""}`]
+    job && job.step !== null && !job.steps ? ["Progress", whole(job.step), "batches"]
+      : done === null ? ["Progress", count(tokens), `tokens${data ? `, epoch ${whole(epoch)}` : ""}`]
       : ["Progress", percent(done), job?.steps ? `step ${whole(job.step)} of ${whole(job.steps)}` : `epoch ${whole(epoch)} of ${whole(data.epochs)}`],
     ...(finished ? [] : [["Time remaining", left, done === null ? "no end is known" : ""]]),
     ...(job && !finished ? [["Speed-up", job.speedup ? `${job.speedup.toFixed(1)}×` : "–", speedupNote(job)]] : []),

@@ -1,0 +1,113 @@
+"""Joins the job of an unchanged loop, in the middle of its first optimizer step."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import torch
+
+from anabranch.errors import UsageError
+from anabranch.frontends.every_step.link import RunLink
+from anabranch.frontends.every_step.registry import Trained, parameters_of
+from anabranch.frontends.every_step.slices import SliceLimits, limits_for
+from anabranch.identity.script import Script
+from anabranch.job.departure import end_script
+from anabranch.job.facts import JobFacts
+from anabranch.job.optimizer.response import OptimizerResponse, response_of
+from anabranch.job.selection import choice_of, join_job
+from anabranch.job.verification import check_joined
+from anabranch.launch.hook.options import note_unfinished, with_launch_options
+from anabranch.queue.protocol.messages import Capacity, JobRecipe, Pace
+from anabranch.workers.common.notes import rank_and_size, show
+from anabranch.workers.model.selection import declared_names
+from anabranch.workers.session.controls import Controls
+from anabranch.workers.session.participation import Participation
+
+
+class Admitted(NamedTuple):
+    """A worker's place in a sliced job. `responses` is None if the job scales its steps by fixed factors."""
+
+    session: Participation
+    controls: Controls
+    link: RunLink
+    facts: JobFacts
+    limits: SliceLimits
+    responses: list[OptimizerResponse | None] | None
+    scales_clipping: bool
+    seed: int  # the same on all workers
+
+
+def admit(trained: Trained, loader: Any, batch: int, loss: str, position: int) -> Admitted:
+    """Raises `UsageError` if the script cannot be a worker, and `SystemExit` if it comes too late."""
+    if rank_and_size()[1] > 1:
+        raise UsageError(
+            "the script has started several ranks, but each worker of an unchanged loop is one process: start it for "
+            "one GPU, and let `anabranch launch --on` or --per-gpu start a worker on each"
+        )
+    if with_launch_options(own_data=False)["own_data"]:
+        raise UsageError("--own-data: all workers of an unchanged loop need the same data, so use `anabranch.share`")
+    script = _script_of(trained, loader, loss)
+    note_unfinished(is_unfinished=True)
+    session = join_job(None, trained.model, trained.optimizers, script, also_sync=_frozen_for_now(trained))
+    try:
+        return _enter(session, trained, script, batch, position)
+    except BaseException as error:
+        session.__exit__(type(error), error, None)
+        raise
+
+
+def _script_of(trained: Trained, loader: Any, loss: str) -> Script:
+    seed = torch.initial_seed()
+    # Positions count from the script's start, so a worker that has resumed does not fit in with one that has not.
+    has_resumed = any(optimizer.state for optimizer in trained.optimizers)
+    return Script(
+        loader,
+        steps=0,
+        seed=seed % 2**31,
+        is_seeded=seed < 2**32,
+        is_sliced=True,
+        strict=True,
+        options={"loss_type": loss},
+        configuration={"the optimizer's state at the first step": "loaded" if has_resumed else "empty"},
+    )
+
+
+def _frozen_for_now(trained: Trained) -> list[Any]:
+    """A GAN may freeze one network while the other steps. The user's own patterns are kept."""
+    frozen: list[Any] = list(declared_names(trained.model, None))
+    in_model = set(map(id, trained.model.parameters()))
+    for optimizer in trained.optimizers:
+        parameters = parameters_of(optimizer)
+        if not any(parameter.requires_grad for parameter in parameters):
+            frozen += [parameter for parameter in parameters if id(parameter) in in_model]
+    return frozen
+
+
+def _enter(session: Participation, trained: Trained, script: Script, batch: int, position: int) -> Admitted:
+    controls = session._on_rank_0(lambda controls: controls)
+    incarnation = controls.client.current
+    if incarnation is None:
+        end_script(session.stopped or "the run has stopped", None)
+    settings = incarnation.settings
+    limits = limits_for(batch, trained.model, settings.job.micro_batch)
+    responses = [response_of(optimizer) for optimizer in trained.optimizers]
+    is_averaged = settings.measures_rates and all(responses)
+    own = JobRecipe(steps=0, batch=batch, seed=script.seed, averaged=is_averaged, sliced=True)
+    link = RunLink(controls)
+    capacity = Capacity(least=limits.least, most=batch, grain=limits.grain, pace=Pace(position=position))
+    link.enter(own, capacity, max(1, len(script.loader.dataset)))
+    status = controls.client.job
+    if status is None or session.stopped or status.stage != "training":
+        end_script(session.stopped or "the other workers have finished it", None)
+    if status.recipe.batch != batch:
+        raise UsageError(f"the batch is {batch:,} here and {status.recipe.batch:,} in the job: they must be equal")
+    if settings.measures_rates and not all(responses):
+        uncorrected = trained.optimizers[responses.index(None)]
+        show(
+            f"the steps of {type(uncorrected).__name__} cannot be corrected for a divided batch, so several workers "
+            "may learn more slowly per step than one. Compare the loss"
+        )
+    facts = JobFacts(controls)
+    check_joined(session, script, choice_of(session), facts, own, status, {})
+    measured = responses if status.recipe.averaged else None
+    return Admitted(session, controls, link, facts, limits, measured, settings.job.scale_clipping, status.recipe.seed)

@@ -1,0 +1,94 @@
+"""Tells the user how a sliced job is divided, and when further machines cannot make it end sooner."""
+
+from __future__ import annotations
+
+import time
+
+from anabranch.frontends.every_step.link import Fleet
+from anabranch.frontends.every_step.loaders import Batch
+from anabranch.frontends.every_step.slices import SliceLimits
+from anabranch.frontends.every_step.speed import Speed
+from anabranch.workers.common.notes import show
+
+NO_GAIN = "Further machines cannot finish this job sooner"
+FLAT_TIME_SHARE = 0.85  # A slice that takes more of a whole batch's time hardly pays.
+MAX_WHOLE_STEPS = 64  # in a row, although the worker has a smaller part. Loaders read fewer batches ahead.
+MAX_WAITING_SHARE = 0.3  # of the time, in pauses
+MIN_WAITED_S = 10.0
+CATCH_UP_S = 20.0  # after which a worker that has come no closer is told so
+SHOWN_LAG = 32  # batches
+
+
+class Advice:
+    """Each message is shown once."""
+
+    def __init__(self, limits: SliceLimits) -> None:
+        self._limits = limits
+        self._shown: set[str] = set()
+        self._began = time.monotonic()
+        self._whole_steps = 0
+        self._behind: tuple[float, int] | None = None  # since when this worker catches up, and its lag then
+
+    def announce(self, name: str, loss: str) -> None:
+        limits = self._limits
+        joined = f"joined the run as {name}, with batches of {limits.batch:,} and a loss that is a {loss}"
+        workers = limits.batch // limits.least
+        why = f" ({limits.why})" if limits.why else ""
+        if workers > 1:
+            show(f"{joined}. Up to {workers:,} workers can split a batch{why}")
+        elif limits.batch == 1:
+            show(f"{joined}. {NO_GAIN}, because a batch of one cannot be split: use a larger batch")
+        else:
+            remedy = (
+                f"use a batch of at least {2 * limits.least:,}, or start the host with --set job.micro_batch=divide"
+            )
+            show(f"{joined}. {NO_GAIN}, because its batch cannot be split{why}: {remedy}")
+
+    def after_training(self, batch: Batch, fleet: Fleet, speed: Speed, *, combines_loaders: bool) -> None:
+        self._behind = None
+        if batch.size == batch.whole and fleet.others:
+            self._whole_steps += 1
+        else:
+            self._whole_steps = 0
+        if combines_loaders:
+            self._once("whole", f"{NO_GAIN}, because its steps combine several loaders, whose batches stay whole")
+        elif self._whole_steps > MAX_WHOLE_STEPS:
+            self._once("whole", f"{NO_GAIN} while the script loads its batches in advance, or outside training mode")
+        if speed.time_share > FLAT_TIME_SHARE and batch.size <= batch.whole * 0.6:
+            self._once(
+                "flat",
+                f"{NO_GAIN}, because smaller batches are no faster here: {batch.size:,} examples take "
+                f"{speed.time_share:.0%} of the time of {batch.whole:,}",
+            )
+
+    def after_passing(self, position: int, fleet: Fleet) -> None:
+        """Call this after a step that this worker has not trained."""
+        lag = fleet.position - position
+        if lag <= 0 and not fleet.part and fleet.others:
+            self._once("spare", "this worker is a spare, because a slice here would not make the steps shorter")
+        if lag < SHOWN_LAG:
+            return
+        now = time.monotonic()
+        if self._behind is None:
+            self._behind = (now, lag)
+            show(f"this worker is {lag:,} batches behind the job, and passes through them without training")
+        elif now - self._behind[0] > CATCH_UP_S and lag >= self._behind[1]:
+            self._once(
+                "behind",
+                f"this worker cannot catch up, because even {self._limits.void} examples take as long here as a step "
+                f"of the others. It is {lag:,} batches behind, and trains only if all of them fail",
+            )
+
+    def after_pause(self, waited_s: float) -> None:
+        share = waited_s / (time.monotonic() - self._began)
+        if waited_s > MIN_WAITED_S and share > MAX_WAITING_SHARE:
+            self._once(
+                "pauses",
+                f"this worker has spent {share:.0%} of its time waiting for the merged model, which the script gets "
+                "whenever it evaluates or saves. It would finish sooner if it did that less often",
+            )
+
+    def _once(self, topic: str, message: str) -> None:
+        if topic not in self._shown:
+            self._shown.add(topic)
+            show(message)

@@ -1,0 +1,166 @@
+"""What a worker of a sliced job tells the run, and hears from it (`orchestrator/core/job/slices.py`)."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from anabranch.errors import DatasetMismatch, UsageError
+from anabranch.queue.protocol.messages import ANY_DATASET, Capacity, JobRecipe, JobReport, JobStage, JobStatus
+from anabranch.workers.member.steps.data_ranges import DataFeed, JobRequest
+from anabranch.workers.session.controls import Controls
+
+SCHEMA = 11  # the first message schema with sliced jobs
+POLL_S = 0.005
+
+
+class Fleet(NamedTuple):
+    """The run's last announcement, as it concerns this worker. All positions count batches.
+
+    Attributes:
+        part: Its items of each batch, or 0 for a spare.
+        offset: The items of the workers before it.
+        others: The position of each other worker that trains, by incarnation.
+        position: The job's.
+        decider: The position of the worker that decides, or None if there is none.
+    """
+
+    stage: JobStage = "training"
+    is_admitted: bool = False
+    part: int = 0
+    offset: int = 0
+    others: dict[int, int] = {}  # noqa: RUF012 (never changed)
+    position: int = 0
+    decides: bool = False
+    decider: int | None = None
+    merged: int = -1
+    versions: tuple[int, ...] = ()
+
+
+def fleet_of(status: JobStatus, incarnation: int) -> Fleet:
+    position = int(status.done / status.recipe.batch)
+    positions = status.positions
+    if positions is None:
+        return Fleet(status.stage, position=position)
+    training = {}
+    part = 0
+    offset = 0
+    workers = zip(status.incarnations, status.batches, status.gains, positions.workers, strict=True)
+    for number, size, gain, at in workers:
+        if gain:
+            training[number] = at
+        if gain and number == incarnation:
+            part = size
+        elif gain and number < incarnation:
+            offset += size
+    return Fleet(
+        stage=status.stage,
+        is_admitted=incarnation in status.incarnations,
+        part=part,
+        offset=offset,
+        others={number: at for number, at in training.items() if number != incarnation},
+        position=position,
+        decides=positions.decider == incarnation,
+        decider=training.get(positions.decider),
+        merged=positions.merged,
+        versions=tuple(positions.versions),
+    )
+
+
+class RunLink:
+    """Only `fleet` may be read outside the training thread."""
+
+    def __init__(self, controls: Controls) -> None:
+        self._controls = controls
+        self._client = controls.client
+        self._latest: tuple[JobStatus | None, int, Fleet] = (None, 0, Fleet())
+
+    @property
+    def fleet(self) -> Fleet:
+        status = self._client.job
+        incarnation = self._client.incarnation
+        seen, seen_by, fleet = self._latest
+        if status is None or (status is seen and incarnation == seen_by):
+            return fleet
+        if status.positions is None and incarnation == seen_by:  # A new leader has not heard all workers yet.
+            fleet = fleet._replace(stage=status.stage)
+        else:
+            fleet = fleet_of(status, incarnation)
+        self._latest = (status, incarnation, fleet)
+        return fleet
+
+    @property
+    def has_weights(self) -> bool:
+        """A worker that the run has lost joins again, and its model is then overwritten."""
+        incarnation = self._client.current
+        return incarnation is not None and self._client.joined.is_set() and incarnation.ledger.has_all_bases()
+
+    @property
+    def has_unmerged_work(self) -> bool:
+        incarnation = self._client.current
+        return incarnation is not None and incarnation.ledger.max_tokens_since_base() > 0
+
+    def has_versions(self, versions: tuple[int, ...]) -> bool:
+        incarnation = self._client.current
+        if incarnation is None:
+            return False
+        return all(incarnation.ledger.version(index) >= version for index, version in enumerate(versions))
+
+    def enter(self, recipe: JobRecipe, capacity: Capacity, examples: int) -> None:
+        """Ask for a place in the job, which the first request declares. Returns early if the worker must stop."""
+        client = self._client
+        background = self._controls.background
+        incarnation = client.current
+        assert incarnation is not None
+        if incarnation.record.schema < SCHEMA:
+            raise UsageError(
+                f"the run uses message schema {incarnation.record.schema}, which cannot divide an unchanged loop: "
+                "restart its host with this release while no worker is live"
+            )
+        client.vitals.capacity = capacity
+        wake = partial(client.range_requests.wake_through, background.call_soon)
+        seed = incarnation.record.spec.seed
+        feed = DataFeed(examples, ANY_DATASET, seed, incarnation.ledger, wake, JobRequest(recipe, capacity))
+        background.call_soon(partial(client.feed, feed))
+        self.wait(lambda: self.fleet.is_admitted or self.fleet.stage != "training" or feed.refusal is not None)
+        if feed.refusal is not None:
+            raise DatasetMismatch(feed.refusal.text_without_placeholders)
+
+    def report(self, capacity: Capacity) -> None:
+        self._client.vitals.capacity = capacity
+        self._report_soon()
+
+    def set_evaluating(self, *, is_evaluating: bool) -> None:
+        self._client.vitals.evaluating = is_evaluating
+        self._controls.restart_clock()
+        self._report_soon()
+
+    def set_idle(self, *, is_idle: bool) -> None:
+        self._client.vitals.idle = is_idle
+        self._client.vitals.waiting_for_data = False
+
+    def _report_soon(self) -> None:
+        if not self._client.will_report:
+            self._controls.background.call_soon(self._client.progressed)
+
+    def wait(self, is_over: Callable[[], bool], *, adopts: bool = True) -> bool:
+        """Wait, and if it `adopts`, exchange updates meanwhile. Returns False if the worker must stop instead."""
+        controls = self._controls
+        was_idle = self._client.vitals.idle
+        try:
+            while not is_over():
+                controls.background.check()
+                if controls.stopped() or (adopts and not controls.await_data(True)):
+                    return False
+                time.sleep(POLL_S)
+        finally:
+            self.set_idle(is_idle=was_idle)
+        return True
+
+    def ask_to_end(self) -> None:
+        incarnation = self._client.current
+        if incarnation is not None:
+            message = JobReport(incarnation=incarnation.number, what="stop")
+            self._controls.background.call_soon(partial(incarnation.send_result, message))

@@ -1,0 +1,197 @@
+"""Gives the model the merged weights whenever the script evaluates or saves, since any such moment may be its last.
+
+The worker waits until all others have reached the same position and their work is merged. For an evaluation, it then
+shows the rounded global weights that it holds anyway. For a save, it downloads the exact ones.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from enum import Enum, auto
+from functools import wraps
+from typing import Any
+
+import torch
+
+from anabranch.errors import AnabranchError
+from anabranch.frontends.every_step.link import RunLink
+from anabranch.job.host_client import RESULT_TIMEOUT_S
+from anabranch.workers.common.patching import replace
+from anabranch.workers.session.controls import Controls
+
+log = logging.getLogger("anabranch.worker")
+
+SILENCE_S = 300.0  # without news from the run, after which the script continues with its own weights
+
+
+class Sign(Enum):
+    """What shows that the script is about to use its model for something else than a step."""
+
+    OTHER_LOADER = auto()
+    EVAL_MODE = auto()
+    LOAD_STATE_DICT = auto()
+    STATE_DICT = auto()
+    SAVE = auto()
+
+
+#: A sign that recurs within so many steps belongs to the steps, as `state_dict` does for a moving average.
+HABIT_STEPS = {Sign.OTHER_LOADER: 1, Sign.EVAL_MODE: 1, Sign.LOAD_STATE_DICT: 1, Sign.STATE_DICT: 16, Sign.SAVE: 0}
+SAVING_SIGNS = frozenset({Sign.STATE_DICT, Sign.SAVE})
+
+
+def watch_signs(holders: list[torch.nn.Module], on_sign: Callable[[Sign], None], stack: ExitStack) -> None:
+    """Hooks on the modules themselves would be copied and pickled with them, so their class is wrapped instead."""
+    watched = set(map(id, holders))
+    train = torch.nn.Module.train
+    save = torch.save
+
+    def watch_method(name: str, sign: Sign) -> None:
+        method = getattr(torch.nn.Module, name)
+
+        @wraps(method)
+        def watching(module: torch.nn.Module, *args: Any, **named: Any) -> Any:
+            if not torch.compiler.is_compiling() and id(module) in watched:
+                on_sign(sign)
+            return method(module, *args, **named)
+
+        replace(stack, torch.nn.Module, name, watching)
+
+    @wraps(train)
+    def watching_train(module: torch.nn.Module, mode: bool = True) -> torch.nn.Module:
+        if not mode and not torch.compiler.is_compiling() and id(module) in watched:
+            on_sign(Sign.EVAL_MODE)
+        return train(module, mode)
+
+    @wraps(save)
+    def watching_save(*args: Any, **named: Any) -> None:
+        on_sign(Sign.SAVE)
+        save(*args, **named)
+
+    watch_method("state_dict", Sign.STATE_DICT)
+    watch_method("load_state_dict", Sign.LOAD_STATE_DICT)
+    replace(stack, torch.nn.Module, "train", watching_train)
+    replace(stack, torch, "save", watching_save)
+
+
+class Habits:
+    """Tells the signs that interrupt the training from those that every step has."""
+
+    def __init__(self) -> None:
+        self._last: dict[Sign, tuple[int, bool]] = {}  # the step of each sign, and whether it counted then
+
+    def counts(self, sign: Sign, step: int) -> bool:
+        earlier, counted = self._last.get(sign, (0, False))
+        if step != earlier:
+            counted = step - earlier > HABIT_STEPS[sign]
+            self._last[sign] = (step, counted)
+        return counted
+
+
+class Pauses:
+    """Call `begin` at each sign, and `end` before the next optimizer step.
+
+    Attributes:
+        is_paused: Whether a pause has begun, and not ended.
+        is_merged: Whether the model has got the merged weights in this pause.
+        waited_s: The time that all pauses have taken from the script.
+    """
+
+    def __init__(self, controls: Controls, link: RunLink) -> None:
+        assert controls.store is not None
+        assert controls.layout is not None
+        self.is_paused = False
+        self.is_merged = False
+        self.waited_s = 0.0
+        self._controls = controls
+        self._link = link
+        self._store = controls.store
+        self._fragments = range(len(controls.layout.fragments))
+        self._is_exact = False
+        self._checksums: list[list[str]] = []  # of the weights that this pause has written
+
+    def begin(self, position: int, *, exact: bool) -> None:
+        """Weights that the script has put into the model, such as their moving average, stay as they are."""
+        began = time.monotonic()
+        self.is_paused = True
+        if not self.is_merged and not self._controls.weight_checks.script_has_written_weights():
+            self._link.set_evaluating(is_evaluating=False)
+            with self._writing():
+                self._merge(position)
+        if exact and self.is_merged and not self._is_exact and not self.has_other_weights():
+            with self._writing():
+                self._show_exact()
+        self._link.set_evaluating(is_evaluating=True)
+        self.waited_s += time.monotonic() - began
+
+    def has_other_weights(self) -> bool:
+        """Whether the script has changed the merged weights."""
+        return self.is_merged and self._checksum() not in self._checksums
+
+    def end(self) -> None:
+        if self._is_exact:
+            with self._writing():
+                self.show_base()
+        self.is_paused = False
+        self.is_merged = False
+        self._is_exact = False
+        self._checksums.clear()
+        self._link.set_evaluating(is_evaluating=False)
+
+    def show_base(self) -> None:
+        """Drop whatever sets this model apart from the global one. It must have no unmerged work."""
+        for fragment in self._fragments:
+            self._store.reset(fragment)
+        self._controls.weight_checks.after_adoption()
+
+    def _merge(self, position: int) -> None:
+        link = self._link
+        news = link.fleet
+        silent_since = time.monotonic()
+
+        def is_merged_or_futile() -> bool:
+            nonlocal news, silent_since
+            fleet = link.fleet
+            if fleet is not news:
+                news = fleet
+                silent_since = time.monotonic()
+            is_over = fleet.stage == "trained"
+            is_reached = fleet.merged >= position or fleet.position > position or fleet.decider is None
+            if link.has_weights and (is_over or (is_reached and not link.has_unmerged_work)):
+                return True
+            return self._controls.client.paused or time.monotonic() - silent_since > SILENCE_S
+
+        link.wait(is_merged_or_futile)
+        if link.has_unmerged_work or not link.has_weights:
+            log.warning("the run has not merged the last steps, so the script continues with its own weights")
+            return
+        versions = news.versions
+        link.wait(lambda: link.has_versions(versions) or time.monotonic() - silent_since > SILENCE_S)
+        self.show_base()
+        self.is_merged = True
+        self._checksums.append(self._checksum())
+
+    def _show_exact(self) -> None:
+        self._is_exact = True
+        try:
+            self._controls.show_exact(RESULT_TIMEOUT_S)
+        except AnabranchError as error:
+            log.warning("the script gets the merged weights rounded to bfloat16, because %s", error)
+            self.show_base()
+        self._controls.weight_checks.after_adoption()
+        self._checksums.append(self._checksum())
+
+    @contextmanager
+    def _writing(self) -> Iterator[None]:
+        """A sign may come in inference mode, or between a forward pass and its backward pass."""
+        parameters = tuple(self._store.parameters)
+        with torch.inference_mode(False), torch.autograd._unsafe_preserve_version_counter(parameters):
+            yield
+
+    @torch.no_grad()
+    def _checksum(self) -> list[str]:
+        """As text, a sum that is not a number equals itself."""
+        sums = [parameter.sum(dtype=torch.float32) for parameter in self._store.parameters]
+        return list(map(repr, torch.stack([one.to(sums[0].device) for one in sums]).tolist()))

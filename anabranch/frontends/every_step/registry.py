@@ -1,0 +1,106 @@
+"""Knows the script's modules and optimizers from their construction, and finds the model that they train."""
+
+from __future__ import annotations
+
+import gc
+from contextlib import ExitStack
+from functools import wraps
+from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
+
+import torch
+from torch.nn.modules import module as module_hooks
+
+from anabranch.workers.common.patching import replace
+
+
+class Trained(NamedTuple):
+    """What a script trains.
+
+    Attributes:
+        model: The outermost module with the optimizers' parameters, or a list of them if there are several.
+        roots: Those outermost modules.
+        holders: The roots, and any part of them that has all parameters of an optimizer, as within a wrapper.
+    """
+
+    model: torch.nn.Module
+    optimizers: list[torch.optim.Optimizer]
+    roots: list[torch.nn.Module]
+    holders: list[torch.nn.Module]
+
+
+def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+class Registry:
+    """It keeps nothing alive, and adds nothing to the objects, which the script may copy or pickle."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self._modules: WeakValueDictionary[int, torch.nn.Module] = WeakValueDictionary()
+        self._optimizers: WeakValueDictionary[int, torch.optim.Optimizer] = WeakValueDictionary()
+        stack.enter_context(module_hooks.register_module_module_registration_hook(self._note_module))
+        stack.enter_context(module_hooks.register_module_parameter_registration_hook(self._note_module))
+        restore_module = torch.nn.Module.__setstate__
+        construct_optimizer = torch.optim.Optimizer.__init__
+
+        @wraps(restore_module)
+        def noting_setstate(module: torch.nn.Module, state: Any) -> None:  # Copies register nothing.
+            restore_module(module, state)  # type: ignore[no-untyped-call]
+            self._note_module(module)
+
+        @wraps(construct_optimizer)
+        def noting_init(optimizer: torch.optim.Optimizer, *args: Any, **named: Any) -> None:
+            construct_optimizer(optimizer, *args, **named)
+            self._optimizers[id(optimizer)] = optimizer
+
+        replace(stack, torch.nn.Module, "__setstate__", noting_setstate)
+        replace(stack, torch.optim.Optimizer, "__init__", noting_init)
+
+    def _note_module(self, module: torch.nn.Module, *_: object) -> None:
+        if not torch.compiler.is_compiling():
+            self._modules[id(module)] = module
+
+    def is_for_a_model(self, optimizer: torch.optim.Optimizer) -> bool:
+        """Other optimizers change plain tensors, such as the inputs in an adversarial attack."""
+        return any(isinstance(parameter, torch.nn.Parameter) for parameter in parameters_of(optimizer))
+
+    def find(self, stepping: torch.optim.Optimizer) -> Trained:
+        """All optimizers that exist belong to the training, since a GAN's second one has not stepped yet."""
+        if len(self._optimizers) > 1:  # Machines would free an old one at different times, if it is in a cycle.
+            gc.collect()
+        optimizers = [optimizer for optimizer in self._optimizers.values() if self.is_for_a_model(optimizer)]
+        if not any(optimizer is stepping for optimizer in optimizers):
+            optimizers.append(stepping)
+        groups = [set(map(id, parameters_of(optimizer))) for optimizer in optimizers]
+        optimized = set().union(*groups)
+        owners = []
+        for module in list(self._modules.values()):
+            held = optimized.intersection(map(id, module.parameters()))
+            if held:
+                owners.append((module, held))
+        roots = _outermost(owners)
+        holders = [module for module, held in owners if any(group <= held for group in groups)]
+        return Trained(self._as_one(roots, optimizers), optimizers, roots, [*roots, *holders])
+
+    def _as_one(self, roots: list[torch.nn.Module], optimizers: list[torch.optim.Optimizer]) -> torch.nn.Module:
+        if len(roots) == 1:
+            return roots[0]
+        model: torch.nn.Module = torch.nn.ModuleList(roots)
+        if not roots:
+            model = torch.nn.ParameterList([parameter for one in optimizers for parameter in parameters_of(one)])
+        self._modules.pop(id(model), None)
+        return model
+
+
+def _outermost(owners: list[tuple[torch.nn.Module, set[int]]]) -> list[torch.nn.Module]:
+    """Choose modules that are part of no other, in the order of their construction, until all parameters have one."""
+    inner = {id(child) for module, _ in owners for child in module.children()}
+    outer = [(module, held) for module, held in owners if id(module) not in inner]
+    chosen = set()
+    covered: set[int] = set()
+    for module, held in sorted(outer, key=lambda owner: -len(owner[1])):
+        if not held <= covered:
+            chosen.add(id(module))
+            covered |= held
+    return [module for module, _ in outer if id(module) in chosen]

@@ -1,0 +1,74 @@
+"""Turns this worker's announced part of the batch into a slice of each batch's indices."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import torch
+from torch.nn.modules.batchnorm import _BatchNorm
+
+from anabranch.job.splitting import MIN_BATCH_NORM_EXAMPLES
+from anabranch.workers.member.steps.shapes import MAX_SHAPES, STEPS_UNTIL_NEW_SHAPE
+
+LARGE_BATCH = 128  # Its slices are multiples of eight, which suits tensor cores.
+EVEN_BATCH = 8  # From this size on, slices are even, since mixup pairs the examples.
+MIN_KEPT_SHARE = 0.85  # of its part that a worker must train if it rounds that to a size that it knows
+
+
+class SliceLimits(NamedTuple):
+    """The sizes that a slice may have."""
+
+    batch: int
+    least: int
+    grain: int
+    void: int  # of a batch that this worker only passes through
+    why: str = ""  # the reason for a limit that the batch size does not explain
+
+
+def limits_for(batch: int, model: torch.nn.Module, setting: str) -> SliceLimits:
+    """`setting` is `job.micro_batch`."""
+    grain = 1
+    if batch >= LARGE_BATCH and batch % 8 == 0:
+        grain = 8
+    elif batch >= EVEN_BATCH and batch % 2 == 0:
+        grain = 2
+    has_batch_norm = any(isinstance(module, _BatchNorm) for module in model.modules())
+    void = min(batch, 2 if grain > 1 or has_batch_norm else 1)
+    if setting == "keep":
+        return SliceLimits(batch, batch, grain, void, 'job.micro_batch is "keep"')
+    if has_batch_norm and setting != "divide":
+        least = min(batch, MIN_BATCH_NORM_EXAMPLES)
+        return SliceLimits(batch, least, grain, void, f"BatchNorm needs {MIN_BATCH_NORM_EXAMPLES} examples at a time")
+    return SliceLimits(batch, max(grain, void), grain, void)
+
+
+class Slicer:
+    """Keeps to a few sizes, because each may compile the model. The slices then overlap a little, or leave a gap."""
+
+    def __init__(self, limits: SliceLimits) -> None:
+        self._limits = limits
+        self._known = {limits.batch}
+        self._wanted = limits.batch
+        self._wanted_batches = 0
+
+    def slice_of(self, whole: int, offset: int, part: int) -> slice:
+        """Choose among `whole` indices. The workers before this one have `offset` items of the job's batch."""
+        limits = self._limits
+        size = self._size_for(part)
+        if whole != limits.batch:  # The script has another loader now, or its sampler varies the size.
+            size = limits.grain * round(size * whole / limits.batch / limits.grain)
+            size = min(whole, max(limits.least, size))
+        start = min(round(offset * whole / limits.batch), whole - size)
+        return slice(start, start + size)
+
+    def _size_for(self, part: int) -> int:
+        if part != self._wanted:
+            self._wanted = part
+            self._wanted_batches = 0
+        self._wanted_batches += 1
+        is_lasting = len(self._known) == 1 or self._wanted_batches >= STEPS_UNTIL_NEW_SHAPE
+        if is_lasting and len(self._known) < MAX_SHAPES:
+            self._known.add(part)
+        if part in self._known:
+            return part
+        return min(size for size in self._known if size >= MIN_KEPT_SHARE * part)

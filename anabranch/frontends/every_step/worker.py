@@ -1,0 +1,339 @@
+"""`SliceWorker`, one process's part in the job of an unchanged loop."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any, NoReturn
+
+import torch
+
+from anabranch.errors import UsageError
+from anabranch.frontends.every_step import ending
+from anabranch.frontends.every_step.admission import Admitted
+from anabranch.frontends.every_step.advice import Advice
+from anabranch.frontends.every_step.batches import BatchTracker
+from anabranch.frontends.every_step.decisions import RateCheck, share_plateau_metrics
+from anabranch.frontends.every_step.declaration import LossCheck
+from anabranch.frontends.every_step.draws import Draws
+from anabranch.frontends.every_step.link import Fleet
+from anabranch.frontends.every_step.loaders import Batch, LoaderPass
+from anabranch.frontends.every_step.pacing import Pacing
+from anabranch.frontends.every_step.pauses import SAVING_SIGNS, Habits, Pauses, Sign, watch_signs
+from anabranch.frontends.every_step.registry import Trained
+from anabranch.frontends.every_step.slices import Slicer
+from anabranch.frontends.every_step.steps import SlicedSteps
+from anabranch.job.departure import UNFINISHED
+from anabranch.job.selection import note_finish
+from anabranch.launch.hook.options import note_decider, note_unfinished
+from anabranch.workers.common.notes import show
+
+MAX_SKIPPED_SLICES = 8  # in a row
+MAX_FINAL_LAG = 8  # batches that a worker still makes after the job has ended
+REPLAYED_STEPS = 4  # So many in a row show that the script has kept its batches.
+
+
+class SliceWorker:
+    """`hooks.py` reports the script's actions, which come in this order for each step:
+
+    1. `before_batch`, when the script asks for a batch. `choose` has sliced its indices then or earlier.
+    2. `before_backward`, once or several times.
+    3. `before_step` and `after_step`, for each optimizer. The step then ends, and updates are exchanged.
+
+    `notice` interrupts the steps for an evaluation or a save. `finish` or `leave` ends this worker's part.
+
+    Attributes:
+        thread: The thread that trains. Others may call only `choose` and `is_training_batch`.
+        steps: The number of steps so far.
+        must_restart: Whether the script has loaded other weights, from which only a new job can continue.
+    """
+
+    def __init__(
+        self, admitted: Admitted, trained: Trained, batches: BatchTracker, loss: str, post_hook: Callable[..., None]
+    ) -> None:
+        """`post_hook` is added to the optimizers, after those that scale their steps."""
+        session = admitted.session
+        controls = admitted.controls
+        assert controls.store is not None
+        self.thread = threading.current_thread()
+        self.loss = loss
+        self.steps = 0
+        self.must_restart = False
+        self.is_open = True
+        self._admitted = admitted
+        self._link = admitted.link
+        self._batches = batches
+        self._trained = trained
+        self._stack = ExitStack()
+        self._slicer = Slicer(admitted.limits)
+        self._loss_check = LossCheck(loss)
+        self._pacing = Pacing(admitted.link, admitted.limits, controls.store.accelerators)
+        self._pauses = Pauses(controls, admitted.link)
+        self._habits = Habits()
+        self._rate_check = RateCheck(admitted.facts)
+        self._advice = Advice(admitted.limits)
+        self._last_loss: torch.Tensor | None = None
+        self._trains_in_eval_mode = False
+        self._has_paused = False  # since the last step
+        self._was_void = False  # in the last step
+        self._decides = False
+        self._replayed_with: set[int] | None = None  # the workers that have kept the other slices
+        self.optimizers = SlicedSteps(
+            trained.optimizers,
+            admitted.responses,
+            controls.store.parameters,
+            self._stack,
+            scales_clipping=admitted.scales_clipping,
+        )
+        for optimizer in trained.optimizers:
+            self._stack.enter_context(optimizer.register_step_post_hook(post_hook))
+        self.draws = Draws(admitted.seed, session.data_seed, self._stack)
+        self.interruptions = ending.Interruptions(session.notice, self._stack)
+        watch_signs(trained.holders, self.notice, self._stack)
+        share_plateau_metrics(admitted.facts, self.optimizers.knows, self._stack)
+        self._advice.announce(session.name, loss)
+        self._note_mode()
+        note_decider(decides=False)
+
+    # --- batches ------------------------------------------------------------------------------------------
+
+    def is_training_batch(self, source: LoaderPass) -> bool:
+        """The script may also evaluate on its training loader, in evaluation mode or without gradients."""
+        if not self._batches.is_for_training(source) or not torch.is_grad_enabled():
+            return False
+        return self._trains_in_eval_mode or any(root.training for root in self._trained.roots)
+
+    def _note_mode(self) -> None:
+        self._trains_in_eval_mode = not any(root.training for root in self._trained.roots)
+
+    def choose(self, source: LoaderPass, indices: Any) -> tuple[Any, Batch]:
+        whole = len(indices)
+        if not self.is_training_batch(source) or not self._batches.may_slice:
+            return indices, Batch(whole, whole)
+        fleet = self._link.fleet
+        if not fleet.part:
+            size = min(whole, self._admitted.limits.void)
+            return indices[:size], Batch(whole, size, is_void=True)
+        # An epoch's short last batch stays whole, because each of its slices would be another shape.
+        is_short = source.batch_size not in (None, whole)
+        if is_short or not fleet.others or self._loss_check.wants_whole_batch():
+            return indices, Batch(whole, whole)
+        own = indices[self._slicer.slice_of(whole, fleet.offset, fleet.part)]
+        return own, Batch(whole, len(own))
+
+    def before_batch(self, source: LoaderPass) -> None:
+        if not self.is_training_batch(source):
+            self.notice(Sign.OTHER_LOADER)
+            return
+        self._end_pending_step()
+        if self._pauses.is_paused and not self._pauses.has_other_weights():
+            self._resume()
+        self.draws.use_own()
+
+    def after_pass(self, source: LoaderPass) -> None:
+        if self._batches.is_for_training(source) and not source.unused:
+            self.draws.use_common()
+
+    def check_skipped_slices(self) -> None:
+        if self._batches.skipped_slices > MAX_SKIPPED_SLICES:
+            raise UsageError(
+                f"the script has taken {self._batches.skipped_slices:,} training batches without a backward pass, "
+                "and this worker had only a slice of each. If it skips batches that are smaller than its batch size, "
+                "use drop_last=True instead. If it evaluates on its training loader, call model.eval() first"
+            )
+
+    # --- steps --------------------------------------------------------------------------------------------
+
+    def before_backward(self, loss: torch.Tensor, *, is_first: bool) -> None:
+        """`is_first` says whether this is the first backward pass of the tracker's batch."""
+        self.draws.use_own()
+        batch = self._batches.batch
+        if not is_first or batch is None:
+            return
+        self._last_loss = loss
+        self._note_mode()
+        if self._loss_check.is_running:
+            self._loss_check.observe(batch, loss)
+        if not self.optimizers.has_begun:
+            self.optimizers.begin(batch, self._admitted.session.warmup_factor)
+
+    def before_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Check `must_restart` afterwards."""
+        if self.optimizers.has_stepped(optimizer):
+            self._end_step()
+        if self._pauses.has_other_weights() or self.optimizers.trains_further_parameters(optimizer):
+            self.must_restart = True
+        if self.must_restart:
+            return
+        if self._pauses.is_paused:
+            self._resume()
+        batch = self._batches.batch
+        if not self.optimizers.has_begun and batch is not None:
+            self.optimizers.begin(batch, self._admitted.session.warmup_factor)
+        is_tiny = any(batch.is_void for batch in self._batches.step_batches)
+        if is_tiny or not self._link.fleet.part or not self._link.has_weights:
+            self.optimizers.void()
+
+    def after_step(self) -> None:
+        if self.optimizers.is_complete:
+            self._end_step()
+
+    def _end_pending_step(self) -> None:
+        if self.optimizers.has_stepped() and not self.optimizers.is_stepping:
+            self._end_step()
+
+    def _end_step(self) -> None:
+        batches = self._batches.end_step()
+        is_void = self.optimizers.is_void
+        self.optimizers.end(len(batches))
+        self.steps += 1
+        if self._admitted.controls.weight_checks.step_began_with_loaded_weights:
+            self.must_restart = True
+        if self.must_restart:
+            return
+        position = self._batches.position
+        self._pacing.end_step(batches, is_void=is_void)
+        if is_void:
+            self._pass_step(position)
+        else:
+            self._count_step(batches)
+        self._was_void = is_void
+        self._pacing.report(position)
+        self._compare_rates(position)
+        self._pacing.await_others(position)
+        self._follow(self._link.fleet, position)
+        source = self._batches.source
+        if source is not None and source.is_exhausted and not source.unused and not self._batches.replayed:
+            self.draws.use_common()  # A loader that reads ahead has ended before this step.
+        self._pacing.begin_step()
+
+    def _count_step(self, batches: list[Batch]) -> None:
+        batch = self._batches.batch or Batch(1, 1)
+        self._link.set_idle(is_idle=False)
+        self._admitted.session.step(sum(one.size for one in batches) or batch.size, self._shown_loss(batch))
+        combines = self._batches.combines_loaders
+        self._advice.after_training(batch, self._link.fleet, self._pacing.speed, combines_loaders=combines)
+
+    def _shown_loss(self, batch: Batch) -> torch.Tensor | None:
+        if self._last_loss is None or self.loss == "mean":
+            return self._last_loss
+        return self._last_loss / batch.size
+
+    def _pass_step(self, position: int) -> None:
+        """The model follows the global one. Its buffers have seen only tiny slices, so they are reset too."""
+        self._link.set_idle(is_idle=True)
+        self._admitted.session.skip()
+        if self._link.fleet.part and self._link.has_weights and not self._link.has_unmerged_work:
+            self._pauses.show_base()
+        self._admitted.controls.weight_checks.after_adoption()
+        self._advice.after_passing(position, self._link.fleet)
+
+    def _compare_rates(self, position: int) -> None:
+        decides = self._link.fleet.decides
+        if self._has_paused or self._rate_check.is_due(position):
+            self._rate_check.sample(position, self.optimizers.rates(), decides=decides)
+        self._has_paused = False
+        difference = self._rate_check.difference()
+        if difference and not decides:
+            self.leave(difference)
+
+    def _follow(self, fleet: Fleet, position: int) -> None:
+        """Act on the run's news."""
+        if fleet.stage != "training":
+            last = self._admitted.facts.known(ending.LAST_POSITION)
+            if last is None or not 0 <= last - position <= MAX_FINAL_LAG:
+                self.leave(ending.ended_elsewhere(last))
+        elif self._admitted.session.stopped:
+            self.leave(self._admitted.session.stopped)
+        if fleet.decides != self._decides:
+            self._decides = fleet.decides
+            note_decider(decides=fleet.decides)
+        self._check_kept_slices(fleet)
+
+    def _check_kept_slices(self, fleet: Fleet) -> None:
+        source = self._batches.source
+        if self._batches.replayed < REPLAYED_STEPS or source is None:
+            self._replayed_with = None
+        elif self._replayed_with is None:
+            has_slices = any(batch.size < batch.whole for batch in source.used)
+            self._replayed_with = set(fleet.others) if has_slices else set()
+        elif fleet.stage == "training" and not self._replayed_with <= fleet.others.keys():
+            raise UsageError(
+                "another worker has dropped out, and this one cannot take over its examples, because the script "
+                "keeps the batches of its first pass, as itertools.cycle does. Iterate over the loader again instead"
+            )
+
+    # --- pauses -------------------------------------------------------------------------------------------
+
+    def notice(self, sign: Sign) -> None:
+        """Any thread may call this, but only the one that trains can pause."""
+        if not self.is_open or threading.current_thread() is not self.thread or self.optimizers.is_stepping:
+            return
+        self._end_pending_step()
+        if self._habits.counts(sign, self.steps) and not self.interruptions.signal_name:
+            self._pause(exact=sign in SAVING_SIGNS)
+
+    def _pause(self, *, exact: bool) -> None:
+        self.check_skipped_slices()
+        self._has_paused = True
+        self._pacing.discard_step_time()
+        self._pacing.report(self._batches.position)
+        if not self.must_restart:
+            self._pauses.begin(self._batches.position, exact=exact)
+            self._advice.after_pause(self._pauses.waited_s)
+
+    def _resume(self) -> None:
+        self._pauses.end()
+        self._pacing.discard_step_time()
+
+    # --- the end ------------------------------------------------------------------------------------------
+
+    def finish(self, *, continues: bool) -> None:
+        """The script has made this job's last step. If it `continues`, it needs the exact model.
+
+        Raises:
+            SystemExit: The job does not end here, because the script of another worker decides.
+        """
+        self._end_pending_step()
+        has_seen_result = self._has_paused
+        self._pause(exact=continues)
+        position = self._batches.position
+        problem = ending.await_end(self._link, self._admitted.facts, position)
+        if problem:
+            self.leave(self._admitted.session.stopped or problem)
+        note_decider(decides=self._link.fleet.decides)
+        message = f"the job is finished at batch {position:,}"
+        if not has_seen_result and not continues:
+            message += ". The script has neither evaluated nor saved its model since its last step"
+        if self._pacing.missed > MAX_FINAL_LAG:
+            message += (
+                f". This worker has not trained {self._pacing.missed:,} of them, so its checkpoints from that time "
+                "hold later weights"
+            )
+        show(message)
+        self.close("done", contribute=False)
+        note_finish()
+        note_unfinished(is_unfinished=False)
+
+    def abandon(self, reason: str) -> None:
+        """Leave after an error or a signal. A step may be half done, so nothing more is sent."""
+        batch = self._batches.batch
+        message = f"this worker leaves the job ({reason}), which the others continue"
+        if batch is not None and batch.size < batch.whole and not self.interruptions.signal_name:
+            message += (
+                f". Its last batch had {batch.size:,} of the {batch.whole:,} examples that the script has alone"
+            )
+        self.close(reason, contribute=False)
+        show(message)
+
+    def leave(self, reason: str) -> NoReturn:
+        show(f"this script ends without the job's result ({reason})")
+        self.close(reason, contribute=not self._pauses.is_paused and not self.must_restart)
+        raise SystemExit(UNFINISHED)
+
+    def close(self, reason: str, *, contribute: bool) -> None:
+        if self.is_open:
+            self.is_open = False
+            self._stack.close()
+            self._admitted.session.close(reason, contribute=contribute, final_s=0)

@@ -1,0 +1,158 @@
+"""Directs a sliced job, in which every worker makes every step of the script on a slice of each batch.
+
+Nothing is leased. The workers report their positions, and this module announces who trains which share:
+
+- A worker *trains* if it keeps up with the job and a slice makes the steps shorter. The others wait for it.
+- Any other is a *spare*. It passes through the steps without training them, and nobody waits for it.
+- The *decider* is the training worker that has missed the fewest batches. The job ends when its script does.
+
+The job's position is that of its slowest training worker, and never falls.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from anabranch.orchestrator.core.instructions import Instruction, Note, Send
+from anabranch.orchestrator.core.job import progress, slice_sizes
+from anabranch.orchestrator.core.state import JobState, Member, Stall, State
+from anabranch.orchestrator.core.status.findings import several
+from anabranch.queue.protocol.messages import Capacity, Pace, Positions
+
+ADMITTED_LAG = 8  # batches by which a worker may trail the job when it gets a slice
+HANG_S = 3.0  # for which the others wait for one step,
+HANG_STEPS = 4  # or for the time of so many steps.
+PAUSE_S = 10.0  # They wait so long for the end of an evaluation,
+PAUSE_FACTOR = 2  # or this many times as long as their own has taken.
+ANNOUNCE_S = 0.15  # between two announcements that only report positions
+REBALANCE_FACTOR = 1.08  # by which a new division must shorten the steps, because each size may compile the model
+REBALANCE_S = 0.5  # It must do so for this time, which doubles with each new division,
+MAX_REBALANCE_S = 30.0  # up to this.
+
+
+def review(state: State, now: float, *, rebalances: bool = False) -> Iterator[Instruction]:
+    """Take in the workers' positions. With `rebalances`, also check whether the slices still suit their speeds."""
+    job = state.job
+    if job is None or not job.recipe.sliced or state.stopped or job.stage == "trained":
+        return
+    fleet = progress.workers(state)
+    paces = {number: worker.pace for number, worker in fleet.items() if worker.pace is not None}
+    before = (job.batches, job.spares, job.stage)
+    if job.stage == "training":
+        _watch_stalls(state, paces, now)
+        ready = {number: fleet[number] for number, pace in paces.items() if _is_ready(state, job, number, pace)}
+        if rebalances or not job.batches.keys() <= ready.keys() or not paces.keys() <= {*job.batches, *job.spares}:
+            yield from _divide(state, job, ready, now)
+    elif not state.rounds:
+        job.stage = "trained"
+        yield Note(f"the final model is ready: {job.reason}", "job")
+    job.batches = {number: size for number, size in job.batches.items() if number in paces}
+    job.spares = {number: fleet[number].least for number in paces if number not in job.batches}
+    slowest = min((paces[number].position for number in job.batches), default=0)
+    job.done = max(job.done, float(slowest * job.recipe.batch))
+    yield from _announce(state, job, paces, now, always=before != (job.batches, job.spares, job.stage))
+
+
+def end(state: State, job: JobState, member: Member) -> None:
+    """The script of the decider has ended, after it has waited for the last merges."""
+    if job.stage == "training":
+        job.stage = "closing"
+        job.reason = f"the script of {member.name} has made its last step"
+        state.slicing.announced = None
+
+
+# --- who trains -------------------------------------------------------------------------------------------
+
+
+def _watch_stalls(state: State, paces: Mapping[int, Pace], now: float) -> None:
+    earlier = state.slicing.stalls
+    state.slicing.stalls = {}
+    furthest = max((pace.position for pace in paces.values()), default=0)
+    longest_step_s = max((state.members[number].step_s for number in paces), default=0.0)
+    for number, pace in paces.items():
+        stall = earlier.get(number)
+        if stall is None or stall.position != pace.position:
+            stall = Stall(pace.position, now)
+        state.slicing.stalls[number] = stall
+        if furthest <= pace.position:
+            stall.awaited_since = None
+            stall.is_overdue = False
+            continue
+        if stall.awaited_since is None:
+            stall.awaited_since = now
+        patience_s = max(HANG_S, HANG_STEPS * longest_step_s)
+        member = state.members[number]
+        if member.evaluating or member.idle:
+            patience_s = max(patience_s, PAUSE_S, PAUSE_FACTOR * (stall.awaited_since - stall.since))
+        stall.is_overdue = stall.is_overdue or now - stall.awaited_since > patience_s
+
+
+def _is_ready(state: State, job: JobState, number: int, pace: Pace) -> bool:
+    if state.slicing.stalls[number].is_overdue:
+        return False
+    return number in job.batches or pace.position + ADMITTED_LAG >= job.done / job.recipe.batch
+
+
+def _divide(state: State, job: JobState, ready: Mapping[int, Capacity], now: float) -> Iterator[Instruction]:
+    by_seniority = dict(sorted(ready.items(), key=lambda item: (item[0] not in job.batches, item[0])))
+    costs = slice_sizes.costs_of(job.recipe.batch, by_seniority)
+    sizes = slice_sizes.divide(job.recipe.batch, costs)
+    has_lost_a_worker = not job.batches.keys() <= ready.keys()
+    if has_lost_a_worker or len(sizes) > len(job.batches):
+        state.slicing.rebalances = 0
+    elif not _is_worth_rebalancing(state, costs, job.batches, sizes, now):
+        return
+    state.slicing.unbalanced_since = None
+    hung = [state.members[number].name for number in job.batches.keys() & state.slicing.stalls.keys() - ready.keys()]
+    if hung:
+        yield Note(f"the others take over the slices of {several(sorted(hung))}, which makes no steps", "spares")
+    slow = [state.members[number].name for number in job.batches.keys() & ready.keys() - sizes.keys()]
+    if slow:
+        yield Note(f"kept as a spare, because the others are faster without it: {several(sorted(slow))}", "spares")
+    job.batches = sizes
+
+
+def _is_worth_rebalancing(
+    state: State, costs: Mapping[int, slice_sizes.SliceCost], old: dict[int, int], new: dict[int, int], now: float
+) -> bool:
+    slicing = state.slicing
+    if slice_sizes.step_s(costs, old) <= REBALANCE_FACTOR * slice_sizes.step_s(costs, new):
+        slicing.unbalanced_since = None
+        return False
+    if slicing.unbalanced_since is None:
+        slicing.unbalanced_since = now
+    if now - slicing.unbalanced_since < min(MAX_REBALANCE_S, REBALANCE_S * (2 ** min(slicing.rebalances, 16) - 1)):
+        return False
+    slicing.rebalances += 1
+    return True
+
+
+# --- announcements ----------------------------------------------------------------------------------------
+
+
+def _announce(
+    state: State, job: JobState, paces: Mapping[int, Pace], now: float, *, always: bool
+) -> Iterator[Instruction]:
+    slicing = state.slicing
+    positions = Positions(
+        workers=[paces[number].position for number in (*job.batches, *job.spares)],
+        decider=min(job.batches, key=lambda number: (paces[number].missed, number), default=0),
+        merged=min((_merged_up_to(state.members[number], paces[number]) for number in job.batches), default=-1),
+        versions=[fragment.version for fragment in state.fragments],
+    )
+    last = slicing.announced
+    if last is not None and not always and positions.decider == last.decider:
+        waiting = (pace.position for number, pace in paces.items() if state.members[number].idle)
+        ends_a_wait = any(last.merged < position <= positions.merged for position in waiting)
+        has_moved = (positions.workers, positions.merged) != (last.workers, last.merged)
+        if not ends_a_wait and not (has_moved and now - slicing.announced_at >= ANNOUNCE_S):
+            return
+    slicing.announced = positions
+    slicing.announced_at = now
+    yield Send(f"the job is at batch {job.done / job.recipe.batch:,.0f}", progress.status(state, job))
+
+
+def _merged_up_to(member: Member, pace: Pace) -> int:
+    if any(member.held):
+        return pace.position - 1
+    return pace.position
