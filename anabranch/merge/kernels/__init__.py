@@ -7,7 +7,7 @@ from functools import cache
 from importlib import import_module
 from types import ModuleType
 
-COMPILED_FROM = 1 << 21  # elements; below this, numba's start-up time and memory outweigh its speed
+COMPILED_FROM = 1 << 20  # elements; below this, numba's start-up time and memory outweigh its speed
 
 _is_loaded = False  # Once a large vector has paid for that, the model's small fragments gain too.
 
