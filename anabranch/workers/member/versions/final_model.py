@@ -11,16 +11,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import AsyncExitStack
 from functools import partial
 from threading import Thread
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 from redis.exceptions import RedisError
 
-from anabranch._util.loops import leaf, run_async
+from anabranch._util.loops import end_tasks, leaf, run_async
 from anabranch.errors import BlobMissing, ServerError
 from anabranch.merge.codecs import codec_named, decode, encode
 from anabranch.merge.fragments import Fragment, Layout
@@ -39,6 +40,8 @@ FINAL_S = 120.0  # default limit for the last merge and the download together
 MERGE_SHARE = 0.25  # of that limit, for the last merge
 ANSWER_S = 5.0  # a server that takes longer to answer a small request counts as gone
 POLL_S = 0.05
+SMALL_FRAGMENT_ELEMENTS = 1 << 22  # Up to this size, round trips are much of a fragment's time,
+SMALL_FRAGMENTS_AT_ONCE = 3  # so that it pays to fetch several.
 
 T = TypeVar("T")
 
@@ -61,33 +64,84 @@ def final_fragments(
     """Yield the index and latest weights of each fragment, or those of a `published` checkpoint. For an incarnation
     that has `left`, wait for its last merge first.
 
-    Fragments are fetched one at a time, because a sharded model may not fit on one host. Raises an `AnabranchError`
-    if the server fails or `within_s` runs out.
+    Large fragments are fetched one at a time, because a sharded model may not fit on one host. Raises an
+    `AnabranchError` if the server fails or `within_s` runs out.
     """
-    deadline = time.monotonic() + within_s
-
-    async def connected(work: Callable[[RunConnection], Awaitable[T]]) -> T:
-        try:
-            async with AsyncExitStack() as stack, asyncio.timeout(deadline - time.monotonic()) as limit:
-                connection = RunConnection.to(member.url, member.name)
-                connection.close_with(stack)
-                async with asyncio.timeout(ANSWER_S):
-                    record = await read_run(connection.redis, connection.keys)
-                if record is None or not record.defines_same(joined):
-                    raise ServerError("the server no longer has this run")
-                return await work(connection)
-        except (RedisError, OSError) as error:
-            late = f"it could not be fetched within final_s = {within_s:g} s"
-            raise ServerError(late if limit.expired() else "the server does not answer") from error
-
-    if left is not None and not in_thread(partial(connected, partial(_await_merge, left, MERGE_SHARE * within_s))):
-        log.warning("this worker's last contributions are not merged yet: loading the global model without them")
     if published is None:
         fetch = partial(fetch_fragment, leftovers=leftovers)
     else:
         fetch = partial(_fetch_published, published)
-    for fragment in layout.fragments:
-        yield fragment.index, in_thread(partial(connected, partial(fetch, fragment)))
+    at_once = 1
+    if max(fragment.size for fragment in layout.fragments) <= SMALL_FRAGMENT_ELEMENTS:
+        at_once = SMALL_FRAGMENTS_AT_ONCE
+    with _Reader(member, joined, within_s) as reader:
+        if left is not None and not reader.begin(partial(_await_merge, left, MERGE_SHARE * within_s)).result():
+            log.warning("this worker's last contributions are not merged yet: loading the global model without them")
+        coming = deque[Future[Float32]]()
+        for position, fragment in enumerate(layout.fragments):
+            for later in layout.fragments[position + len(coming) : position + at_once]:
+                coming.append(reader.begin(partial(fetch, later)))
+            yield fragment.index, coming.popleft().result()
+
+
+class _Reader:
+    """Keeps one set of connections during its block, since opening them takes a dozen round trips.
+
+    It has a thread of its own: the caller's may have an event loop already, as in a notebook.
+    """
+
+    def __init__(self, member: RunConnection, joined: RunRecord, within_s: float) -> None:
+        self._connection = RunConnection.to(member.url, member.name)
+        self._joined = joined
+        self._within_s = within_s
+        self._deadline = time.monotonic() + within_s
+        self._loop: Future[asyncio.AbstractEventLoop] = Future()
+        self._closing: Future[None] = Future()
+        self._thread = Thread(target=self._run, name="anabranch final model", daemon=True)
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._closing.set_result(None)
+        self._thread.join(ANSWER_S)
+
+    def begin(self, work: Callable[[RunConnection], Awaitable[T]]) -> Future[T]:
+        loop = self._loop.result()
+        return asyncio.run_coroutine_threadsafe(self._do(work), loop)
+
+    def _run(self) -> None:
+        try:
+            run_async(self._serve())
+        except BaseException as error:
+            if self._loop.done():  # The results stand.
+                log.debug("the connections for the final model did not close cleanly: %s", error)
+            else:
+                self._loop.set_exception(error)
+
+    async def _serve(self) -> None:
+        async with AsyncExitStack() as stack:
+            self._connection.close_with(stack)
+            self._loop.set_result(asyncio.get_running_loop())
+            await asyncio.wrap_future(self._closing)
+            await end_tasks(*asyncio.all_tasks() - {asyncio.current_task()})
+
+    async def _do(self, work: Callable[[RunConnection], Awaitable[T]]) -> T:
+        """Each piece of work checks the run again, because a host may go on to its next job at any time."""
+        connection = self._connection
+        try:
+            async with asyncio.timeout(self._deadline - time.monotonic()) as limit:
+                async with asyncio.timeout(ANSWER_S):
+                    record = await read_run(connection.redis, connection.keys)
+                if record is None or not record.defines_same(self._joined):
+                    raise ServerError("the server no longer has this run")
+                return await work(connection)
+        except (RedisError, OSError) as error:
+            late = f"it could not be fetched within final_s = {self._within_s:g} s"
+            raise ServerError(late if limit.expired() else "the server does not answer") from error
+        except BaseExceptionGroup as group:
+            raise leaf(group) from None
 
 
 async def _await_merge(incarnation: Incarnation, within_s: float, connection: RunConnection) -> bool:

@@ -25,6 +25,7 @@ class Leftovers:
     fetcher: Fetcher
     broadcast: Broadcast  # continues where the worker stopped reading: its last merges follow its departure
     _later: list[Merged] = field(default_factory=list, init=False)
+    _reading: asyncio.Lock = field(default_factory=asyncio.Lock, init=False)  # Fragments share the broadcast.
 
     async def rounded(self, fragment: Fragment, head: FragmentHead, connection: RunConnection) -> HeldVersion | None:
         """Return the verified content of `head.claim`, or None if it has to be downloaded."""
@@ -36,7 +37,8 @@ class Leftovers:
         wanted = FragmentRecord(head.version, head.claim, held.record.timeline)
         path = []
         if held.record.theta.digest != head.claim.digest:
-            self._later += [m for m in await self.broadcast.read_once(connection) if isinstance(m, Merged)]
+            async with self._reading:
+                self._later += [m for m in await self.broadcast.read_once(connection) if isinstance(m, Merged)]
             later = [
                 FragmentRecord(m.version, m.claim, m.timeline, m.difference)
                 for m in self._later

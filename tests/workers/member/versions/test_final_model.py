@@ -2,10 +2,13 @@
 
 import asyncio
 import logging
+import threading
 
 import pytest
 
 import anabranch
+from anabranch.workers.member.connection import RunConnection
+from anabranch.workers.member.versions import final_model
 from tests.support.harness import bench
 from tests.support.training.sessions import equal, joined, parameters, run_model, spec_of, tiny, train_step
 from tests.support.wait import wait_until
@@ -19,6 +22,35 @@ async def test_it_is_the_exact_global_model_with_the_last_contributions(run_url,
         await asyncio.to_thread(session.close)
         await run.reach(1)
         assert equal(parameters(model), run_model(run))
+
+
+@pytest.mark.parametrize(("small_elements", "most_at_once"), [(1 << 22, 2), (1, 1)], ids=["small", "large"])
+async def test_fragments_share_their_connections_and_only_small_ones_overlap(
+    run_url, run_name, monkeypatch, small_elements, most_at_once
+):
+    model = tiny()
+    fetch = final_model.fetch_fragment
+    connections: set[RunConnection] = set()
+    running = set()
+    counts = []
+
+    async def watched(fragment, connection, leftovers):
+        connections.add(connection)
+        running.add(fragment.index)
+        counts.append(len(running))
+        await wait_until(lambda: max(counts) >= most_at_once, "the other fragment is fetched too")
+        theta = await fetch(fragment, connection, leftovers)
+        running.remove(fragment.index)
+        return theta
+
+    monkeypatch.setattr(final_model, "SMALL_FRAGMENT_ELEMENTS", small_elements)
+    monkeypatch.setattr(final_model, "fetch_fragment", watched)
+    async with bench(run_url, spec_of(run_name)) as run, joined(run, "w", model) as session:
+        await asyncio.to_thread(session.close)
+        assert equal(parameters(model), run_model(run))
+    assert len(connections) == 1
+    assert max(counts) == most_at_once
+    assert "anabranch final model" not in [thread.name for thread in threading.enumerate()]
 
 
 async def test_the_wait_for_a_merge_is_bounded(run_url, run_name, caplog):
