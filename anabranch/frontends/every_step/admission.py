@@ -5,9 +5,12 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 import torch
+from torch.utils.data import DataLoader
 
 from anabranch.errors import UsageError
 from anabranch.frontends.every_step.link import RunLink
+from anabranch.frontends.every_step.loaders import LoaderPass
+from anabranch.frontends.every_step.pauses import writing_weights
 from anabranch.frontends.every_step.registry import Trained, parameters_of
 from anabranch.frontends.every_step.slices import SliceLimits, limits_for
 from anabranch.identity.script import Script
@@ -37,7 +40,7 @@ class Admitted(NamedTuple):
     seed: int  # the same on all workers
 
 
-def admit(trained: Trained, loader: Any, batch: int, loss: str, position: int) -> Admitted:
+def admit(trained: Trained, source: LoaderPass, batch: int, loss: str, position: int) -> Admitted:
     """Raises `UsageError` if the script cannot be a worker, and `SystemExit` if it comes too late."""
     if rank_and_size()[1] > 1:
         raise UsageError(
@@ -46,17 +49,21 @@ def admit(trained: Trained, loader: Any, batch: int, loss: str, position: int) -
         )
     if with_launch_options(own_data=False)["own_data"]:
         raise UsageError("--own-data: all workers of an unchanged loop need the same data, so use `anabranch.share`")
-    script = _script_of(trained, loader, loss)
+    script = _script_of(trained, source, batch, loss)
     note_unfinished(is_unfinished=True)
-    session = join_job(None, trained.model, trained.optimizers, script, also_sync=_frozen_for_now(trained))
-    try:
-        return _enter(session, trained, script, batch, position)
-    except BaseException as error:
-        session.__exit__(type(error), error, None)
-        raise
+    with writing_weights(trained.model.parameters()):
+        session = join_job(None, trained.model, trained.optimizers, script, also_sync=_frozen_for_now(trained))
+        try:
+            return _enter(session, trained, script, batch, position)
+        except BaseException as error:
+            session.__exit__(type(error), error, None)
+            raise
 
 
-def _script_of(trained: Trained, loader: Any, loss: str) -> Script:
+def _script_of(trained: Trained, source: LoaderPass, batch: int, loss: str) -> Script:
+    # The script's own loader may be gone, or may hold a running iterator, which differs between machines.
+    loader = DataLoader(source.dataset, batch, collate_fn=source.collate_fn)
+    loader.num_workers = source.processes
     seed = torch.initial_seed()
     # Positions count from the script's start, so a worker that has resumed does not fit in with one that has not.
     has_resumed = any(optimizer.state for optimizer in trained.optimizers)

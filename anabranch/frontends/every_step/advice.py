@@ -12,6 +12,8 @@ from anabranch.workers.common.notes import show
 
 NO_GAIN = "Further machines cannot finish this job sooner"
 FLAT_TIME_SHARE = 0.85  # A slice that takes more of a whole batch's time hardly pays.
+CLEARLY_SMALLER = 0.6  # as a share of the batch
+SPARE_S = 3.0  # The run gives a slice to a worker that has caught up within this time.
 MAX_WHOLE_STEPS = 64  # in a row, although the worker has a smaller part. Loaders read fewer batches ahead.
 MAX_WAITING_SHARE = 0.3  # of the time, in pauses
 MIN_WAITED_S = 10.0
@@ -28,6 +30,7 @@ class Advice:
         self._began = time.monotonic()
         self._whole_steps = 0
         self._behind: tuple[float, int] | None = None  # since when this worker catches up, and its lag then
+        self._level_since: float | None = None  # since when it keeps up without a slice
 
     def announce(self, name: str, loss: str) -> None:
         limits = self._limits
@@ -46,6 +49,7 @@ class Advice:
 
     def after_training(self, batch: Batch, fleet: Fleet, speed: Speed, *, combines_loaders: bool) -> None:
         self._behind = None
+        self._level_since = None
         if batch.size == batch.whole and fleet.others:
             self._whole_steps += 1
         else:
@@ -54,21 +58,26 @@ class Advice:
             self._once("whole", f"{NO_GAIN}, because its steps combine several loaders, whose batches stay whole")
         elif self._whole_steps > MAX_WHOLE_STEPS:
             self._once("whole", f"{NO_GAIN} while the script loads its batches in advance, or outside training mode")
-        if speed.time_share > FLAT_TIME_SHARE and batch.size <= batch.whole * 0.6:
+        size, time_share = speed.comparison or (self._limits.batch, 1.0)
+        if time_share > FLAT_TIME_SHARE and size <= CLEARLY_SMALLER * self._limits.batch:
             self._once(
                 "flat",
-                f"{NO_GAIN}, because smaller batches are no faster here: {batch.size:,} examples take "
-                f"{speed.time_share:.0%} of the time of {batch.whole:,}",
+                f"{NO_GAIN}, because smaller batches are no faster here: {size:,} examples take {time_share:.0%} of "
+                f"the time of {self._limits.batch:,}",
             )
 
     def after_passing(self, position: int, fleet: Fleet) -> None:
         """Call this after a step that this worker has not trained."""
         lag = fleet.position - position
-        if lag <= 0 and not fleet.part and fleet.others:
+        now = time.monotonic()
+        if lag > 0 or fleet.part or not fleet.others:
+            self._level_since = None
+        elif self._level_since is None:
+            self._level_since = now
+        elif now - self._level_since > SPARE_S:
             self._once("spare", "this worker is a spare, because a slice here would not make the steps shorter")
         if lag < SHOWN_LAG:
             return
-        now = time.monotonic()
         if self._behind is None:
             self._behind = (now, lag)
             show(f"this worker is {lag:,} batches behind the job, and passes through them without training")

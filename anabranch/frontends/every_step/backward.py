@@ -9,6 +9,7 @@ from inspect import ismethod
 from typing import Any
 
 import torch
+from torch._compile import _disable_dynamo
 
 from anabranch.workers.common.patching import replace
 
@@ -20,7 +21,7 @@ def outside_graphs(function: Callable[..., Any], *, recursive: bool = True) -> C
     def plain_function(*args: Any, **named: Any) -> Any:  # Torch sets an attribute on it, which a method refuses.
         return function(*args, **named)
 
-    return torch._disable_dynamo(plain_function if ismethod(function) else function, recursive)
+    return _disable_dynamo(plain_function if ismethod(function) else function, recursive)
 
 
 def watch_backward(on_backward: Callable[[torch.Tensor], float], stack: ExitStack) -> None:
@@ -38,7 +39,7 @@ def watch_backward(on_backward: Callable[[torch.Tensor], float], stack: ExitStac
         factor = on_backward(loss.detach())
         if factor == 1:
             return losses
-        with torch.enable_grad():  # type: ignore[no-untyped-call]
+        with torch.enable_grad():
             return [one * factor for one in losses]
 
     @wraps(backward)

@@ -10,10 +10,10 @@ from __future__ import annotations
 import math
 from collections import deque
 from statistics import fmean, stdev
+from typing import NamedTuple
 
 import torch
 
-from anabranch.errors import UsageError
 from anabranch.frontends.every_step.loaders import Batch
 
 EXPONENTS = {"mean": 0.0, "sum": 1.0}
@@ -29,11 +29,42 @@ DECISIVE_ERRORS = 6.0
 FINAL_ERRORS = 3.5  # These suffice for the other kind after the last sample.
 
 
+class Contradiction(NamedTuple):
+    """Slices of `size` examples, from batches of `whole`, have shown this exponent."""
+
+    size: int
+    whole: int
+    exponent: float
+
+    def describe(self, declared: str) -> str:
+        share = self.size / self.whole
+        measured = 1 - self.exponent * (1 - share)
+        expected = 1 - EXPONENTS[declared] * (1 - share)
+        other = next(kind for kind in EXPONENTS if kind != declared)
+        if abs(self.exponent - EXPONENTS[other]) < 2 * CLOSE:
+            remedy = f"It behaves like a {other}: if its examples are independent, pass --loss {other}"
+        else:
+            remedy = (
+                "Its examples seem to depend on each other, so its batches must stay whole, for which the loop needs "
+                "`anabranch.share` (docs/training-loop.md)"
+            )
+        return (
+            f"--loss {declared} does not describe this script's loss: {self.size} of {self.whole} examples have "
+            f"{measured:.2f} times the loss of the whole batch, instead of {expected:.2f}. {remedy}"
+        )
+
+
 class LossCheck:
-    """Call `wants_whole_batch` for each batch that could be sliced, and `observe` for each one that is trained."""
+    """Call `wants_whole_batch` for each batch that could be sliced, and `observe` for each one that is trained.
+
+    Attributes:
+        is_running: Whether it needs further losses.
+        contradiction: Its result, unless the declaration holds.
+    """
 
     def __init__(self, declared: str) -> None:
         self.is_running = True
+        self.contradiction: Contradiction | None = None
         self._declared = declared
         self._draws = 0
         self._recent: deque[tuple[Batch, torch.Tensor]] = deque(maxlen=3)
@@ -46,7 +77,7 @@ class LossCheck:
         return self._draws % 2 == 0 and self._draws <= MAX_DRAWS
 
     def observe(self, batch: Batch, loss: torch.Tensor) -> None:
-        """Raises `UsageError`. It waits for the device only after a slice between two whole batches."""
+        """It waits for the device only after a slice between two whole batches."""
         self._recent.append((batch, loss))
         batches = [batch for batch, _ in self._recent]
         is_sliced = [batch.size < batch.whole for batch in batches]
@@ -76,23 +107,6 @@ class LossCheck:
         is_last = count >= MAX_SAMPLES
         is_decisive = count >= MIN_CONTRADICTING_SAMPLES and errors > DECISIVE_ERRORS
         if is_decisive or (is_last and abs(deviation) > OTHER_KIND and errors > FINAL_ERRORS):
-            raise UsageError(self._contradiction(EXPONENTS[self._declared] + deviation))
-        self.is_running = not is_last
-
-    def _contradiction(self, exponent: float) -> str:
-        batch = self._recent[1][0]
-        share = batch.size / batch.whole
-        measured = 1 - exponent * (1 - share)
-        expected = 1 - EXPONENTS[self._declared] * (1 - share)
-        other = next(kind for kind in EXPONENTS if kind != self._declared)
-        if abs(exponent - EXPONENTS[other]) < 2 * CLOSE:
-            remedy = f"It behaves like a {other}: if its examples are independent, pass --loss {other}"
-        else:
-            remedy = (
-                "Its examples seem to depend on each other, so its batches must stay whole, for which the loop needs "
-                "`anabranch.share` (docs/training-loop.md)"
-            )
-        return (
-            f"--loss {self._declared} does not describe this script's loss: {batch.size} of {batch.whole} examples "
-            f"have {measured:.2f} times the loss of the whole batch, instead of {expected:.2f}. {remedy}"
-        )
+            batch = self._recent[1][0]
+            self.contradiction = Contradiction(batch.size, batch.whole, EXPONENTS[self._declared] + deviation)
+        self.is_running = not is_last and self.contradiction is None

@@ -58,6 +58,7 @@ class _UnchangedLoop:
         self._worker: SliceWorker | None = None
         self._is_active = True
         self._has_joined = False
+        self._is_unknown = False  # A tool was imported, but nothing says what this script's loss is.
         self._probe_steps = 0
         self._short_jobs = 0
         self._failure: BaseException | None = None
@@ -78,8 +79,9 @@ class _UnchangedLoop:
             self._is_active = False
 
     @property
-    def _is_for_another_front_end(self) -> bool:
-        return trainers.is_this_process_listed() and not self._has_joined
+    def _is_left_alone(self) -> bool:
+        """Whether the script trains alone, or through another front end."""
+        return not self._has_joined and (self._is_unknown or trainers.is_this_process_listed())
 
     def _current(self) -> SliceWorker | None:
         """Return the worker, if this is the thread that trains."""
@@ -116,7 +118,7 @@ class _UnchangedLoop:
         if worker is not None:
             with self._handling():
                 worker.check_skipped_slices()
-        if not self._is_active or self._is_for_another_front_end:
+        if not self._is_active or self._is_left_alone:
             return seed
         return secrets.randbits(62)
 
@@ -135,7 +137,8 @@ class _UnchangedLoop:
                 worker.before_batch(source)
 
     def after_batch(self, source: LoaderPass, batch: Batch | None) -> None:
-        self._batches.receive(source, batch)
+        if self._is_active or self._worker is not None:
+            self._batches.receive(source, batch)
         worker = self._current()
         if worker is not None and batch is None:
             worker.after_pass(source)
@@ -160,34 +163,25 @@ class _UnchangedLoop:
     def _before_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         if not self._is_active:
             return
-        if self._is_for_another_front_end:
+        if self._is_left_alone:
             self._is_active = False
+            self._batches = BatchTracker()
             return
         if self._failure is not None:
             raise self._failure
-        worker = self._worker
-        if worker is not None and not worker.is_open:
-            raise SystemExit(75)
-        if worker is not None and worker.optimizers.is_stepping:  # One optimizer's step calls another's.
+        if self._worker is not None and self._worker.optimizers.is_stepping:  # One optimizer's step calls another's.
             return
         with self._handling():
-            self._direct_step(optimizer)
+            if self._needs_a_job(optimizer):
+                self._finish_job()
+                self._begin_job(optimizer)
 
-    def _direct_step(self, optimizer: torch.optim.Optimizer) -> None:
+    def _needs_a_job(self, optimizer: torch.optim.Optimizer) -> bool:
         worker = self._worker
-        if worker is not None and worker.optimizers.knows(optimizer):
-            worker.before_step(optimizer)
-            if not worker.must_restart:
-                return
-        elif not self._registry.is_for_a_model(optimizer):
-            return
-        if worker is not None:
-            self._finish(worker)
-        self._worker = self._begin_job(optimizer)
-        if self._worker is not None:
-            self._worker.before_step(optimizer)
-        else:
-            self._batches.end_step()
+        if worker is None or not worker.optimizers.knows(optimizer):
+            return self._registry.is_for_a_model(optimizer)
+        worker.before_step(optimizer)
+        return worker.must_restart
 
     def _after_step(self, *_: object) -> None:
         worker = self._current()
@@ -197,24 +191,25 @@ class _UnchangedLoop:
 
     # --- jobs ---------------------------------------------------------------------------------------------
 
-    def _begin_job(self, optimizer: torch.optim.Optimizer) -> SliceWorker | None:
+    def _begin_job(self, optimizer: torch.optim.Optimizer) -> None:
         source = self._batches.source
-        loader = source and source.loader()
         batch = self._batches.batch
-        if not (source and loader is not None and batch and source.has_indices and self._batches.step_batches):
+        if source is None or batch is None or not source.has_indices or not self._batches.step_batches:
+            self._batches.end_step()
             self._note_step_without_loader()
-            return None
+            return
         trained = self._registry.find(optimizer)
         loss = self._declared_loss or known_loss(trained.model, source.dataset)
         if not loss:  # `launch/hook/unjoined.py` tells the user.
-            self._failure = None
-            return None
+            self._is_unknown = True
+            return
         from anabranch.frontends.every_step.admission import admit
         from anabranch.frontends.every_step.worker import SliceWorker
 
         self._has_joined = True
-        admitted = admit(trained, loader, source.batch_size or batch.whole, loss, self._batches.position)
-        return SliceWorker(admitted, trained, self._batches, loss, outside_graphs(self._after_step))
+        admitted = admit(trained, source, source.batch_size or batch.whole, loss, self._batches.position)
+        self._worker = SliceWorker(admitted, trained, self._batches, loss, outside_graphs(self._after_step))
+        self._worker.before_step(optimizer)
 
     def _note_step_without_loader(self) -> None:
         """After a job, such steps may calibrate its model. Every worker then makes them by itself."""
@@ -227,7 +222,11 @@ class _UnchangedLoop:
             note_unfinished(is_unfinished=True)
             raise UsageError(NO_LOADER)
 
-    def _finish(self, worker: SliceWorker) -> None:
+    def _finish_job(self) -> None:
+        """The worker is dropped, or it would keep the job's optimizers alive, and with them its model."""
+        worker = self._worker
+        if worker is None:
+            return
         self._short_jobs = self._short_jobs + 1 if worker.steps < SHORT_JOB_STEPS else 0
         if self._short_jobs >= MAX_SHORT_JOBS:
             raise UsageError(
@@ -235,6 +234,7 @@ class _UnchangedLoop:
                 "begins a new job, so several workers cannot train it"
             )
         worker.finish(continues=True)
+        self._worker = None
 
     def _at_exit(self) -> None:
         """An exception here would not change the exit status, so `anabranch launch` does that."""

@@ -46,6 +46,8 @@ class LoaderPass:
     def __init__(self, loader: DataLoader[Any]) -> None:
         self.loader = weakref.ref(loader)  # A loader may hold its iterator, and a cycle would keep its processes.
         self.dataset = loader.dataset
+        self.collate_fn = loader.collate_fn
+        self.processes = loader.num_workers
         self.batch_size: int | None = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None)
         self.has_indices = loader.batch_sampler is not None and not isinstance(loader.dataset, IterableDataset)
         self.drawn: deque[Batch] = deque()

@@ -38,7 +38,7 @@ class Pacing:
         self._retry_s = RETRY_S
 
     def begin_step(self) -> None:
-        self._clock.begin(is_compared=not self.speed.time_share and bool(self._link.fleet.others))
+        self._clock.begin(is_compared=self.speed.comparison is None and bool(self._link.fleet.others))
 
     def discard_step_time(self) -> None:
         self._clock.discard()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from enum import Enum, auto
 from functools import wraps
@@ -76,6 +76,13 @@ def watch_signs(holders: list[torch.nn.Module], on_sign: Callable[[Sign], None],
     replace(stack, torch, "save", watching_save)
 
 
+@contextmanager
+def writing_weights(parameters: Iterable[torch.Tensor]) -> Iterator[None]:
+    """The script may be in inference mode, or hold a graph whose backward pass would notice the new weights."""
+    with torch.inference_mode(False), torch.autograd._unsafe_preserve_version_counter(tuple(parameters)):
+        yield
+
+
 class Habits:
     """Tells the signs that interrupt the training from those that every step has."""
 
@@ -118,10 +125,10 @@ class Pauses:
         self.is_paused = True
         if not self.is_merged and not self._controls.weight_checks.script_has_written_weights():
             self._link.set_evaluating(is_evaluating=False)
-            with self._writing():
+            with writing_weights(self._store.parameters):
                 self._merge(position)
         if exact and self.is_merged and not self._is_exact and not self.has_other_weights():
-            with self._writing():
+            with writing_weights(self._store.parameters):
                 self._show_exact()
         self._link.set_evaluating(is_evaluating=True)
         self.waited_s += time.monotonic() - began
@@ -132,7 +139,7 @@ class Pauses:
 
     def end(self) -> None:
         if self._is_exact:
-            with self._writing():
+            with writing_weights(self._store.parameters):
                 self.show_base()
         self.is_paused = False
         self.is_merged = False
@@ -182,13 +189,6 @@ class Pauses:
             self.show_base()
         self._controls.weight_checks.after_adoption()
         self._checksums.append(self._checksum())
-
-    @contextmanager
-    def _writing(self) -> Iterator[None]:
-        """A sign may come in inference mode, or between a forward pass and its backward pass."""
-        parameters = tuple(self._store.parameters)
-        with torch.inference_mode(False), torch.autograd._unsafe_preserve_version_counter(parameters):
-            yield
 
     @torch.no_grad()
     def _checksum(self) -> list[str]:

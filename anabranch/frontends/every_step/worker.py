@@ -9,14 +9,13 @@ from typing import Any, NoReturn
 
 import torch
 
-from anabranch.errors import UsageError
 from anabranch.frontends.every_step import ending
 from anabranch.frontends.every_step.admission import Admitted
 from anabranch.frontends.every_step.advice import Advice
 from anabranch.frontends.every_step.batches import BatchTracker
 from anabranch.frontends.every_step.decisions import RateCheck, share_plateau_metrics
-from anabranch.frontends.every_step.declaration import LossCheck
 from anabranch.frontends.every_step.draws import Draws
+from anabranch.frontends.every_step.guards import Guards
 from anabranch.frontends.every_step.link import Fleet
 from anabranch.frontends.every_step.loaders import Batch, LoaderPass
 from anabranch.frontends.every_step.pacing import Pacing
@@ -29,9 +28,7 @@ from anabranch.job.selection import note_finish
 from anabranch.launch.hook.options import note_decider, note_unfinished
 from anabranch.workers.common.notes import show
 
-MAX_SKIPPED_SLICES = 8  # in a row
 MAX_FINAL_LAG = 8  # batches that a worker still makes after the job has ended
-REPLAYED_STEPS = 4  # So many in a row show that the script has kept its batches.
 
 
 class SliceWorker:
@@ -67,7 +64,7 @@ class SliceWorker:
         self._trained = trained
         self._stack = ExitStack()
         self._slicer = Slicer(admitted.limits)
-        self._loss_check = LossCheck(loss)
+        self._guards = Guards(admitted.facts, batches, loss)
         self._pacing = Pacing(admitted.link, admitted.limits, controls.store.accelerators)
         self._pauses = Pauses(controls, admitted.link)
         self._habits = Habits()
@@ -78,7 +75,6 @@ class SliceWorker:
         self._has_paused = False  # since the last step
         self._was_void = False  # in the last step
         self._decides = False
-        self._replayed_with: set[int] | None = None  # the workers that have kept the other slices
         self.optimizers = SlicedSteps(
             trained.optimizers,
             admitted.responses,
@@ -117,7 +113,7 @@ class SliceWorker:
             return indices[:size], Batch(whole, size, is_void=True)
         # An epoch's short last batch stays whole, because each of its slices would be another shape.
         is_short = source.batch_size not in (None, whole)
-        if is_short or not fleet.others or self._loss_check.wants_whole_batch():
+        if is_short or not fleet.others or self._guards.loss_check.wants_whole_batch():
             return indices, Batch(whole, whole)
         own = indices[self._slicer.slice_of(whole, fleet.offset, fleet.part)]
         return own, Batch(whole, len(own))
@@ -136,12 +132,7 @@ class SliceWorker:
             self.draws.use_common()
 
     def check_skipped_slices(self) -> None:
-        if self._batches.skipped_slices > MAX_SKIPPED_SLICES:
-            raise UsageError(
-                f"the script has taken {self._batches.skipped_slices:,} training batches without a backward pass, "
-                "and this worker had only a slice of each. If it skips batches that are smaller than its batch size, "
-                "use drop_last=True instead. If it evaluates on its training loader, call model.eval() first"
-            )
+        self._guards.check_skipped_slices()
 
     # --- steps --------------------------------------------------------------------------------------------
 
@@ -153,8 +144,8 @@ class SliceWorker:
             return
         self._last_loss = loss
         self._note_mode()
-        if self._loss_check.is_running:
-            self._loss_check.observe(batch, loss)
+        if self._guards.loss_check.is_running:
+            self._guards.loss_check.observe(batch, loss)
         if not self.optimizers.has_begun:
             self.optimizers.begin(batch, self._admitted.session.warmup_factor)
 
@@ -249,20 +240,7 @@ class SliceWorker:
         if fleet.decides != self._decides:
             self._decides = fleet.decides
             note_decider(decides=fleet.decides)
-        self._check_kept_slices(fleet)
-
-    def _check_kept_slices(self, fleet: Fleet) -> None:
-        source = self._batches.source
-        if self._batches.replayed < REPLAYED_STEPS or source is None:
-            self._replayed_with = None
-        elif self._replayed_with is None:
-            has_slices = any(batch.size < batch.whole for batch in source.used)
-            self._replayed_with = set(fleet.others) if has_slices else set()
-        elif fleet.stage == "training" and not self._replayed_with <= fleet.others.keys():
-            raise UsageError(
-                "another worker has dropped out, and this one cannot take over its examples, because the script "
-                "keeps the batches of its first pass, as itertools.cycle does. Iterate over the loader again instead"
-            )
+        self._guards.after_step(fleet)
 
     # --- pauses -------------------------------------------------------------------------------------------
 
@@ -319,7 +297,7 @@ class SliceWorker:
     def abandon(self, reason: str) -> None:
         """Leave after an error or a signal. A step may be half done, so nothing more is sent."""
         batch = self._batches.batch
-        message = f"this worker leaves the job ({reason}), which the others continue"
+        message = f"this worker leaves the job ({reason})"
         if batch is not None and batch.size < batch.whole and not self.interruptions.signal_name:
             message += (
                 f". Its last batch had {batch.size:,} of the {batch.whole:,} examples that the script has alone"

@@ -145,6 +145,8 @@ class _Controller:
         has_failed_after_training = any(worker.has_trained for worker in self._pool.in_state(WorkerState.FAILED))
         if self._plan.state == "collecting":
             self._notify("the job is finished; `anabranch attach` fetches its files")
+        elif self._pool.workers_with_checkpoints():
+            self._notify("the job is over. To continue it, resume the script from a checkpoint of its own")
         elif has_failed_after_training:
             self._notify(
                 "the job is finished, and the script has failed after its training. The same command gets the "
@@ -266,10 +268,27 @@ class _Controller:
             self._notify(f"a worker may still run on {list_some(unreached)}: repeat `anabranch attach --stop` later")
             await self._hosting.end(stops=True)
             return EXIT_ERROR
+        if self._plan.state != "collecting" and self._pool.workers_with_checkpoints():
+            self.interrupted.clear()
+            if await self._unless_interrupted(self._fetch_checkpoints()):
+                return EXIT_INTERRUPTED
         self.release()
         if is_requested and self._attaches:
             return 0
         return EXIT_INTERRUPTED
+
+    async def _fetch_checkpoints(self) -> int:
+        """Alone, an interrupted script would leave its files in the project too. The host cannot replace them."""
+        for worker in self._pool.workers_with_checkpoints():
+            try:
+                collection.deliver(self._launch, await collection.fetch(self._launch, worker))
+            except MachineFailed as error:
+                self._notify(f"the files of {worker.name} cannot be fetched: {error}")
+                self._launch.folder.remove("results")
+                self._has_files_left = True
+            else:
+                break
+        return 0
 
     def _left_running(self) -> list[str]:
         """Name the machines and workers that may still train. Only a detached script outlives its connection."""

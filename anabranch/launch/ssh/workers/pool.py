@@ -99,8 +99,16 @@ class WorkerPool:
         if not workers and not self.in_state(WorkerState.FAILED, WorkerState.LOST, WorkerState.STOPPED):
             # All workers have given up alike, as at a search's pruned last trial. The script alone would end so too.
             workers = self.in_state(WorkerState.UNFINISHED)
-        # A worker writes no checkpoint of the time for which it was absent, so the steadiest one comes first.
-        return sorted(workers, key=lambda worker: (worker.restarts, -self._job.merged_tokens.get(worker.name, 0)))
+        return sorted(workers, key=self._rank_of_files)
+
+    def workers_with_checkpoints(self) -> list[RemoteWorker]:
+        """Return the ended workers whose scripts can continue only from their own files, the best first."""
+        workers = [worker for worker in self._runs if worker.has_own_checkpoints and not worker.may_be_running]
+        return sorted(workers, key=self._rank_of_files)
+
+    def _rank_of_files(self, worker: RemoteWorker) -> tuple[bool, int, float]:
+        """A worker writes no checkpoint of the time for which it was absent, so the steadiest one comes first."""
+        return (not worker.decides, worker.restarts, -self._job.merged_tokens.get(worker.name, 0))
 
     # --- commands of the controller -----------------------------------------------------------------------
 

@@ -79,6 +79,8 @@ class RemoteWorker:
         # These describe the script's last exit.
         self.status = 0
         self.has_trained = False  # It had its last job's result.
+        self.decides = False  # Of the workers of an unchanged loop, its files count.
+        self.has_own_checkpoints = False  # Its script can continue only from the files that it has written.
         self.notes: list[str] = []  # the messages about its files that it has printed
 
         self._launch = launch
@@ -180,6 +182,8 @@ class RemoteWorker:
         if end.status is None:  # There was no script to follow, so the next attempt starts one.
             return ""
         self.has_trained = marks.TRAINED in end.marks
+        self.decides = marks.DECIDES in end.marks
+        self.has_own_checkpoints = marks.OWN_CHECKPOINTS in end.marks
         if marks.NEEDS_OUTPUTS in end.marks and not self._is_stopped:
             if marks.JOINED in end.marks:  # Its next start must get that job, even with --again.
                 self.restarts += 1

@@ -1,0 +1,63 @@
+"""Stops a script whose slices do not add up to its batches. What one worker finds stops all of them."""
+
+from __future__ import annotations
+
+from anabranch.frontends.every_step.batches import BatchTracker
+from anabranch.frontends.every_step.declaration import Contradiction, LossCheck
+from anabranch.frontends.every_step.link import Fleet
+from anabranch.job.facts import JobFacts
+from anabranch.job.refusal import refuse
+
+MAX_SKIPPED_SLICES = 8  # in a row
+REPLAYED_STEPS = 4  # So many in a row show that the script has kept its batches.
+_CONTRADICTION = "contradiction of the declared loss"  # the facts
+_SKIPPED = "skipped slices"
+
+
+class Guards:
+    """Its methods raise `UsageError`, unless the user has allowed differences."""
+
+    def __init__(self, facts: JobFacts, batches: BatchTracker, loss: str) -> None:
+        self.loss_check = LossCheck(loss)
+        self._facts = facts
+        self._batches = batches
+        self._loss = loss
+        self._replayed_with: set[int] | None = None  # the workers that have kept the other slices
+
+    def after_step(self, fleet: Fleet) -> None:
+        self._check_declaration()
+        self._check_kept_slices(fleet)
+        self.check_skipped_slices()
+
+    def _check_declaration(self) -> None:
+        if self.loss_check.contradiction is not None:
+            self._facts.agree(_CONTRADICTION, list(self.loss_check.contradiction))
+            self.loss_check.contradiction = None
+        found = self._facts.known(_CONTRADICTION)
+        if found is not None:
+            refuse(Contradiction(*found).describe(self._loss))
+
+    def check_skipped_slices(self) -> None:
+        """Call this also when a pass or a pause begins. Within a pass, the script may be collecting its batches."""
+        if self._batches.skipped_slices > MAX_SKIPPED_SLICES:
+            self._facts.agree(_SKIPPED, self._batches.skipped_slices)
+        skipped = self._facts.known(_SKIPPED)
+        if skipped is not None:
+            refuse(
+                f"the script has taken {skipped:,} training batches without a backward pass, and a worker had only a "
+                "slice of each. If it skips batches that are smaller than its batch size, use drop_last=True "
+                "instead. If it evaluates on its training loader, call model.eval() first"
+            )
+
+    def _check_kept_slices(self, fleet: Fleet) -> None:
+        source = self._batches.source
+        if self._batches.replayed < REPLAYED_STEPS or source is None:
+            self._replayed_with = None
+        elif self._replayed_with is None:
+            has_slices = any(batch.size < batch.whole for batch in source.used)
+            self._replayed_with = set(fleet.others) if has_slices else set()
+        elif fleet.stage == "training" and not self._replayed_with <= fleet.others.keys():
+            refuse(
+                "another worker has dropped out, and this one cannot take over its examples, because the script "
+                "keeps the batches of its first pass, as itertools.cycle does. Iterate over the loader again instead"
+            )

@@ -1,0 +1,93 @@
+import json
+import os
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import pytest
+
+from tests.support.training import unchanged_loops
+from tests.support.up import up
+from tests.support.wait import wait_until_sync
+from tests.support.zygote import Forked
+
+LIMIT_S = 150
+
+
+class Machines:
+    """Starts a loop of `unchanged_loops.py` alone or as a worker, and reads its notes."""
+
+    def __init__(self, host, folder, stack):
+        self.host = host
+        self.folder = folder
+        self._stack = stack
+        self._processes = {}
+
+    def start(self, name, loop, loss="mean", **quirks):
+        command = [sys.executable, unchanged_loops.__file__, loop]
+        if name != "alone":
+            options = ["--loss", loss] if loss else []
+            command = [sys.executable, "-m", "anabranch", "launch", self.host.url, "--name", name, *options, *command]
+        variables = {"MACHINE": name, "NOTES": str(self.folder), "QUIRKS": json.dumps(quirks)}
+        log = self._stack.enter_context((self.folder / f"{name}.log").open("w"))
+        process = Forked(command, env=os.environ | variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        self._processes[name] = process
+        self._stack.callback(process.wait)
+        self._stack.callback(process.kill)
+
+    def together(self, loop, loss="mean", a=None, b=None):
+        """Start it alone and on both machines. The machine "a" joins first, so that it decides."""
+        self.start("alone", loop)
+        self.start("a", loop, loss, meets="ab", **a or {})
+        self.until(lambda: (self.folder / "a.joined").exists(), "a has joined")
+        self.start("b", loop, loss, meets="ab", **b or {})
+
+    def until(self, condition, what):
+        def holds():
+            have_ended = all(process.poll() is not None for process in self._processes.values())
+            is_met = condition()
+            assert is_met or not have_ended, f"all scripts have ended before {what}"
+            return is_met
+
+        try:
+            wait_until_sync(holds, what, LIMIT_S)
+        except AssertionError as error:
+            error.add_note(self.logs())
+            raise
+
+    def ends(self, name, status=0):
+        """Return its output."""
+        self.until(lambda: self._processes[name].poll() is not None, f"{name} has ended")
+        assert self._processes[name].returncode == status, self.logs()
+        return self.log(name)
+
+    def all_succeed(self):
+        for name in self._processes:
+            self.ends(name)
+
+    def log(self, name):
+        return (self.folder / f"{name}.log").read_text()
+
+    def logs(self):
+        return "\n".join([*(f"--- {name}\n{self.log(name)}" for name in self._processes), self.host.log.read_text()])
+
+    def notes(self, name, key):
+        path = self.folder / f"{name}.notes"
+        lines = path.read_text().split("\n")[:-1] if path.exists() else []
+        return [fields[key] for fields in map(json.loads, lines) if key in fields]
+
+    def sizes(self, name):
+        return [len(numbers) for numbers in self.notes(name, "numbers")]
+
+    def share_of_examples(self):
+        """Return the examples of both workers, relative to those of the script alone."""
+        return (sum(self.sizes("a")) + sum(self.sizes("b"))) / sum(self.sizes("alone"))
+
+    def error_ratio(self, name="a", evaluation=-1):
+        return self.notes(name, "error")[evaluation] / self.notes("alone", "error")[evaluation]
+
+
+@pytest.fixture
+def machines(warm, tmp_path):
+    with up(tmp_path / "run", "--stay") as host, ExitStack() as stack:
+        yield Machines(host, tmp_path, stack)

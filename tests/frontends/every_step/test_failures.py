@@ -1,0 +1,75 @@
+"""Workers of an unchanged loop die, hang, come late or decide otherwise."""
+
+import os
+import signal
+
+import pytest
+
+from tests.support.training.unchanged_loops import BATCH
+
+pytestmark = pytest.mark.timeout(300)
+
+
+def has_taken_over(machines, name):
+    return machines.sizes(name)[-20:] == [BATCH] * 20 and machines.error_ratio(name) < 1.25
+
+
+@pytest.mark.parametrize(
+    ("loop", "how", "status"),
+    [("long", "SIGKILL", -signal.SIGKILL), ("long", "exit", 1), ("catches_ctrl_c", "SIGINT", 75)],
+)
+def test_the_job_survives_the_worker_that_decides(machines, loop, how, status):
+    machines.together(loop, a={"at": 100, "does": how})
+    machines.ends("a", status)
+    machines.ends("b")
+    machines.ends("alone")
+    assert has_taken_over(machines, "b")
+    assert machines.notes("b", "rate") == machines.notes("alone", "rate")
+
+
+def test_a_hung_worker_is_replaced_and_then_ends_without_a_result(machines):
+    machines.together("long", b={"at": 100, "does": "hang"})
+    machines.until(lambda: "take over the slices of b" in machines.host.log.read_text(), "the host has given up")
+    machines.ends("a")
+    machines.ends("alone")
+    assert has_taken_over(machines, "a")
+    sliced = [step for step, size in enumerate(machines.sizes("a")) if size < BATCH]
+    assert sliced[-1] < 100 + 60  # It has waited, instead of training half of each batch.
+    (machines.folder / "wake").touch()
+    assert "ends without the job's result" in machines.ends("b", 75)
+
+
+def test_a_suspended_worker_catches_up(machines):
+    machines.together("long", a={"epochs": 20}, b={"at": 60, "does": "SIGSTOP", "epochs": 20})
+    machines.until(lambda: len(machines.sizes("a")) > 200, "a has continued")
+    os.kill(machines.notes("b", "pid")[0], signal.SIGCONT)
+    machines.all_succeed()
+    assert "batches behind the job" in machines.log("b")
+    assert min(machines.sizes("b")[-20:]) > 2
+    assert machines.notes("a", "weights") == machines.notes("b", "weights")
+    assert machines.error_ratio() < 1.25
+
+
+def test_the_early_stop_of_the_worker_that_decides_ends_the_job(machines):
+    machines.together("long", a={"epochs": 2})
+    machines.ends("a")
+    assert "the worker that decides has ended the job after 60 batches" in machines.ends("b", 75)
+
+
+def test_the_early_stop_of_another_worker_does_not(machines):
+    machines.together("long", b={"epochs": 2})
+    assert "the job continues" in machines.ends("b", 75)
+    machines.ends("a")
+    machines.ends("alone")
+    assert has_taken_over(machines, "a")
+
+
+def test_a_worker_with_other_rates_leaves(machines):
+    machines.together("long", a={"epochs": 6}, b={"decay": 1.0})
+    assert "its learning rate at batch" in machines.ends("b", 75)
+    machines.ends("a")
+
+
+def test_kept_slices_cannot_be_taken_over(machines):
+    machines.together("cycled", a={"steps": 400}, b={"steps": 400, "at": 80, "does": "SIGKILL"})
+    assert "itertools.cycle" in machines.ends("a", 1)

@@ -1,0 +1,96 @@
+"""Two workers train unchanged loops with a real host, and are compared with the script alone."""
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from typer.testing import CliRunner
+
+from anabranch.cli import app
+from tests.support.training.unchanged_loops import BATCH
+from tests.support.wait import wait_until_sync
+
+pytestmark = pytest.mark.timeout(300)
+
+
+def test_workers_split_each_batch_and_evaluate_and_save_one_model(machines, tmp_path):
+    machines.together("epochs")
+    machines.all_succeed()
+    assert machines.notes("a", "rate") == machines.notes("b", "rate") == machines.notes("alone", "rate")
+    assert machines.error_ratio() < 1.15
+    last_epoch = [number for name in "ab" for numbers in machines.notes(name, "numbers")[-30:] for number in numbers]
+    assert len(last_epoch) < 1.2 * 960
+    assert len(set(last_epoch)) > 0.9 * 960  # Two independent orders would reach three quarters.
+    draws = [{draw for batch in machines.notes(name, "drawn") for draw in batch} for name in "ab"]
+    assert len(draws[0] & draws[1]) < 5
+    assert machines.notes("a", "evaluated")[:4] == [960] * 4
+    assert machines.notes("a", "weights")[3] == machines.notes("b", "weights")[3]
+
+    wait_until_sync(lambda: "the job has ended" in machines.host.log.read_text(), "the host has stored the model")
+    result = CliRunner().invoke(app, ["export", str(machines.host.directory), str(tmp_path / "exported")])
+    assert result.exit_code == 0, result.output
+    exported = load_file(tmp_path / "exported/model.safetensors")
+    for name in "ab":
+        torch.testing.assert_close(torch.load(tmp_path / f"{name}.pt"), exported, rtol=0, atol=0, check_dtype=False)
+    assert b"anabranch" not in (tmp_path / "a.whole.pt").read_bytes()
+
+
+def test_a_sum_is_scaled_to_the_whole_batch_and_a_rebuilt_loader_is_divided(machines):
+    machines.together("summed", "sum")
+    machines.all_succeed()
+    assert 0.7 < machines.error_ratio() < 1.1
+    assert machines.share_of_examples() < 1.3
+
+
+def test_a_sum_that_is_declared_as_a_mean_is_stopped(machines):
+    machines.together("summed", "mean")
+    assert "pass --loss sum" in machines.ends("a", 1)
+    assert "pass --loss sum" in machines.ends("b", 1)
+
+
+@pytest.mark.parametrize("loop", ["accelerated", "two_networks", "cycled"])
+def test_other_kinds_of_loop_are_divided(machines, loop):
+    machines.together(loop)
+    machines.all_succeed()
+    assert machines.error_ratio() < 1.25
+    assert machines.share_of_examples() < 1.5
+    assert machines.notes("a", "weights") == machines.notes("b", "weights")
+
+
+def test_each_stage_of_a_script_is_a_job_that_begins_with_its_weights(machines):
+    machines.together("stages")
+    machines.all_succeed()
+    assert machines.log("a").count("the job is finished") == 3
+    assert machines.notes("a", "marker") == machines.notes("b", "marker") == [7.0]
+    assert machines.error_ratio("a", 1) < 2  # With the frozen layer, it would be near 4.
+    assert "676 trained parameters here" in machines.log("a") + machines.log("b")  # without the earlier model's
+    assert machines.notes("a", "weights")[-1] == machines.notes("b", "weights")[-1]
+
+
+def test_an_average_that_the_script_swaps_in_is_neither_replaced_nor_merged(machines):
+    machines.together("swapped_average")
+    machines.all_succeed()
+    assert all(0.8 < machines.error_ratio("a", evaluation) < 1.25 for evaluation in range(4))
+    assert machines.log("a").count("the job is finished") == 1
+
+
+def test_zipped_loaders_stay_whole_and_the_user_is_told(machines):
+    machines.together("zipped")
+    machines.all_succeed()
+    assert set(machines.sizes("a")) == {BATCH}
+    assert "combine several loaders" in machines.log("a")
+
+
+def test_a_script_that_skips_short_batches_is_stopped(machines):
+    machines.together("skips_short_batches")
+    assert "drop_last=True" in machines.ends("a", 1)
+    assert "drop_last=True" in machines.ends("b", 1)
+
+
+def test_a_loop_without_a_loader_is_stopped_and_one_without_a_declaration_is_told(machines):
+    machines.start("a", "without_a_loader")
+    assert "do not take their batches from a DataLoader" in machines.ends("a", 1)
+    assert len(machines.sizes("a")) < 25
+    machines.start("b", "zipped", loss="")
+    said = machines.ends("b", 2)
+    assert "--loss mean" in said
+    assert "contrastive" in said

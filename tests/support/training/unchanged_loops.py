@@ -1,0 +1,269 @@
+"""Loops that never mention Anabranch: `python unchanged_loops.py LOOP`.
+
+A loop fits a small network to four smooth functions. The variable `MACHINE` names the machine, whose notes go to the
+folder `NOTES`. `QUIRKS` is a JSON object with whatever sets this machine apart.
+"""
+
+import copy
+import itertools
+import json
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, Dataset
+
+BATCH = 32
+EXAMPLE_S = 0.0006
+
+
+class Machine:
+    def __init__(self):
+        self.name = os.environ["MACHINE"]
+        self.folder = Path(os.environ["NOTES"])
+        self.quirks = json.loads(os.environ.get("QUIRKS", "{}"))
+        self.batches = 0
+
+    def note(self, **fields):
+        with (self.folder / f"{self.name}.notes").open("a") as file:
+            file.write(json.dumps(fields) + "\n")
+
+    def wait_for(self, *files):
+        while not all((self.folder / file).exists() for file in files):
+            time.sleep(0.01)
+
+    def train(self, numbers):
+        """The third batch follows the join, and waits until the machines in `meets` have joined too."""
+        self.batches += 1
+        if self.batches == 3:
+            (self.folder / f"{self.name}.joined").touch()
+            self.wait_for(*(f"{other}.joined" for other in self.quirks.get("meets", "")))
+        self.note(numbers=numbers.tolist())
+        time.sleep(EXAMPLE_S * len(numbers) * self.quirks.get("slowness", 1))
+        if self.batches == self.quirks.get("at"):
+            self.misbehave(self.quirks["does"])
+
+    def misbehave(self, how):
+        if how == "hang":
+            self.wait_for("wake")
+        elif how == "exit":
+            sys.exit(1)
+        else:
+            self.note(pid=os.getpid())
+            os.kill(os.getpid(), getattr(signal, how))
+
+
+class Rows(Dataset):
+    """Each example comes with a random number, as from an augmentation."""
+
+    def __init__(self, count, seed=0):
+        self.inputs = torch.randn(count, 16, generator=torch.Generator().manual_seed(100 + seed))
+        self.labels = torch.tanh(self.inputs @ torch.randn(16, 4, generator=torch.Generator().manual_seed(7)) / 4)
+
+    def __len__(self):
+        return len(self.inputs)
+
+    def __getitem__(self, number):
+        return self.inputs[number], self.labels[number], number, torch.rand(())
+
+
+def network(*more):
+    return nn.Sequential(nn.Linear(16, 32), *more, nn.Tanh(), nn.Linear(32, 4))
+
+
+def loss_of(model, batch, reduction="mean"):
+    inputs, labels, numbers, _ = batch
+    machine.train(numbers)
+    return nn.functional.mse_loss(model(inputs), labels, reduction=reduction)
+
+
+def step(model, optimizer, batch, reduction="mean"):
+    optimizer.zero_grad()
+    loss_of(model, batch, reduction).backward()
+    optimizer.step()
+    machine.note(rate=optimizer.param_groups[0]["lr"])
+
+
+def evaluate(model, loader=None):
+    model.eval()
+    with torch.no_grad():
+        batches = list(loader or DataLoader(Rows(256, seed=1), 64))
+        error = sum(nn.functional.mse_loss(model(inputs), labels).item() for inputs, labels, *_ in batches)
+        weights = sum(parameter.double().abs().sum().item() for parameter in model.parameters())
+    model.train()
+    machine.note(error=error / len(batches), weights=weights, evaluated=sum(len(batch[0]) for batch in batches))
+    return error / len(batches)
+
+
+def save(model):
+    torch.save(model.state_dict(), machine.folder / f"{machine.name}.pt")
+
+
+def usual(examples=960, **options):
+    model = network()
+    return model, torch.optim.Adam(model.parameters(), 1e-2), DataLoader(Rows(examples), BATCH, True, **options)
+
+
+# --- loops that are divided ---
+
+
+def epochs():
+    """It has loader processes, a schedule, an average that reads `state_dict`, and evaluates on its training data."""
+    model, optimizer, loader = usual(num_workers=1)
+    schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
+    average = copy.deepcopy(model)
+    for _ in range(4):
+        for batch in loader:
+            machine.note(drawn=batch[3].tolist())
+            step(model, optimizer, batch)
+            schedule.step()
+            for old, new in zip(average.state_dict().values(), model.state_dict().values(), strict=True):
+                old.lerp_(new, 0.1)
+        evaluate(model, loader)
+    save(model)
+    torch.save(model, machine.folder / f"{machine.name}.whole.pt")
+    evaluate(average)
+
+
+def summed():
+    model = network()
+    optimizer = torch.optim.SGD(model.parameters(), 2e-4)
+    for _ in range(3):
+        for batch in DataLoader(Rows(960), BATCH, shuffle=True):
+            step(model, optimizer, batch, "sum")
+    evaluate(model)
+
+
+def accelerated():
+    from accelerate import Accelerator
+
+    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
+    model, optimizer, loader = accelerator.prepare(*usual(970))
+    for _ in range(4):
+        for batch in loader:
+            with accelerator.accumulate(model):
+                accelerator.backward(loss_of(model, batch))
+                if accelerator.sync_gradients:
+                    accelerator.clip_grad_norm_(model.parameters(), 0.1)
+                optimizer.step()
+                optimizer.zero_grad()
+    evaluate(model)
+
+
+def two_networks():
+    """The first network's graph lives on while the second steps, as in a GAN."""
+    first, optimizer, loader = usual()
+    second = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 4))
+    second_optimizer = torch.optim.Adam(second.parameters(), 1e-2)
+    for inputs, labels, numbers, _ in itertools.chain(loader, loader, loader):
+        machine.train(numbers)
+        outputs = first(inputs)
+        second_optimizer.zero_grad()
+        nn.functional.mse_loss(second(outputs.detach()), labels).backward()
+        second_optimizer.step()
+        optimizer.zero_grad()
+        (nn.functional.mse_loss(outputs, labels) + nn.functional.mse_loss(second(outputs), labels)).backward()
+        optimizer.step()
+    evaluate(nn.Sequential(first, second))
+
+
+def stages():
+    """It unfreezes a layer, goes back to earlier weights, and then trains a new model on a new split."""
+    model, optimizer, loader = usual(640)
+    model[0].requires_grad_(False)
+    model.marker = nn.Parameter(torch.zeros(1))  # No step changes it.
+    optimizer.add_param_group({"params": [model.marker]})
+    for epoch in range(3):
+        for batch in loader:
+            step(model, optimizer, batch)
+        evaluate(model)
+        if epoch == 0:
+            model[0].requires_grad_(True)
+            earlier = copy.deepcopy(model.state_dict())
+        elif epoch == 1:
+            model.load_state_dict(earlier | {"marker": torch.tensor([7.0])})
+    machine.note(marker=model.marker.item())
+    part, _ = torch.utils.data.random_split(Rows(960), [640, 320])
+    model = network()
+    optimizer = torch.optim.Adam(model.parameters(), 1e-2)
+    for batch in DataLoader(part, BATCH, shuffle=True):
+        step(model, optimizer, batch)
+    evaluate(model)
+
+
+def swapped_average():
+    model, optimizer, loader = usual()
+    average = [parameter.detach().clone() for parameter in model.parameters()]
+    for _ in range(3):
+        for batch in loader:
+            step(model, optimizer, batch)
+            for old, new in zip(average, model.parameters(), strict=True):
+                old.lerp_(new.detach(), 0.01)
+        kept = [parameter.detach().clone() for parameter in model.parameters()]
+        for parameter, values in zip(model.parameters(), average, strict=True):
+            parameter.data.copy_(values)
+        evaluate(model)
+        for parameter, values in zip(model.parameters(), kept, strict=True):
+            parameter.data.copy_(values)
+    evaluate(model)
+
+
+def cycled():
+    model, optimizer, loader = usual()
+    for batch in itertools.islice(itertools.cycle(loader), machine.quirks.get("steps", 90)):
+        step(model, optimizer, batch)
+    evaluate(model)
+
+
+def zipped():
+    model, optimizer, _ = usual()
+    for (inputs, _, numbers, _), (_, labels, *_) in zip(
+        DataLoader(Rows(960), 32), DataLoader(Rows(960), 32), strict=True
+    ):
+        step(model, optimizer, (inputs, labels, numbers, None))
+    evaluate(model)
+
+
+def long():
+    model, optimizer, loader = usual()
+    for _ in range(machine.quirks.get("epochs", 12)):
+        for batch in loader:
+            step(model, optimizer, batch)
+            optimizer.param_groups[0]["lr"] *= machine.quirks.get("decay", 0.995)
+    evaluate(model)
+
+
+def catches_ctrl_c():
+    try:
+        long()
+    except KeyboardInterrupt:
+        machine.note(interrupted=True)
+
+
+# --- loops that cannot be ---
+
+
+def skips_short_batches():
+    model, optimizer, loader = usual()
+    for _ in range(3):
+        for batch in loader:
+            if len(batch[0]) == BATCH:
+                step(model, optimizer, batch)
+    evaluate(model)
+
+
+def without_a_loader():
+    model, optimizer, _ = usual()
+    rows = Rows(32)
+    for _ in range(50):
+        step(model, optimizer, (rows.inputs, rows.labels, torch.arange(32), None))
+
+
+if __name__ == "__main__":
+    machine = Machine()
+    torch.manual_seed(0)
+    globals()[sys.argv[1]]()
