@@ -2,8 +2,8 @@
 
     python -m benchmarks.clock.short_steps [CASE ...] [--seconds 90]
 
-All cases take six minutes, and then rewrite the table in docs/speed.md. The case `step` measures what the front end
-adds to a step of a single worker. The rate-limited links need root and iproute2.
+All cases take up to eight minutes, and then rewrite the table in docs/speed.md. The case `step` measures what
+the front end adds to a step of a single worker. The rate-limited links need root and iproute2.
 """
 
 from __future__ import annotations

@@ -95,3 +95,8 @@ def test_short_steps_are_compared_with_the_run_alone_or_else_with_the_padding():
     measured = short_steps.report({"alone": {"seconds": 100.0}, "two": two}, 600)
     assert measured.splitlines()[-1] == "| two equal workers | 50.0 | 2.0 | 0.5 | 12.0 | 2.00× | 1.80× | 0.20× |"
     assert short_steps.report({"two": two}, 600).endswith("| 1.80× | 1.80× | 0.18× |")
+
+
+def test_the_manual_shows_the_recorded_short_steps():
+    results = json.loads(short_steps.RESULTS.read_text())
+    assert short_steps.report(results["rows"], results["steps"]) in short_steps.PAGE.read_text()
