@@ -17,7 +17,7 @@ from anabranch.queue.protocol.messages import Capacity, Pace
 MIN_LEAD_STEPS = 4  # by which a worker may lead,
 NEWS_S = 0.5  # plus the batches of the time in which it hears of the others,
 MAX_NEWS_BATCHES = 48  # up to so many.
-RETRY_S = 60.0  # A spare's speed is measured again after this time, which doubles with each attempt.
+RETRY_S = 20.0  # A spare's speed is measured again after this time, which doubles with each attempt.
 
 
 class Pacing:

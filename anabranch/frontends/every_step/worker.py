@@ -259,6 +259,7 @@ class SliceWorker:
         self._pacing.report(self._batches.position)
         if not self.must_restart:
             self._pauses.begin(self._batches.position, exact=exact)
+        if self._link.fleet.part:
             self._advice.after_pause(self._pauses.waited_s)
 
     def _resume(self) -> None:

@@ -50,7 +50,7 @@ def step_s(costs: Mapping[int, SliceCost], sizes: Mapping[int, int]) -> float:
     return max((costs[number].seconds(size) for number, size in sizes.items()), default=0.0)
 
 
-def divide(batch: int, costs: Mapping[int, SliceCost]) -> dict[int, int]:
+def divide(batch: int, costs: Mapping[int, SliceCost], *, keeps_slow: bool = False) -> dict[int, int]:
     """Return the slices of the workers that help. Among equally fast ones, those listed first are preferred."""
     chosen = []
     room = batch
@@ -59,7 +59,7 @@ def divide(batch: int, costs: Mapping[int, SliceCost]) -> dict[int, int]:
             chosen.append(number)
             room -= costs[number].least
     sizes = _fill(batch, costs, chosen)
-    while len(chosen) > 1:
+    while len(chosen) > 1 and not keeps_slow:
         chosen.pop()
         without_the_slowest = _fill(batch, costs, chosen)
         if step_s(costs, sizes) <= HARMFUL_FACTOR * step_s(costs, without_the_slowest):

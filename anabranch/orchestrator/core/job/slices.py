@@ -28,6 +28,8 @@ ANNOUNCE_S = 0.15  # between two announcements that only report positions
 REBALANCE_FACTOR = 1.08  # by which a new division must shorten the steps, because each size may compile the model
 REBALANCE_S = 0.5  # It must do so for this time, which doubles with each new division,
 MAX_REBALANCE_S = 30.0  # up to this.
+RETIRE_S = 10.0  # It takes a worker's slice away only after this time,
+CLEAR_GAIN = 2.0  # unless the steps become so many times shorter.
 
 
 def review(state: State, now: float, *, rebalances: bool = False) -> Iterator[Instruction]:
@@ -96,7 +98,7 @@ def _is_ready(state: State, job: JobState, number: int, pace: Pace) -> bool:
 def _divide(state: State, job: JobState, ready: Mapping[int, Capacity], now: float) -> Iterator[Instruction]:
     by_seniority = dict(sorted(ready.items(), key=lambda item: (item[0] not in job.batches, item[0])))
     costs = slice_sizes.costs_of(job.recipe.batch, by_seniority)
-    sizes = slice_sizes.divide(job.recipe.batch, costs)
+    sizes = slice_sizes.divide(job.recipe.batch, costs, keeps_slow=not state.spec.job.spares)
     has_lost_a_worker = not job.batches.keys() <= ready.keys()
     if has_lost_a_worker or len(sizes) > len(job.batches):
         state.slicing.rebalances = 0
@@ -108,7 +110,11 @@ def _divide(state: State, job: JobState, ready: Mapping[int, Capacity], now: flo
         yield Note(f"the others take over the slices of {several(sorted(hung))}, which makes no steps", "spares")
     slow = [state.members[number].name for number in job.batches.keys() & ready.keys() - sizes.keys()]
     if slow:
-        yield Note(f"kept as a spare, because the others are faster without it: {several(sorted(slow))}", "spares")
+        yield Note(
+            f"kept as a spare, because the others are faster without it: {several(sorted(slow))}. To train on all "
+            "of them: anabranch set URL job.spares=false",
+            "spares",
+        )
     job.batches = sizes
 
 
@@ -116,12 +122,16 @@ def _is_worth_rebalancing(
     state: State, costs: Mapping[int, slice_sizes.SliceCost], old: dict[int, int], new: dict[int, int], now: float
 ) -> bool:
     slicing = state.slicing
-    if slice_sizes.step_s(costs, old) <= REBALANCE_FACTOR * slice_sizes.step_s(costs, new):
+    gain = slice_sizes.step_s(costs, old) / max(1e-12, slice_sizes.step_s(costs, new))
+    if gain <= REBALANCE_FACTOR:
         slicing.unbalanced_since = None
         return False
     if slicing.unbalanced_since is None:
         slicing.unbalanced_since = now
-    if now - slicing.unbalanced_since < min(MAX_REBALANCE_S, REBALANCE_S * (2 ** min(slicing.rebalances, 16) - 1)):
+    wait_s = min(MAX_REBALANCE_S, REBALANCE_S * (2 ** min(slicing.rebalances, 16) - 1))
+    if not old.keys() <= new.keys() and gain < CLEAR_GAIN:  # A spare's speed is not measured, so an error would last.
+        wait_s = max(wait_s, RETIRE_S)
+    if now - slicing.unbalanced_since < wait_s:
         return False
     slicing.rebalances += 1
     return True
