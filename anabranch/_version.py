@@ -1,3 +1,3 @@
 """The single source of the package version."""
 
-VERSION = "0.13.1"
+VERSION = "0.14.0"

@@ -41,6 +41,7 @@ RELEASES = [
     Release("706191b", "0.8.1", 8),
     Release("183aa5a", "0.12.0", 10),
     Release("c7d57375", "0.13.0", 10),
+    Release("8b590b81", "0.13.1", 10),
 ]
 OLDEST, *BETWEEN, ADJACENT = RELEASES
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch.utils.data import DataLoader
@@ -14,7 +14,7 @@ from anabranch.frontends.every_step.pauses import writing_weights
 from anabranch.frontends.every_step.registry import Trained, parameters_of
 from anabranch.frontends.every_step.slices import SliceLimits, limits_for
 from anabranch.identity.script import Script
-from anabranch.job.departure import end_script
+from anabranch.job.departure import UNFINISHED
 from anabranch.job.facts import JobFacts
 from anabranch.job.optimizer.response import OptimizerResponse, response_of
 from anabranch.job.selection import choice_of, join_job
@@ -94,7 +94,7 @@ def _enter(session: Participation, trained: Trained, script: Script, batch: int,
     controls = session._on_rank_0(lambda controls: controls)
     incarnation = controls.client.current
     if incarnation is None:
-        end_script(session.stopped or "the run has stopped", None)
+        _give_up(session.stopped)
     settings = incarnation.settings
     limits = limits_for(batch, trained.model, settings.job.micro_batch)
     responses = [response_of(optimizer) for optimizer in trained.optimizers]
@@ -105,7 +105,7 @@ def _enter(session: Participation, trained: Trained, script: Script, batch: int,
     link.enter(own, capacity, max(1, len(script.loader.dataset)))
     status = controls.client.job
     if status is None or session.stopped or status.stage != "training":
-        end_script(session.stopped or "the other workers have finished it", None)
+        _give_up(session.stopped)
     if status.recipe.batch != batch:
         raise UsageError(f"the batch is {batch:,} here and {status.recipe.batch:,} in the job: they must be equal")
     if settings.measures_rates and not all(responses):
@@ -118,3 +118,9 @@ def _enter(session: Participation, trained: Trained, script: Script, batch: int,
     check_joined(session, script, choice_of(session), facts, own, status, {})
     measured = responses if status.recipe.averaged else None
     return Admitted(session, controls, link, facts, limits, measured, settings.job.scale_clipping, status.recipe.seed)
+
+
+def _give_up(reason: str | None) -> NoReturn:
+    """The job's model would not help, since the script would go on to train it for all of its steps."""
+    show(f"this script comes too late ({reason or 'the job is finished'}). The other workers have the job's files")
+    raise SystemExit(UNFINISHED)

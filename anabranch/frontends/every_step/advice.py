@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import sys
 import time
+from contextlib import ExitStack, suppress
 
 from anabranch.frontends.every_step.link import Fleet
 from anabranch.frontends.every_step.loaders import Batch
@@ -19,6 +22,26 @@ MAX_WAITING_SHARE = 0.3  # of the time, in pauses
 MIN_WAITED_S = 10.0
 CATCH_UP_S = 20.0  # after which a worker that has come no closer is told so
 SHOWN_LAG = 32  # batches
+
+
+def warn_of_a_shared_folder(stack: ExitStack) -> None:
+    """Each worker holds a lock on its working folder until `stack` closes. Some file systems have no such locks."""
+    if sys.platform == "win32":
+        return
+    import fcntl
+
+    with suppress(OSError):
+        folder = os.open(os.curdir, os.O_RDONLY)
+        stack.callback(os.close, folder)
+        try:
+            fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            show(
+                "another worker runs in this folder, so the two may overwrite each other's files. Start each in its "
+                "own copy of the project, as `anabranch launch --per-gpu` does"
+            )
+        else:
+            stack.callback(fcntl.flock, folder, fcntl.LOCK_UN)  # A loader's processes have inherited the descriptor.
 
 
 class Advice:

@@ -111,16 +111,18 @@ class _UnchangedLoop:
         return worker.draws.in_common()
 
     def begin_pass(self, source: LoaderPass, seed: int) -> int:
-        """Each worker draws its own augmentations. Before the first step, any loader may be the one for training."""
+        """Each worker draws its own augmentations, but a loader that prepares or evaluates data keeps its seed."""
         worker = self._current()
-        if worker is not None and not worker.is_training_batch(source):
-            return seed
-        if worker is not None:
+        if worker is None:
+            is_watching = self._is_active and not self._is_left_alone
+            may_train = is_watching and self._registry.has_optimizers and torch.is_grad_enabled()
+        else:
             with self._handling():
                 worker.check_skipped_slices()
-        if not self._is_active or self._is_left_alone:
-            return seed
-        return secrets.randbits(62)
+            may_train = worker.may_train_now()
+        if may_train:
+            return secrets.randbits(62)
+        return seed
 
     def choose(self, source: LoaderPass, indices: Any) -> tuple[Any, Batch]:
         if not source.has_indices or not hasattr(indices, "__getitem__"):
@@ -166,6 +168,8 @@ class _UnchangedLoop:
         if self._is_left_alone:
             self._is_active = False
             self._batches = BatchTracker()
+            if self._declared_loss:
+                show("--loss has no effect, because the script has joined through a trainer, `share` or `join`")
             return
         if self._failure is not None:
             raise self._failure

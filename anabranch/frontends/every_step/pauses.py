@@ -8,18 +8,14 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
-from enum import Enum, auto
-from functools import wraps
-from typing import Any
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 
 import torch
 
 from anabranch.errors import AnabranchError
 from anabranch.frontends.every_step.link import RunLink
 from anabranch.job.host_client import RESULT_TIMEOUT_S
-from anabranch.workers.common.patching import replace
 from anabranch.workers.session.controls import Controls
 
 log = logging.getLogger("anabranch.worker")
@@ -27,74 +23,11 @@ log = logging.getLogger("anabranch.worker")
 SILENCE_S = 300.0  # without news from the run, after which the script continues with its own weights
 
 
-class Sign(Enum):
-    """What shows that the script is about to use its model for something else than a step."""
-
-    OTHER_LOADER = auto()
-    EVAL_MODE = auto()
-    LOAD_STATE_DICT = auto()
-    STATE_DICT = auto()
-    SAVE = auto()
-
-
-#: A sign that recurs within so many steps belongs to the steps, as `state_dict` does for a moving average.
-HABIT_STEPS = {Sign.OTHER_LOADER: 1, Sign.EVAL_MODE: 1, Sign.LOAD_STATE_DICT: 1, Sign.STATE_DICT: 16, Sign.SAVE: 0}
-SAVING_SIGNS = frozenset({Sign.STATE_DICT, Sign.SAVE})
-
-
-def watch_signs(holders: list[torch.nn.Module], on_sign: Callable[[Sign], None], stack: ExitStack) -> None:
-    """Hooks on the modules themselves would be copied and pickled with them, so their class is wrapped instead."""
-    watched = set(map(id, holders))
-    train = torch.nn.Module.train
-    save = torch.save
-
-    def watch_method(name: str, sign: Sign) -> None:
-        method = getattr(torch.nn.Module, name)
-
-        @wraps(method)
-        def watching(module: torch.nn.Module, *args: Any, **named: Any) -> Any:
-            if not torch.compiler.is_compiling() and id(module) in watched:
-                on_sign(sign)
-            return method(module, *args, **named)
-
-        replace(stack, torch.nn.Module, name, watching)
-
-    @wraps(train)
-    def watching_train(module: torch.nn.Module, mode: bool = True) -> torch.nn.Module:
-        if not mode and not torch.compiler.is_compiling() and id(module) in watched:
-            on_sign(Sign.EVAL_MODE)
-        return train(module, mode)
-
-    @wraps(save)
-    def watching_save(*args: Any, **named: Any) -> None:
-        on_sign(Sign.SAVE)
-        save(*args, **named)
-
-    watch_method("state_dict", Sign.STATE_DICT)
-    watch_method("load_state_dict", Sign.LOAD_STATE_DICT)
-    replace(stack, torch.nn.Module, "train", watching_train)
-    replace(stack, torch, "save", watching_save)
-
-
 @contextmanager
 def writing_weights(parameters: Iterable[torch.Tensor]) -> Iterator[None]:
     """The script may be in inference mode, or hold a graph whose backward pass would notice the new weights."""
     with torch.inference_mode(False), torch.autograd._unsafe_preserve_version_counter(tuple(parameters)):
         yield
-
-
-class Habits:
-    """Tells the signs that interrupt the training from those that every step has."""
-
-    def __init__(self) -> None:
-        self._last: dict[Sign, tuple[int, bool]] = {}  # the step of each sign, and whether it counted then
-
-    def counts(self, sign: Sign, step: int) -> bool:
-        earlier, counted = self._last.get(sign, (0, False))
-        if step != earlier:
-            counted = step - earlier > HABIT_STEPS[sign]
-            self._last[sign] = (step, counted)
-        return counted
 
 
 class Pauses:

@@ -61,6 +61,10 @@ class Registry:
         if not torch.compiler.is_compiling():
             self._modules[id(module)] = module
 
+    @property
+    def has_optimizers(self) -> bool:
+        return len(self._optimizers) > 0
+
     def is_for_a_model(self, optimizer: torch.optim.Optimizer) -> bool:
         """Other optimizers change plain tensors, such as the inputs in an adversarial attack."""
         return any(isinstance(parameter, torch.nn.Parameter) for parameter in parameters_of(optimizer))

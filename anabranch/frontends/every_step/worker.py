@@ -11,7 +11,7 @@ import torch
 
 from anabranch.frontends.every_step import ending
 from anabranch.frontends.every_step.admission import Admitted
-from anabranch.frontends.every_step.advice import Advice
+from anabranch.frontends.every_step.advice import Advice, warn_of_a_shared_folder
 from anabranch.frontends.every_step.batches import BatchTracker
 from anabranch.frontends.every_step.decisions import RateCheck, share_plateau_metrics
 from anabranch.frontends.every_step.draws import Draws
@@ -19,8 +19,9 @@ from anabranch.frontends.every_step.guards import Guards
 from anabranch.frontends.every_step.link import Fleet
 from anabranch.frontends.every_step.loaders import Batch, LoaderPass
 from anabranch.frontends.every_step.pacing import Pacing
-from anabranch.frontends.every_step.pauses import SAVING_SIGNS, Habits, Pauses, Sign, watch_signs
+from anabranch.frontends.every_step.pauses import Pauses
 from anabranch.frontends.every_step.registry import Trained
+from anabranch.frontends.every_step.signs import SAVING_SIGNS, Habits, Sign, watch_signs
 from anabranch.frontends.every_step.slices import Slicer
 from anabranch.frontends.every_step.steps import SlicedSteps
 from anabranch.job.departure import UNFINISHED
@@ -73,6 +74,7 @@ class SliceWorker:
         self._last_loss: torch.Tensor | None = None
         self._trains_in_eval_mode = False
         self._has_paused = False  # since the last step
+        self._is_after_pass = False  # Nothing has followed the end of a pass yet.
         self._was_void = False  # in the last step
         self._decides = False
         self.optimizers = SlicedSteps(
@@ -89,6 +91,7 @@ class SliceWorker:
         watch_signs(trained.holders, self.notice, self._stack)
         share_plateau_metrics(admitted.facts, self.optimizers.knows, self._stack)
         self._advice.announce(session.name, loss)
+        warn_of_a_shared_folder(self._stack)
         self._note_mode()
         note_decider(decides=False)
 
@@ -96,7 +99,10 @@ class SliceWorker:
 
     def is_training_batch(self, source: LoaderPass) -> bool:
         """The script may also evaluate on its training loader, in evaluation mode or without gradients."""
-        if not self._batches.is_for_training(source) or not torch.is_grad_enabled():
+        return self._batches.is_for_training(source) and self.may_train_now()
+
+    def may_train_now(self) -> bool:
+        if not torch.is_grad_enabled():
             return False
         return self._trains_in_eval_mode or any(root.training for root in self._trained.roots)
 
@@ -122,6 +128,7 @@ class SliceWorker:
         if not self.is_training_batch(source):
             self.notice(Sign.OTHER_LOADER)
             return
+        self._is_after_pass = False
         self._end_pending_step()
         if self._pauses.is_paused and not self._pauses.has_other_weights():
             self._resume()
@@ -130,6 +137,7 @@ class SliceWorker:
     def after_pass(self, source: LoaderPass) -> None:
         if self._batches.is_for_training(source) and not source.unused:
             self.draws.use_common()
+            self._is_after_pass = not self._has_paused
 
     def check_skipped_slices(self) -> None:
         self._guards.check_skipped_slices()
@@ -138,6 +146,7 @@ class SliceWorker:
 
     def before_backward(self, loss: torch.Tensor, *, is_first: bool) -> None:
         """`is_first` says whether this is the first backward pass of the tracker's batch."""
+        self._is_after_pass = False
         self.draws.use_own()
         batch = self._batches.batch
         if not is_first or batch is None:
@@ -151,6 +160,7 @@ class SliceWorker:
 
     def before_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Check `must_restart` afterwards."""
+        self._is_after_pass = False
         if self.optimizers.has_stepped(optimizer):
             self._end_step()
         if self._pauses.has_other_weights() or self.optimizers.trains_further_parameters(optimizer):
@@ -165,6 +175,8 @@ class SliceWorker:
         is_tiny = any(batch.is_void for batch in self._batches.step_batches)
         if is_tiny or not self._link.fleet.part or not self._link.has_weights:
             self.optimizers.void()
+        elif self._was_void and not self._link.has_unmerged_work:
+            self._pauses.show_base()  # The buffers have seen only tiny slices.
 
     def after_step(self) -> None:
         if self.optimizers.is_complete:
@@ -212,11 +224,9 @@ class SliceWorker:
         return self._last_loss / batch.size
 
     def _pass_step(self, position: int) -> None:
-        """The model follows the global one. Its buffers have seen only tiny slices, so they are reset too."""
+        """The model only follows the global one."""
         self._link.set_idle(is_idle=True)
         self._admitted.session.skip()
-        if self._link.fleet.part and self._link.has_weights and not self._link.has_unmerged_work:
-            self._pauses.show_base()
         self._admitted.controls.weight_checks.after_adoption()
         self._advice.after_passing(position, self._link.fleet)
 
@@ -246,8 +256,11 @@ class SliceWorker:
 
     def notice(self, sign: Sign) -> None:
         """Any thread may call this, but only the one that trains can pause."""
+        if sign is Sign.NO_GRAD and not self._is_after_pass:
+            return
         if not self.is_open or threading.current_thread() is not self.thread or self.optimizers.is_stepping:
             return
+        self._is_after_pass = False
         self._end_pending_step()
         if self._habits.counts(sign, self.steps) and not self.interruptions.signal_name:
             self._pause(exact=sign in SAVING_SIGNS)
@@ -274,6 +287,7 @@ class SliceWorker:
         Raises:
             SystemExit: The job does not end here, because the script of another worker decides.
         """
+        self._is_after_pass = False
         self._end_pending_step()
         has_seen_result = self._has_paused
         self._pause(exact=continues)

@@ -20,8 +20,8 @@ probe before the training, such as a rate finder, stop it and say how its loss c
     anabranch launch --loss sum ...    # It is their sum.
 
 Use neither if the examples depend on each other, as with in-batch negatives, a contrastive or ranking loss, class \
-weights, or a Dice score of the whole batch. Such batches must stay whole, for which the loop needs \
-`anabranch.share` (docs/training-loop.md).
+weights, or a Dice score of the whole batch, or if the schedule counts examples or tokens instead of steps. Such \
+batches must stay whole, for which the loop needs `anabranch.share` (docs/training-loop.md).
 """
 
 

@@ -38,6 +38,7 @@ def test_a_sum_is_scaled_to_the_whole_batch_and_a_rebuilt_loader_is_divided(mach
     machines.together("summed", "sum")
     machines.all_succeed()
     assert 0.7 < machines.error_ratio() < 1.1
+    assert machines.notes("a", "output") == machines.notes("b", "output")  # Only `no_grad` has announced it.
     assert machines.share_of_examples() < 1.3
 
 

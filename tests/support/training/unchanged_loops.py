@@ -135,6 +135,8 @@ def summed():
     for _ in range(3):
         for batch in DataLoader(Rows(960), BATCH, shuffle=True):
             step(model, optimizer, batch, "sum")
+    with torch.no_grad():
+        machine.note(output=model(torch.ones(16)).tolist())
     evaluate(model)
 
 

@@ -1,0 +1,90 @@
+"""Notices that a script is about to evaluate or save its model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from enum import Enum, auto
+from functools import wraps
+from typing import Any
+
+import torch
+
+from anabranch.workers.common.patching import replace
+
+
+class Sign(Enum):
+    """What shows that the script is about to use its model for something else than a step."""
+
+    OTHER_LOADER = auto()
+    EVAL_MODE = auto()
+    NO_GRAD = auto()  # Steps use it too, so it counts only after a pass over the training loader.
+    LOAD_STATE_DICT = auto()
+    STATE_DICT = auto()
+    SAVE = auto()
+
+
+#: A sign that recurs within so many steps belongs to the steps, as `state_dict` does for a moving average.
+HABIT_STEPS = dict.fromkeys(Sign, 1) | {Sign.STATE_DICT: 16, Sign.SAVE: 0}
+SAVING_SIGNS = frozenset({Sign.STATE_DICT, Sign.SAVE})
+
+
+def watch_signs(holders: list[torch.nn.Module], on_sign: Callable[[Sign], None], stack: ExitStack) -> None:
+    """Hooks on the modules themselves would be copied and pickled with them, so their class is wrapped instead."""
+    watched = set(map(id, holders))
+    train = torch.nn.Module.train
+    save = torch.save
+
+    def watch_method(name: str, sign: Sign) -> None:
+        method = getattr(torch.nn.Module, name)
+
+        @wraps(method)
+        def watching(module: torch.nn.Module, *args: Any, **named: Any) -> Any:
+            if not torch.compiler.is_compiling() and id(module) in watched:
+                on_sign(sign)
+            return method(module, *args, **named)
+
+        replace(stack, torch.nn.Module, name, watching)
+
+    def watch_mode(mode: Any) -> None:
+        enter = mode.__enter__
+
+        @wraps(enter)
+        def watching(context: object) -> None:
+            if not torch.compiler.is_compiling():
+                on_sign(Sign.NO_GRAD)
+            enter(context)
+
+        replace(stack, mode, "__enter__", watching)
+
+    @wraps(train)
+    def watching_train(module: torch.nn.Module, mode: bool = True) -> torch.nn.Module:
+        if not mode and not torch.compiler.is_compiling() and id(module) in watched:
+            on_sign(Sign.EVAL_MODE)
+        return train(module, mode)
+
+    @wraps(save)
+    def watching_save(*args: Any, **named: Any) -> None:
+        on_sign(Sign.SAVE)
+        save(*args, **named)
+
+    watch_mode(torch.no_grad)
+    watch_mode(torch.inference_mode)
+    watch_method("state_dict", Sign.STATE_DICT)
+    watch_method("load_state_dict", Sign.LOAD_STATE_DICT)
+    replace(stack, torch.nn.Module, "train", watching_train)
+    replace(stack, torch, "save", watching_save)
+
+
+class Habits:
+    """Tells the signs that interrupt the training from those that every step has."""
+
+    def __init__(self) -> None:
+        self._last: dict[Sign, tuple[int, bool]] = {}  # the step of each sign, and whether it counted then
+
+    def counts(self, sign: Sign, step: int) -> bool:
+        earlier, counted = self._last.get(sign, (0, False))
+        if step != earlier:
+            counted = step - earlier > HABIT_STEPS[sign]
+            self._last[sign] = (step, counted)
+        return counted

@@ -1,0 +1,224 @@
+"""The parts of the front end that need no run."""
+
+import copy
+import itertools
+import math
+import pickle
+import random
+from contextlib import ExitStack, nullcontext
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+from torch.utils.data import DataLoader
+
+from anabranch.frontends.every_step.backward import watch_backward
+from anabranch.frontends.every_step.batches import BatchTracker
+from anabranch.frontends.every_step.declaration import LossCheck
+from anabranch.frontends.every_step.draws import Draws
+from anabranch.frontends.every_step.loaders import Batch, watch_loaders
+from anabranch.frontends.every_step.registry import Registry
+from anabranch.frontends.every_step.signs import Habits, Sign
+from anabranch.frontends.every_step.slices import Slicer, limits_for
+from anabranch.frontends.every_step.speed import Speed
+from anabranch.frontends.every_step.tools import known_loss
+from anabranch.workers.member.steps.shapes import MAX_SHAPES
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as stack:
+        yield stack
+
+
+class Observer:
+    """Gives the n-th batch that is drawn n examples, so that its size identifies it."""
+
+    def __init__(self):
+        self.tracker = BatchTracker()
+        self.sizes = itertools.count(1)
+
+    def ordering(self):
+        return nullcontext()
+
+    def begin_pass(self, source, seed):
+        return seed
+
+    def choose(self, source, indices):
+        size = next(self.sizes)
+        return indices[:size], Batch(len(indices), size)
+
+    def before_batch(self, source):
+        pass
+
+    def after_batch(self, source, batch):
+        self.tracker.receive(source, batch)
+
+
+def one_ahead(loader):
+    held = None
+    for batch in loader:
+        if held is not None:
+            yield held
+        held = batch
+    yield held
+
+
+def prepared(loader):
+    from accelerate.data_loader import prepare_data_loader
+
+    return prepare_data_loader(loader, num_processes=1, process_index=0)
+
+
+@pytest.mark.parametrize(
+    "batches_of",
+    [
+        lambda loader: itertools.chain(loader, loader, loader),
+        lambda loader: itertools.chain(one_ahead(loader), one_ahead(loader), one_ahead(loader)),
+        lambda loader: itertools.chain.from_iterable([prepared(loader)] * 3),
+        lambda loader: itertools.islice(itertools.cycle(loader), 15),
+        lambda loader: list(loader) * 3,
+    ],
+    ids=["epochs", "prefetcher", "accelerate", "cycle", "list"],
+)
+@pytest.mark.parametrize("backward_passes", [1, 3])
+def test_each_backward_pass_is_matched_with_its_batch(stack, batches_of, backward_passes):
+    observer = Observer()
+    watch_loaders(observer, stack)
+    tracker = observer.tracker
+    for batch in batches_of(DataLoader(range(100), 20)):
+        firsts = [tracker.use() for _ in range(backward_passes)]
+        assert firsts == [True] + [False] * (backward_passes - 1)
+        assert tracker.end_step() == [Batch(20, len(batch))]
+    assert tracker.position == 15
+    assert tracker.may_slice
+
+
+def test_a_loader_is_for_training_once_it_has_fed_a_step_and_so_is_its_rebuilt_twin(stack):
+    observer = Observer()
+    watch_loaders(observer, stack)
+    tracker = observer.tracker
+    data = list(range(100))
+    training, held_out = iter(DataLoader(data, 20)), DataLoader(range(40), 20)
+    next(training)
+    list(held_out)
+    tracker.use()
+    tracker.end_step()
+    assert tracker.is_for_training(iter(DataLoader(data, 20))._anabranch_pass)
+    assert not tracker.is_for_training(iter(DataLoader(data, 50))._anabranch_pass)
+    assert not tracker.is_for_training(iter(held_out)._anabranch_pass)
+
+
+def test_a_factor_applies_once_and_the_loss_is_seen_without_the_scalers(stack):
+    seen = []
+    watch_backward(lambda loss: seen.append(loss.item()) or 3.0, stack)
+    weight = torch.tensor([2.0], requires_grad=True)
+    scaler = torch.amp.GradScaler("cpu", init_scale=8.0)
+    scaler.scale(checkpoint(torch.square, weight, use_reentrant=True).sum()).backward()
+    assert seen == [4.0]
+    assert weight.grad.item() == 8 * 3 * 4
+
+
+def check_of(declared, loss_of, seed):
+    check, draw = LossCheck(declared), np.random.default_rng(seed)
+    for step in range(200):
+        size = 64 if check.wants_whole_batch() else 16
+        if check.is_running:
+            check.observe(Batch(64, size), torch.tensor(loss_of(size, draw) * 0.9**step))
+    assert not check.is_running
+    return check.contradiction and check.contradiction.describe(declared)
+
+
+def mean_loss(size, draw):
+    return draw.exponential(size=size).mean()
+
+
+def summed_loss(size, draw):
+    return draw.exponential(size=size).sum()
+
+
+def test_a_true_declaration_holds_although_the_loss_is_noisy_and_falls():
+    assert not any(check_of("mean", mean_loss, seed) for seed in range(100))
+    assert not any(check_of("sum", summed_loss, seed) for seed in range(100))
+    assert not check_of("mean", lambda size, draw: draw.normal(), 0)
+
+
+def test_a_false_declaration_is_contradicted():
+    assert all("pass --loss sum" in check_of("mean", summed_loss, seed) for seed in range(20))
+    assert all(check_of("sum", mean_loss, seed) for seed in range(20))
+    assert "stay whole" in check_of("mean", lambda size, draw: math.log(size) * draw.uniform(0.98, 1.02), 0)
+
+
+def test_workers_draw_one_order_and_their_own_augmentations_and_end_in_common():
+    def draw():
+        return random.random(), np.random.random(), torch.rand(()).item()
+
+    def worker(data_seed, augmentations):
+        torch.manual_seed(0)
+        with ExitStack() as stack:
+            draws = Draws(7, data_seed, stack)
+            own = [draw() for _ in range(augmentations)]
+            with draws.in_common():
+                order = draw()
+            own.append(draw())
+        return order, own[0], draw()
+
+    first, second = worker(1, 3), worker(2, 5)
+    assert first[0] == second[0] != first[2] == second[2]
+    assert all(a != b for a, b in zip(first[1], second[1], strict=True))
+
+
+def test_the_trained_model_is_the_outermost_one_and_never_its_copy(stack):
+    registry = Registry(stack)
+    inner = pickle.loads(pickle.dumps(nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))))  # noqa: S301
+    model = nn.Sequential(inner, nn.BatchNorm1d(2))
+    average = copy.deepcopy(model)
+    optimizer = torch.optim.SGD(inner.parameters(), 0.1)
+    trained = registry.find(optimizer)
+    assert trained.model is model
+    assert {id(model), id(inner)} == set(map(id, trained.holders))
+    other = torch.optim.SGD(average.parameters(), 0.1)
+    trained = registry.find(other)
+    assert trained.optimizers == [optimizer, other]
+    assert list(trained.model.children()) == [model, average]
+
+
+def test_slices_respect_batch_norm_and_a_worker_keeps_to_a_few_sizes():
+    with_norm = nn.Sequential(nn.BatchNorm1d(2))
+    assert limits_for(64, with_norm, "auto").least == 16
+    assert limits_for(64, with_norm, "divide").least == 2
+    assert limits_for(64, nn.Linear(1, 1), "keep").least == 64
+    assert limits_for(3, nn.Linear(1, 1), "auto").least == 1
+    slicer, sizes = Slicer(limits_for(64, nn.Linear(1, 1), "auto")), {64}
+    for part in random.Random(0).choices(range(2, 64, 2), k=30):
+        for _ in range(10):
+            chosen = range(64)[slicer.slice_of(64, 64 - part, part)]
+            sizes.add(len(chosen))
+            assert len(chosen) >= 0.85 * part
+    assert len(sizes) == MAX_SHAPES
+
+
+def test_the_speed_separates_the_fixed_time_and_ignores_a_compilation():
+    speed = Speed(64)
+    for step, size in enumerate([64, 32, 64, 32, 64] + [32] * 12):
+        speed.record(size, 60 if step < 2 else (16 + size) / 1000)
+    assert speed.overhead == pytest.approx(16)
+    assert speed.batch_s == pytest.approx(0.08)
+    assert speed.comparison == (32, pytest.approx(0.6))
+
+
+def test_a_sign_that_every_step_has_is_no_pause_but_a_save_always_is():
+    habits = Habits()
+    assert not any(habits.counts(Sign.STATE_DICT, step) for step in range(1, 200, 10))
+    assert [habits.counts(Sign.EVAL_MODE, step) for step in (5, 5, 6, 7, 7, 20)] == [True] * 2 + [False] * 3 + [True]
+    assert all(habits.counts(Sign.SAVE, step) for step in range(1, 9))
+
+
+def test_only_a_tested_tools_own_classes_need_no_declaration():
+    model = type("DetectionModel", (nn.Module,), {"__module__": "ultralytics.nn.tasks"})
+    dataset = type("YOLODataset", (), {"__module__": "ultralytics.data.dataset"})()
+    assert known_loss(model(), dataset) == "sum"
+    assert known_loss(type("WithMyLoss", (model,), {})(), dataset) == ""
+    assert known_loss(model(), []) == ""

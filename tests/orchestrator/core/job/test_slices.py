@@ -1,0 +1,189 @@
+"""The host divides an unchanged loop's batch by speed, and decides whom the workers wait for."""
+
+import random
+
+import pytest
+
+from anabranch.orchestrator.core import stored_state
+from anabranch.orchestrator.core.job import progress, slice_sizes
+from anabranch.orchestrator.core.job.slice_sizes import SliceCost
+from anabranch.orchestrator.core.status.view import view
+from anabranch.queue.protocol.messages import ANY_DATASET, Capacity, JobRecipe, JobReport, Leases, Pace, RangeRequest
+from tests.support.core.bench import Bench, told
+
+BATCH = 64
+RECIPE = JobRecipe(steps=0, batch=BATCH, sliced=True)
+
+
+class SlicedJob:
+    def __init__(self, *names, least=2):
+        self.bench = Bench()
+        self.least = least
+        self.positions = {}
+        self.speeds = {}
+        self.missed = {}
+        for name in names:
+            self.join(name)
+
+    def join(self, name, recipe=RECIPE):
+        puppet = self.bench.worker(name)
+        self.positions[name] = 0
+        fields = {"items": 1000, "fingerprint": ANY_DATASET, "wanted": 2, "after": 0, "recipe": recipe}
+        said = self.bench.say(
+            name, RangeRequest(incarnation=puppet.incarnation, capacity=self.capacity(name), **fields)
+        )
+        self.report(name)
+        return said
+
+    def capacity(self, name):
+        pace = Pace(position=self.positions[name], missed=self.missed.get(name, 0))
+        return Capacity(least=self.least, most=BATCH, grain=2, alone_per_s=self.speeds.get(name, 0.0), pace=pace)
+
+    def report(self, name, **fields):
+        puppet = self.bench.puppets[name]
+        puppet.extra |= {"capacity": self.capacity(name), **fields}
+        self.bench.send(puppet.heartbeat())
+
+    def run(self, seconds, *names):
+        """These workers make ten steps a second."""
+        for _ in range(round(10 * seconds)):
+            self.bench.engine.elapse(0.1)
+            for name in names:
+                self.positions[name] += 1
+                self.report(name)
+
+    @property
+    def slices(self):
+        return view(self.bench.state, self.bench.now)["job"]["batches"]
+
+    @property
+    def announced(self):
+        return progress.status(self.bench.state, self.bench.state.job).positions
+
+    @property
+    def decider(self):
+        return self.bench.state.members[self.announced.decider].name
+
+
+def test_slices_add_up_to_the_batch_and_no_grain_could_go_to_a_faster_worker():
+    draw = random.Random(0)
+    for _ in range(300):
+        grain = draw.choice([1, 2, 8])
+        batch = grain * draw.randint(2, 40)
+        least = min(batch, grain * draw.choice([1, 1, 4]))
+        costs = {
+            n: SliceCost(least, grain, draw.choice([0, 5, 50]), draw.uniform(1, 4)) for n in range(draw.randint(1, 9))
+        }
+        sizes = slice_sizes.divide(batch, costs)
+        assert sum(sizes.values()) == batch
+        assert all(size >= least and size % grain == 0 for size in sizes.values())
+        slowest = max(sizes, key=lambda n: costs[n].seconds(sizes[n]))
+        if sizes[slowest] > least:
+            assert all(
+                costs[n].seconds(size + grain) >= slice_sizes.step_s(costs, sizes) for n, size in sizes.items()
+            )
+
+
+def test_slices_follow_the_speeds_but_not_their_noise():
+    job = SlicedJob("a", "b")
+    assert job.slices == {"a": 32, "b": 32}
+    job.speeds = {"a": 420.0, "b": 400.0}
+    job.run(5, "a", "b")
+    assert job.slices == {"a": 32, "b": 32}
+    job.speeds["b"] = 210.0
+    job.run(1, "a", "b")
+    assert job.slices == {"a": 44, "b": 20}
+
+
+def test_a_worker_that_is_too_slow_for_the_smallest_slice_becomes_a_spare_unless_the_user_objects():
+    job = SlicedJob("a", "b", least=16)
+    job.speeds = {"a": 400.0, "b": 20.0}
+    job.run(1, "a", "b")
+    assert job.slices == {"a": 64}
+    job.bench.command("set", "job.spares", False)
+    job.run(1, "a", "b")
+    assert job.slices == {"a": 48, "b": 16}
+
+
+def test_workers_beyond_the_smallest_slices_are_spares_and_take_over_from_a_dead_one():
+    job = SlicedJob("a", "b", "c", least=32)
+    assert job.slices == {"a": 32, "b": 32}
+    job.bench.puppets["a"].silent = True
+    job.run(4, "b", "c")
+    assert job.slices == {"b": 32, "c": 32}
+    assert job.decider == "b"
+
+
+@pytest.mark.parametrize(("evaluating", "patience_s"), [(False, 3), (True, 10)])
+def test_a_hung_worker_loses_its_slice_and_its_say_and_returns_when_it_has_caught_up(evaluating, patience_s):
+    job = SlicedJob("a", "b")
+    job.run(1, "a", "b")
+    job.report("a", evaluating=evaluating)
+    job.run(patience_s - 0.5, "b")
+    assert job.slices == {"a": 32, "b": 32}
+    job.run(1.5, "b")
+    assert job.slices == {"b": 64}
+    job.report("a", evaluating=False)
+    job.run(2, "a", "b")
+    assert job.slices == {"b": 64}
+    job.missed["a"] = job.positions["b"] - job.positions["a"]
+    job.positions["a"] = job.positions["b"]
+    job.run(1, "a", "b")
+    assert job.slices == {"a": 32, "b": 32}
+    assert job.decider == "b"
+
+
+def test_nobody_hangs_in_an_evaluation_that_all_workers_make():
+    job = SlicedJob("a", "b")
+    job.run(1, "a", "b")
+    job.report("a", evaluating=True)
+    job.report("b", evaluating=True)
+    job.run(100)
+    job.report("b", evaluating=False)
+    job.run(150, "b")
+    assert job.slices == {"a": 32, "b": 32}
+
+
+def test_a_position_is_merged_once_every_worker_has_passed_it_or_holds_no_work_there():
+    job = SlicedJob("a", "b")
+    job.run(1, "a", "b")
+    job.bench.puppets["a"].held = [0, 0]
+    job.report("b", idle=True)
+    job.report("a", idle=True)
+    job.run(0.5)
+    assert job.announced.merged == 9
+    job.bench.puppets["b"].held = [0, 0]
+    job.report("b")
+    assert job.announced.merged == 10
+
+
+def test_the_job_keeps_its_position_without_workers_and_under_a_new_leader():
+    job = SlicedJob("a")
+    job.run(5, "a")
+    job.bench.puppets["a"].silent = True
+    job.run(5)
+    state = job.bench.state
+    record = stored_state.core_record(state, job.bench.now)
+    state.job = stored_state.restore(record, [], {}, spec=state.spec, nonce="next", broadcast=0, now=0.0).job
+    job.join("b")
+    job.run(3, "b")
+    assert job.slices == {}
+    job.run(2, "b")
+    assert job.slices == {"b": 64}
+
+
+def test_the_job_ends_on_request_and_leases_nothing():
+    job = SlicedJob("a")
+    job.run(2, "a")
+    assert not any(answer.leases for answer in told(Leases, job.bench.log))
+    assert view(job.bench.state, job.bench.now)["job"]["step"] == 20
+    job.bench.say("a", JobReport(incarnation=job.bench.puppets["a"].incarnation, what="stop"))
+    job.run(1)
+    assert job.bench.state.job.stage == "trained"
+
+
+def test_a_script_that_skips_steps_cannot_join():
+    job = SlicedJob("a")
+    [answer] = told(Leases, job.join("b", JobRecipe(steps=100, batch=BATCH)))
+    assert "unchanged loop" in answer.refused
+    assert job.slices == {"a": 64}
