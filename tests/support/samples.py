@@ -65,12 +65,21 @@ recipe = st.builds(
     epoch_steps=count,
     start=st.integers(0, 9),
     seed=count,
+    sliced=st.booleans(),
 )
+pace = st.builds(messages.ScriptPace, position=count, missed=count, overhead=seconds)
+positions = st.builds(messages.Positions, workers=numbers, decider=count, merged=count, versions=numbers)
 capacity = st.builds(
-    messages.Capacity, least=items, most=items, grain=items, items_per_s=seconds, alone_per_s=seconds
+    messages.Capacity,
+    least=items,
+    most=items,
+    grain=items,
+    items_per_s=seconds,
+    alone_per_s=seconds,
+    pace=st.none() | pace,
 )
 JOB_STATUS = {
-    "initial": st.none() | digest,
+    "initial": st.none() | digest, "positions": st.none() | positions,
     "recipe": recipe, "done": finite, "stage": st.sampled_from(["training", "stopping", "closing", "trained"]),
     "incarnations": numbers, "batches": numbers, "gains": st.lists(finite, max_size=4), "best": st.none() | claim,
     "no_best": text,

@@ -20,7 +20,7 @@ from anabranch.job.optimizer.response import OptimizerResponse, response_of
 from anabranch.job.selection import choice_of, join_job
 from anabranch.job.verification import check_joined
 from anabranch.launch.hook.options import note_unfinished, with_launch_options
-from anabranch.queue.protocol.messages import Capacity, JobRecipe, Pace
+from anabranch.queue.protocol.messages import Capacity, JobRecipe, ScriptPace
 from anabranch.workers.common.notes import rank_and_size, show
 from anabranch.workers.model.selection import declared_names
 from anabranch.workers.session.controls import Controls
@@ -101,7 +101,7 @@ def _enter(session: Participation, trained: Trained, script: Script, batch: int,
     is_averaged = settings.measures_rates and all(responses)
     own = JobRecipe(steps=0, batch=batch, seed=script.seed, averaged=is_averaged, sliced=True)
     link = RunLink(controls)
-    capacity = Capacity(least=limits.least, most=batch, grain=limits.grain, pace=Pace(position=position))
+    capacity = Capacity(least=limits.least, most=batch, grain=limits.grain, pace=ScriptPace(position=position))
     link.enter(own, capacity, max(1, len(script.loader.dataset)))
     status = controls.client.job
     if status is None or session.stopped or status.stage != "training":

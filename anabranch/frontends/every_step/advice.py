@@ -7,10 +7,10 @@ import sys
 import time
 from contextlib import ExitStack, suppress
 
-from anabranch.frontends.every_step.link import Fleet
-from anabranch.frontends.every_step.loaders import Batch
+from anabranch.frontends.every_step.link import JobNews
+from anabranch.frontends.every_step.loaders import SlicedBatch
 from anabranch.frontends.every_step.slices import SliceLimits
-from anabranch.frontends.every_step.speed import Speed
+from anabranch.frontends.every_step.speed import BatchTimes
 from anabranch.workers.common.notes import show
 
 NO_GAIN = "Further machines cannot finish this job sooner"
@@ -70,10 +70,10 @@ class Advice:
             )
             show(f"{joined}. {NO_GAIN}, because its batch cannot be split{why}: {remedy}")
 
-    def after_training(self, batch: Batch, fleet: Fleet, speed: Speed, *, combines_loaders: bool) -> None:
+    def after_training(self, batch: SlicedBatch, news: JobNews, speed: BatchTimes, *, combines_loaders: bool) -> None:
         self._behind = None
         self._level_since = None
-        if batch.size == batch.whole and fleet.others:
+        if batch.size == batch.whole and news.others:
             self._whole_steps += 1
         else:
             self._whole_steps = 0
@@ -89,11 +89,11 @@ class Advice:
                 f"the time of {self._limits.batch:,}",
             )
 
-    def after_passing(self, position: int, fleet: Fleet) -> None:
+    def after_passing(self, position: int, news: JobNews) -> None:
         """Call this after a step that this worker has not trained."""
-        lag = fleet.position - position
+        lag = news.position - position
         now = time.monotonic()
-        if lag > 0 or fleet.part or not fleet.others:
+        if lag > 0 or news.part or not news.others:
             self._level_since = None
         elif self._level_since is None:
             self._level_since = now

@@ -8,7 +8,7 @@ from weakref import WeakSet
 
 import torch
 
-from anabranch.frontends.every_step.loaders import Batch, LoaderPass
+from anabranch.frontends.every_step.loaders import LoaderPass, SlicedBatch
 
 MAX_READ_AHEAD = 2  # Accelerate and the usual prefetchers hold one batch. A longer run of them was skipped.
 MIXED_BATCHES = 2  # So many in a row show that the script combines loaders, and has not merely looked at another.
@@ -28,12 +28,12 @@ class BatchTracker:
     def __init__(self) -> None:
         self.position = 0
         self.source: LoaderPass | None = None
-        self.batch: Batch | None = None
+        self.batch: SlicedBatch | None = None
         self.replayed = 0
         self.skipped_slices = 0
         self._recent: dict[int, LoaderPass] = {}  # that have delivered since the last backward pass, the latest last
         self._has_stepped = False  # since then
-        self._step: list[Batch] = []
+        self._step: list[SlicedBatch] = []
         self._training_loaders: WeakSet[Any] = WeakSet()
         self._trained_data: tuple[object, int | None] = (None, None)  # the dataset and batch size of the last step
         self._mixed = 0
@@ -55,7 +55,7 @@ class BatchTracker:
     def may_slice(self) -> bool:
         return not self.combines_loaders and (self._mixed == 0 or self._uses > MIXED_BATCHES)
 
-    def receive(self, source: LoaderPass, batch: Batch | None) -> None:
+    def receive(self, source: LoaderPass, batch: SlicedBatch | None) -> None:
         """The batch is None at the end of a pass."""
         if batch is not None and batch.size < batch.whole:
             self.skipped_slices += 1
@@ -87,7 +87,7 @@ class BatchTracker:
         self._step.append(self.batch)
         return True
 
-    def _take_delivered(self, candidates: list[LoaderPass]) -> list[Batch]:
+    def _take_delivered(self, candidates: list[LoaderPass]) -> list[SlicedBatch]:
         running = [source for source in candidates if not source.is_exhausted]
         if len({id(source.dataset) for source in running}) > 1:
             self._mixed += 1
@@ -105,7 +105,7 @@ class BatchTracker:
             source.read_ahead = waiting - 1 if waiting - 1 <= MAX_READ_AHEAD else 0
         return self._take(source, max(1, waiting - source.read_ahead))
 
-    def _take_kept(self, source: LoaderPass) -> list[Batch]:
+    def _take_kept(self, source: LoaderPass) -> list[SlicedBatch]:
         """Without a new batch, a backward pass belongs to the last one, unless the script has a store of them."""
         is_threaded = source.thread != threading.get_ident()
         if source.unused and (is_threaded or (source.is_exhausted and self._has_stepped)):
@@ -116,17 +116,17 @@ class BatchTracker:
         source.used.rotate(-1)
         return [source.used[-1]]
 
-    def _take(self, source: LoaderPass, count: int) -> list[Batch]:
+    def _take(self, source: LoaderPass, count: int) -> list[SlicedBatch]:
         batches = [source.unused.popleft() for _ in range(count)]
         source.used.extend(batches)
         return batches
 
     @property
-    def step_batches(self) -> list[Batch]:
+    def step_batches(self) -> list[SlicedBatch]:
         """The batches that the current step has used so far."""
         return self._step
 
-    def end_step(self) -> list[Batch]:
+    def end_step(self) -> list[SlicedBatch]:
         """Return the step's batches, whose loader is for training from now on."""
         batches = self._step
         self._step = []

@@ -18,7 +18,7 @@ from anabranch.workers.sampling.generators import PrivateGenerators
 from anabranch.workers.session.generators import training_draws
 
 
-class Draws:
+class RandomStates:
     """The own state is in force at first, and the common one after `stack` has closed."""
 
     def __init__(self, common_seed: int, data_seed: int, stack: ExitStack) -> None:

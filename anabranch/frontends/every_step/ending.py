@@ -73,12 +73,12 @@ def await_end(link: RunLink, facts: JobFacts, position: int) -> str:
 
     def is_decided() -> bool:
         nonlocal asked_at
-        fleet = link.fleet
-        if fleet.stage != "training":
+        news = link.news
+        if news.stage != "training":
             return True
-        if not fleet.decides:
-            return max(fleet.position, fleet.decider or 0) > position
-        have_arrived = all(other >= position for other in fleet.others.values())
+        if not news.decides:
+            return max(news.position, news.decider or 0) > position
+        have_arrived = all(other >= position for other in news.others.values())
         if have_arrived and time.monotonic() - asked_at > ASK_AGAIN_S:
             facts.agree(LAST_POSITION, position)
             link.ask_to_end()
@@ -86,7 +86,7 @@ def await_end(link: RunLink, facts: JobFacts, position: int) -> str:
         return False
 
     link.wait(is_decided, adopts=False)
-    if link.fleet.stage == "training":
+    if link.news.stage == "training":
         return f"this script has ended after {position:,} batches, and the job continues"
     last = facts.known(LAST_POSITION)
     if last != position:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from anabranch.frontends.every_step.batches import BatchTracker
 from anabranch.frontends.every_step.declaration import Contradiction, LossCheck
-from anabranch.frontends.every_step.link import Fleet
+from anabranch.frontends.every_step.link import JobNews
 from anabranch.job.facts import JobFacts
 from anabranch.job.refusal import refuse
 
@@ -24,9 +24,9 @@ class Guards:
         self._loss = loss
         self._replayed_with: set[int] | None = None  # the workers that have kept the other slices
 
-    def after_step(self, fleet: Fleet) -> None:
+    def after_step(self, news: JobNews) -> None:
         self._check_declaration()
-        self._check_kept_slices(fleet)
+        self._check_kept_slices(news)
         self.check_skipped_slices()
 
     def _check_declaration(self) -> None:
@@ -49,14 +49,14 @@ class Guards:
                 "instead. If it evaluates on its training loader, call model.eval() first"
             )
 
-    def _check_kept_slices(self, fleet: Fleet) -> None:
+    def _check_kept_slices(self, news: JobNews) -> None:
         source = self._batches.source
         if self._batches.replayed < REPLAYED_STEPS or source is None:
             self._replayed_with = None
         elif self._replayed_with is None:
             has_slices = any(batch.size < batch.whole for batch in source.used)
-            self._replayed_with = set(fleet.others) if has_slices else set()
-        elif fleet.stage == "training" and not self._replayed_with <= fleet.others.keys():
+            self._replayed_with = set(news.others) if has_slices else set()
+        elif news.stage == "training" and not self._replayed_with <= news.others.keys():
             refuse(
                 "another worker has dropped out, and this one cannot take over its examples, because the script "
                 "keeps the batches of its first pass, as itertools.cycle does. Iterate over the loader again instead"

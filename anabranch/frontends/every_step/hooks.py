@@ -21,7 +21,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.frontends.every_step.backward import outside_graphs, watch_backward
 from anabranch.frontends.every_step.batches import BatchTracker
-from anabranch.frontends.every_step.loaders import Batch, LoaderPass, watch_loaders
+from anabranch.frontends.every_step.loaders import LoaderPass, SlicedBatch, watch_loaders
 from anabranch.frontends.every_step.registry import Registry
 from anabranch.frontends.every_step.tools import known_loss
 from anabranch.launch.hook import trainers
@@ -124,12 +124,12 @@ class _UnchangedLoop:
             return secrets.randbits(62)
         return seed
 
-    def choose(self, source: LoaderPass, indices: Any) -> tuple[Any, Batch]:
+    def choose(self, source: LoaderPass, indices: Any) -> tuple[Any, SlicedBatch]:
         if not source.has_indices or not hasattr(indices, "__getitem__"):
-            return indices, Batch(1, 1)
+            return indices, SlicedBatch(1, 1)
         worker = self._worker
         if worker is None or not worker.is_open:
-            return indices, Batch(len(indices), len(indices))
+            return indices, SlicedBatch(len(indices), len(indices))
         return worker.choose(source, indices)
 
     def before_batch(self, source: LoaderPass) -> None:
@@ -138,7 +138,7 @@ class _UnchangedLoop:
             with self._handling():
                 worker.before_batch(source)
 
-    def after_batch(self, source: LoaderPass, batch: Batch | None) -> None:
+    def after_batch(self, source: LoaderPass, batch: SlicedBatch | None) -> None:
         if self._is_active or self._worker is not None:
             self._batches.receive(source, batch)
         worker = self._current()

@@ -16,7 +16,7 @@ SCHEMA = 11  # the first message schema with sliced jobs
 POLL_S = 0.005
 
 
-class Fleet(NamedTuple):
+class JobNews(NamedTuple):
     """The run's last announcement, as it concerns this worker. All positions count batches.
 
     Attributes:
@@ -39,11 +39,11 @@ class Fleet(NamedTuple):
     versions: tuple[int, ...] = ()
 
 
-def fleet_of(status: JobStatus, incarnation: int) -> Fleet:
+def news_of(status: JobStatus, incarnation: int) -> JobNews:
     position = int(status.done / status.recipe.batch)
     positions = status.positions
     if positions is None:
-        return Fleet(status.stage, position=position)
+        return JobNews(status.stage, position=position)
     training = {}
     part = 0
     offset = 0
@@ -55,7 +55,7 @@ def fleet_of(status: JobStatus, incarnation: int) -> Fleet:
             part = size
         elif gain and number < incarnation:
             offset += size
-    return Fleet(
+    return JobNews(
         stage=status.stage,
         is_admitted=incarnation in status.incarnations,
         part=part,
@@ -70,26 +70,26 @@ def fleet_of(status: JobStatus, incarnation: int) -> Fleet:
 
 
 class RunLink:
-    """Only `fleet` may be read outside the training thread."""
+    """Only `news` may be read outside the training thread."""
 
     def __init__(self, controls: Controls) -> None:
         self._controls = controls
         self._client = controls.client
-        self._latest: tuple[JobStatus | None, int, Fleet] = (None, 0, Fleet())
+        self._latest: tuple[JobStatus | None, int, JobNews] = (None, 0, JobNews())
 
     @property
-    def fleet(self) -> Fleet:
+    def news(self) -> JobNews:
         status = self._client.job
         incarnation = self._client.incarnation
-        seen, seen_by, fleet = self._latest
+        seen, seen_by, news = self._latest
         if status is None or (status is seen and incarnation == seen_by):
-            return fleet
+            return news
         if status.positions is None and incarnation == seen_by:  # A new leader has not heard all workers yet.
-            fleet = fleet._replace(stage=status.stage)
+            news = news._replace(stage=status.stage)
         else:
-            fleet = fleet_of(status, incarnation)
-        self._latest = (status, incarnation, fleet)
-        return fleet
+            news = news_of(status, incarnation)
+        self._latest = (status, incarnation, news)
+        return news
 
     @property
     def has_weights(self) -> bool:
@@ -124,7 +124,7 @@ class RunLink:
         seed = incarnation.record.spec.seed
         feed = DataFeed(examples, ANY_DATASET, seed, incarnation.ledger, wake, JobRequest(recipe, capacity))
         background.call_soon(partial(client.feed, feed))
-        self.wait(lambda: self.fleet.is_admitted or self.fleet.stage != "training" or feed.refusal is not None)
+        self.wait(lambda: self.news.is_admitted or self.news.stage != "training" or feed.refusal is not None)
         if feed.refusal is not None:
             raise DatasetMismatch(feed.refusal.text_without_placeholders)
 

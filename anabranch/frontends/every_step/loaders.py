@@ -9,11 +9,11 @@ from __future__ import annotations
 import threading
 import weakref
 from collections import deque
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import wraps
 from typing import Any, NamedTuple, Protocol
 
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter as TorchIterator
 
 from anabranch.workers.common.patching import replace
@@ -22,7 +22,7 @@ _ATTRIBUTE = "_anabranch_pass"
 MAX_REMEMBERED = 1 << 17  # batches of one pass, which may be endless
 
 
-class Batch(NamedTuple):
+class SlicedBatch(NamedTuple):
     """This worker has got `size` of the `whole` examples. If the batch `is_void`, others train it."""
 
     whole: int
@@ -36,6 +36,8 @@ class LoaderPass:
     Attributes:
         batch_size: That of a full batch, or None if a batch sampler does not name it.
         has_indices: Whether the loader forms its batches from lists of indices.
+        draws_from_globals: Whether the next indices may depend on the global generators. Those of torch's samplers
+            do so only at the start of a pass, which spares the other steps the exchange of the generators' states.
         drawn: The batches that are being loaded.
         unused: Those that the script has received, and that have had no backward pass.
         used: The others.
@@ -50,12 +52,19 @@ class LoaderPass:
         self.processes = loader.num_workers
         self.batch_size: int | None = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None)
         self.has_indices = loader.batch_sampler is not None and not isinstance(loader.dataset, IterableDataset)
-        self.drawn: deque[Batch] = deque()
-        self.unused: deque[Batch] = deque(maxlen=MAX_REMEMBERED)
-        self.used: deque[Batch] = deque(maxlen=MAX_REMEMBERED)
+        self.has_torch_sampler = _has_torch_sampler(loader)
+        self.draws_from_globals = True
+        self.drawn: deque[SlicedBatch] = deque()
+        self.unused: deque[SlicedBatch] = deque(maxlen=MAX_REMEMBERED)
+        self.used: deque[SlicedBatch] = deque(maxlen=MAX_REMEMBERED)
         self.read_ahead: int | None = None
         self.thread = 0
         self.is_exhausted = False
+
+
+def _has_torch_sampler(loader: DataLoader[Any]) -> bool:
+    batches: Any = loader.batch_sampler
+    return type(batches) is BatchSampler and type(batches.sampler).__module__.startswith("torch.utils.data.")
 
 
 class LoaderObserver(Protocol):
@@ -67,12 +76,12 @@ class LoaderObserver(Protocol):
     def begin_pass(self, source: LoaderPass, seed: int) -> int:
         """Return the seed for the loader's processes."""
 
-    def choose(self, source: LoaderPass, indices: Any) -> tuple[Any, Batch]:
+    def choose(self, source: LoaderPass, indices: Any) -> tuple[Any, SlicedBatch]:
         """Return the indices that this worker loads."""
 
     def before_batch(self, source: LoaderPass) -> None: ...
 
-    def after_batch(self, source: LoaderPass, batch: Batch | None) -> None:
+    def after_batch(self, source: LoaderPass, batch: SlicedBatch | None) -> None:
         """The batch is None at the end of the pass."""
 
 
@@ -116,8 +125,9 @@ def _watch_batches(observer: LoaderObserver, stack: ExitStack) -> None:
         source = getattr(iterator, _ATTRIBUTE, None)
         if source is None:
             return next_indices(iterator)
-        with observer.ordering():
+        with observer.ordering() if source.draws_from_globals else nullcontext():
             indices = next_indices(iterator)
+        source.draws_from_globals = not source.has_torch_sampler
         own_indices, batch = observer.choose(source, indices)
         source.drawn.append(batch)
         return own_indices
@@ -139,7 +149,7 @@ def _watch_batches(observer: LoaderObserver, stack: ExitStack) -> None:
             if source.drawn:
                 source.drawn.popleft()
             raise
-        observer.after_batch(source, source.drawn.popleft() if source.drawn else Batch(1, 1))
+        observer.after_batch(source, source.drawn.popleft() if source.drawn else SlicedBatch(1, 1))
         return data
 
     replace(stack, TorchIterator, "_next_index", choosing)

@@ -8,11 +8,11 @@ from collections.abc import Iterable
 import torch
 
 from anabranch.frontends.every_step.link import RunLink
-from anabranch.frontends.every_step.loaders import Batch
+from anabranch.frontends.every_step.loaders import SlicedBatch
 from anabranch.frontends.every_step.slices import SliceLimits
-from anabranch.frontends.every_step.speed import Speed
+from anabranch.frontends.every_step.speed import BatchTimes
 from anabranch.job.step_clock import StepClock
-from anabranch.queue.protocol.messages import Capacity, Pace
+from anabranch.queue.protocol.messages import Capacity, ScriptPace
 
 MIN_LEAD_STEPS = 4  # by which a worker may lead,
 NEWS_S = 0.5  # plus the batches of the time in which it hears of the others,
@@ -28,7 +28,7 @@ class Pacing:
     """
 
     def __init__(self, link: RunLink, limits: SliceLimits, accelerators: Iterable[torch.device]) -> None:
-        self.speed = Speed(limits.batch)
+        self.speed = BatchTimes(limits.batch)
         self.missed = 0
         self._link = link
         self._limits = limits
@@ -38,12 +38,12 @@ class Pacing:
         self._retry_s = RETRY_S
 
     def begin_step(self) -> None:
-        self._clock.begin(is_compared=self.speed.comparison is None and bool(self._link.fleet.others))
+        self._clock.begin(is_compared=self.speed.comparison is None and bool(self._link.news.others))
 
     def discard_step_time(self) -> None:
         self._clock.discard()
 
-    def end_step(self, batches: list[Batch], *, is_void: bool) -> None:
+    def end_step(self, batches: list[SlicedBatch], *, is_void: bool) -> None:
         now = time.monotonic()
         if len(batches) != self._accumulation or is_void:
             self._clock.discard()
@@ -66,14 +66,14 @@ class Pacing:
     def report(self, position: int) -> None:
         limits = self._limits
         speed = self.speed
-        part = self._link.fleet.part or limits.least
+        part = self._link.news.part or limits.least
         capacity = Capacity(
             least=limits.least,
             most=limits.batch,
             grain=limits.grain,
             items_per_s=speed.batch_s and part / speed.seconds(part),
             alone_per_s=speed.batch_s and limits.batch / speed.batch_s,
-            pace=Pace(position=position, missed=self.missed, overhead=speed.overhead),
+            pace=ScriptPace(position=position, missed=self.missed, overhead=speed.overhead),
         )
         self._link.report(capacity)
 
@@ -81,15 +81,15 @@ class Pacing:
         """The run stops waiting for a worker that hangs or has died, which ends this wait too."""
         link = self._link
         news_batches = MAX_NEWS_BATCHES
-        if self.speed.batch_s and link.fleet.part:
-            news_batches = min(news_batches, round(NEWS_S / self.speed.seconds(link.fleet.part)))
+        if self.speed.batch_s and link.news.part:
+            news_batches = min(news_batches, round(NEWS_S / self.speed.seconds(link.news.part)))
         furthest = position - MIN_LEAD_STEPS * self._accumulation - news_batches
 
         def may_continue() -> bool:
-            fleet = link.fleet
-            if fleet.stage != "training" or (fleet.part and not fleet.others):
+            news = link.news
+            if news.stage != "training" or (news.part and not news.others):
                 return True
-            return min(fleet.others.values(), default=fleet.position) >= furthest
+            return min(news.others.values(), default=news.position) >= furthest
 
         if not may_continue():
             link.wait(may_continue)

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 import torch
+from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 
 from anabranch.errors import AnabranchError
 from anabranch.frontends.every_step.link import RunLink
@@ -26,7 +27,7 @@ SILENCE_S = 300.0  # without news from the run, after which the script continues
 @contextmanager
 def writing_weights(parameters: Iterable[torch.Tensor]) -> Iterator[None]:
     """The script may be in inference mode, or hold a graph whose backward pass would notice the new weights."""
-    with torch.inference_mode(False), torch.autograd._unsafe_preserve_version_counter(tuple(parameters)):
+    with torch.inference_mode(False), _unsafe_preserve_version_counter(tuple(parameters)):
         yield
 
 
@@ -88,27 +89,28 @@ class Pauses:
 
     def _merge(self, position: int) -> None:
         link = self._link
-        news = link.fleet
-        silent_since = time.monotonic()
+        latest = link.news
+        heard_at = time.monotonic()
+
+        def is_silent() -> bool:
+            return time.monotonic() - heard_at > SILENCE_S
 
         def is_merged_or_futile() -> bool:
-            nonlocal news, silent_since
-            fleet = link.fleet
-            if fleet is not news:
-                news = fleet
-                silent_since = time.monotonic()
-            is_over = fleet.stage == "trained"
-            is_reached = fleet.merged >= position or fleet.position > position or fleet.decider is None
-            if link.has_weights and (is_over or (is_reached and not link.has_unmerged_work)):
+            nonlocal latest, heard_at
+            news = link.news
+            if news is not latest:
+                latest = news
+                heard_at = time.monotonic()
+            is_reached = news.merged >= position or news.position > position or news.decider is None
+            if link.has_weights and (news.stage == "trained" or (is_reached and not link.has_unmerged_work)):
                 return True
-            return self._controls.client.paused or time.monotonic() - silent_since > SILENCE_S
+            return self._controls.client.paused or is_silent()
 
         link.wait(is_merged_or_futile)
         if link.has_unmerged_work or not link.has_weights:
             log.warning("the run has not merged the last steps, so the script continues with its own weights")
             return
-        versions = news.versions
-        link.wait(lambda: link.has_versions(versions) or time.monotonic() - silent_since > SILENCE_S)
+        link.wait(lambda: link.has_versions(latest.versions) or is_silent())
         self.show_base()
         self.is_merged = True
         self._checksums.append(self._checksum())

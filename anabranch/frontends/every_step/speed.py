@@ -11,7 +11,7 @@ COMPARED_SLICES = 12  # The first so many are compared with the whole batches be
 MAX_TIME_SHARE = 0.98  # of a whole batch's time, that a slice is taken to need
 
 
-class Speed:
+class BatchTimes:
     """The time for b of the `batch` items is in proportion to `overhead + b`.
 
     Attributes:

@@ -7,11 +7,13 @@ from typing import Any
 
 import torch
 
-from anabranch.frontends.every_step.loaders import Batch
+from anabranch.frontends.every_step.loaders import SlicedBatch
 from anabranch.frontends.every_step.registry import parameters_of
 from anabranch.job.optimizer.response import OptimizerResponse
 from anabranch.job.optimizer.scaling import Scaling
 from anabranch.job.optimizer.step import BatchPart, OptimizerStep
+
+NOISE_REST_STEPS = 32  # These loops have many short steps, for which sampling the gradients is a noticeable cost.
 
 
 class SlicedSteps:
@@ -35,6 +37,8 @@ class SlicedSteps:
         self._scalings = [Scaling(response or OptimizerResponse(), 1) for response in responses or ()]
         self._step = OptimizerStep(optimizers)
         noises = [scaling.noise for scaling in self._scalings]
+        for noise in noises:
+            noise.rest_steps = NOISE_REST_STEPS
         self._step.install(stack, scales_clipping=scales_clipping, noises=noises)
         self._accumulation = 1  # the batches of the last step
         self._stepping: set[int] = set()  # the optimizers that have ever stepped
@@ -54,7 +58,7 @@ class SlicedSteps:
         count = sum(len(group["params"]) for group in optimizer.param_groups)
         return count != self._counts[id(optimizer)] or any(one.requires_grad for one in self._local[id(optimizer)])
 
-    def begin(self, batch: Batch, rate: float) -> None:
+    def begin(self, batch: SlicedBatch, rate: float) -> None:
         """The limit for clipping is needed before the accumulation is known, so that of the last step applies."""
         self.has_begun = True
         items = batch.size * self._accumulation

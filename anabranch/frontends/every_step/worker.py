@@ -14,10 +14,10 @@ from anabranch.frontends.every_step.admission import Admitted
 from anabranch.frontends.every_step.advice import Advice, warn_of_a_shared_folder
 from anabranch.frontends.every_step.batches import BatchTracker
 from anabranch.frontends.every_step.decisions import RateCheck, share_plateau_metrics
-from anabranch.frontends.every_step.draws import Draws
+from anabranch.frontends.every_step.draws import RandomStates
 from anabranch.frontends.every_step.guards import Guards
-from anabranch.frontends.every_step.link import Fleet
-from anabranch.frontends.every_step.loaders import Batch, LoaderPass
+from anabranch.frontends.every_step.link import JobNews
+from anabranch.frontends.every_step.loaders import LoaderPass, SlicedBatch
 from anabranch.frontends.every_step.pacing import Pacing
 from anabranch.frontends.every_step.pauses import Pauses
 from anabranch.frontends.every_step.registry import Trained
@@ -86,7 +86,7 @@ class SliceWorker:
         )
         for optimizer in trained.optimizers:
             self._stack.enter_context(optimizer.register_step_post_hook(post_hook))
-        self.draws = Draws(admitted.seed, session.data_seed, self._stack)
+        self.draws = RandomStates(admitted.seed, session.data_seed, self._stack)
         self.interruptions = ending.Interruptions(session.notice, self._stack)
         watch_signs(trained.holders, self.notice, self._stack)
         share_plateau_metrics(admitted.facts, self.optimizers.knows, self._stack)
@@ -109,20 +109,20 @@ class SliceWorker:
     def _note_mode(self) -> None:
         self._trains_in_eval_mode = not any(root.training for root in self._trained.roots)
 
-    def choose(self, source: LoaderPass, indices: Any) -> tuple[Any, Batch]:
+    def choose(self, source: LoaderPass, indices: Any) -> tuple[Any, SlicedBatch]:
         whole = len(indices)
         if not self.is_training_batch(source) or not self._batches.may_slice:
-            return indices, Batch(whole, whole)
-        fleet = self._link.fleet
-        if not fleet.part:
+            return indices, SlicedBatch(whole, whole)
+        news = self._link.news
+        if not news.part:
             size = min(whole, self._admitted.limits.void)
-            return indices[:size], Batch(whole, size, is_void=True)
+            return indices[:size], SlicedBatch(whole, size, is_void=True)
         # An epoch's short last batch stays whole, because each of its slices would be another shape.
         is_short = source.batch_size not in (None, whole)
-        if is_short or not fleet.others or self._guards.loss_check.wants_whole_batch():
-            return indices, Batch(whole, whole)
-        own = indices[self._slicer.slice_of(whole, fleet.offset, fleet.part)]
-        return own, Batch(whole, len(own))
+        if is_short or not news.others or self._guards.loss_check.wants_whole_batch():
+            return indices, SlicedBatch(whole, whole)
+        own = indices[self._slicer.slice_of(whole, news.offset, news.part)]
+        return own, SlicedBatch(whole, len(own))
 
     def before_batch(self, source: LoaderPass) -> None:
         if not self.is_training_batch(source):
@@ -173,7 +173,7 @@ class SliceWorker:
         if not self.optimizers.has_begun and batch is not None:
             self.optimizers.begin(batch, self._admitted.session.warmup_factor)
         is_tiny = any(batch.is_void for batch in self._batches.step_batches)
-        if is_tiny or not self._link.fleet.part or not self._link.has_weights:
+        if is_tiny or not self._link.news.part or not self._link.has_weights:
             self.optimizers.void()
         elif self._was_void and not self._link.has_unmerged_work:
             self._pauses.show_base()  # The buffers have seen only tiny slices.
@@ -205,20 +205,20 @@ class SliceWorker:
         self._pacing.report(position)
         self._compare_rates(position)
         self._pacing.await_others(position)
-        self._follow(self._link.fleet, position)
+        self._follow(self._link.news, position)
         source = self._batches.source
         if source is not None and source.is_exhausted and not source.unused and not self._batches.replayed:
             self.draws.use_common()  # A loader that reads ahead has ended before this step.
         self._pacing.begin_step()
 
-    def _count_step(self, batches: list[Batch]) -> None:
-        batch = self._batches.batch or Batch(1, 1)
+    def _count_step(self, batches: list[SlicedBatch]) -> None:
+        batch = self._batches.batch or SlicedBatch(1, 1)
         self._link.set_idle(is_idle=False)
         self._admitted.session.step(sum(one.size for one in batches) or batch.size, self._shown_loss(batch))
         combines = self._batches.combines_loaders
-        self._advice.after_training(batch, self._link.fleet, self._pacing.speed, combines_loaders=combines)
+        self._advice.after_training(batch, self._link.news, self._pacing.speed, combines_loaders=combines)
 
-    def _shown_loss(self, batch: Batch) -> torch.Tensor | None:
+    def _shown_loss(self, batch: SlicedBatch) -> torch.Tensor | None:
         if self._last_loss is None or self.loss == "mean":
             return self._last_loss
         return self._last_loss / batch.size
@@ -228,10 +228,10 @@ class SliceWorker:
         self._link.set_idle(is_idle=True)
         self._admitted.session.skip()
         self._admitted.controls.weight_checks.after_adoption()
-        self._advice.after_passing(position, self._link.fleet)
+        self._advice.after_passing(position, self._link.news)
 
     def _compare_rates(self, position: int) -> None:
-        decides = self._link.fleet.decides
+        decides = self._link.news.decides
         if self._has_paused or self._rate_check.is_due(position):
             self._rate_check.sample(position, self.optimizers.rates(), decides=decides)
         self._has_paused = False
@@ -239,18 +239,18 @@ class SliceWorker:
         if difference and not decides:
             self.leave(difference)
 
-    def _follow(self, fleet: Fleet, position: int) -> None:
+    def _follow(self, news: JobNews, position: int) -> None:
         """Act on the run's news."""
-        if fleet.stage != "training":
+        if news.stage != "training":
             last = self._admitted.facts.known(ending.LAST_POSITION)
             if last is None or not 0 <= last - position <= MAX_FINAL_LAG:
                 self.leave(ending.ended_elsewhere(last))
         elif self._admitted.session.stopped:
             self.leave(self._admitted.session.stopped)
-        if fleet.decides != self._decides:
-            self._decides = fleet.decides
-            note_decider(decides=fleet.decides)
-        self._guards.after_step(fleet)
+        if news.decides != self._decides:
+            self._decides = news.decides
+            note_decider(decides=news.decides)
+        self._guards.after_step(news)
 
     # --- pauses -------------------------------------------------------------------------------------------
 
@@ -272,7 +272,7 @@ class SliceWorker:
         self._pacing.report(self._batches.position)
         if not self.must_restart:
             self._pauses.begin(self._batches.position, exact=exact)
-        if self._link.fleet.part:
+        if self._link.news.part:
             self._advice.after_pause(self._pauses.waited_s)
 
     def _resume(self) -> None:
@@ -295,7 +295,7 @@ class SliceWorker:
         problem = ending.await_end(self._link, self._admitted.facts, position)
         if problem:
             self.leave(self._admitted.session.stopped or problem)
-        note_decider(decides=self._link.fleet.decides)
+        note_decider(decides=self._link.news.decides)
         message = f"the job is finished at batch {position:,}"
         if not has_seen_result and not continues:
             message += ". The script has neither evaluated nor saved its model since its last step"

@@ -19,6 +19,7 @@ SAMPLED_TENSORS = 24
 SAMPLED_ELEMENTS = 256  # of each of those tensors
 LAGS = 3  # A step's gradient is compared with those of so many earlier steps.
 WINDOW = 16  # steps whose samples are evaluated together. The first windows are shorter.
+UNSETTLED_STEPS = 64  # in which the noise changes quickly
 DECAY = 0.95  # of old measurements, per step
 AGREEMENT_BOUNDS = 1e-3, 1 - 1e-6  # Between these, the scale is positive and finite.
 
@@ -28,10 +29,14 @@ class GradientNoise:
 
     Attributes:
         scale: The number of items whose mean gradient is half noise (McCandlish et al. 2018). 0 until it is known.
+        rest_steps: So many steps go unobserved after each window, once the training's first changes are over.
     """
 
     def __init__(self) -> None:
         self.scale = 0.0
+        self.rest_steps = 0
+        self._steps = 0
+        self._resumes_at = 0
         self._window = 2
         self._sampled: list[tuple[torch.Tensor, torch.Tensor]] = []  # parameters, and positions in their gradients
         self._uploading: list[torch.Tensor] = []  # The device reads them later, so they are kept until a wait.
@@ -51,6 +56,9 @@ class GradientNoise:
             await_copies()
             self._uploading.clear()
             self._measure(torch.stack(samples), size)
+        self._steps += 1
+        if self._steps <= self._resumes_at:
+            return
         if not self._samples and not self._has_sampled_gradients():
             self._choose(parameters)
         if not self._sampled:
@@ -64,6 +72,8 @@ class GradientNoise:
             self._samples = []
             self._items = []
             self._window = min(WINDOW, 2 * self._window)
+            if self._steps >= UNSETTLED_STEPS:
+                self._resumes_at = self._steps + self.rest_steps
 
     def _has_sampled_gradients(self) -> bool:
         return bool(self._sampled) and all(_gradient(parameter) is not None for parameter, _ in self._sampled)

@@ -43,6 +43,7 @@ DROPPED_KEPT = 1000
 #: recorded it. Revision 1 is every release before 0.3.0, 2 is 0.3.0, 3 is 0.4.0, 4 is 0.5.0, 5 is 0.5.1, 6 is
 #: 0.6.0, 7 is 0.7.0, 8 is 0.8.0, 9 is 0.8.1 to 0.10.0 and 10 is 0.11.0.
 REVISION = 11
+ASSUMED_STEPS = 1000  # at least, of a job whose length is unknown
 
 Closed = Literal["all arrived", "grace expired"]
 Huge = Annotated[int, PlainSerializer(str)]  # may pass msgpack's 64 bits
@@ -116,6 +117,13 @@ class JobState:
     spares: dict[int, int] = field(default_factory=dict)  # their last items per step (`job/spares.py`)
     larger_parts: bool | None = None  # `job/larger_parts.py`; None for a job that keeps earlier rules
     link_factor: int = 1  # by which slow links enlarge the parts (`job/larger_parts.py`)
+
+    @property
+    def expected_steps(self) -> int:
+        """A job of unknown length is assumed to be half done."""
+        if self.recipe.sliced:
+            return max(ASSUMED_STEPS, 2 * int(self.done / self.recipe.batch))
+        return self.recipe.steps
 
 
 @dataclass

@@ -153,7 +153,7 @@ class JobRecipe(_Body):
         return self
 
 
-class Pace(_Body):
+class ScriptPace(_Body):
     """Where a worker of a sliced job is in its script. A position counts the script's training batches."""
 
     position: Count
@@ -170,7 +170,7 @@ class Capacity(_Body):
     items_per_s: Rate = 0.0  # 0 before its first measurement
     alone_per_s: Rate = 0.0  # with the recipe's whole batch
     noise: Later[Rate] = 0.0  # from schema 9: the items whose mean gradient is half noise; 0 if unknown
-    pace: Later[Pace | None] = None  # from schema 11: in a sliced job
+    pace: Later[ScriptPace | None] = None  # from schema 11: in a sliced job
 
 
 Leased = Annotated[list[Lease], Field(max_length=64)]

@@ -17,12 +17,12 @@ from torch.utils.data import DataLoader
 from anabranch.frontends.every_step.backward import watch_backward
 from anabranch.frontends.every_step.batches import BatchTracker
 from anabranch.frontends.every_step.declaration import LossCheck
-from anabranch.frontends.every_step.draws import Draws
-from anabranch.frontends.every_step.loaders import Batch, watch_loaders
+from anabranch.frontends.every_step.draws import RandomStates
+from anabranch.frontends.every_step.loaders import SlicedBatch, watch_loaders
 from anabranch.frontends.every_step.registry import Registry
 from anabranch.frontends.every_step.signs import Habits, Sign
 from anabranch.frontends.every_step.slices import Slicer, limits_for
-from anabranch.frontends.every_step.speed import Speed
+from anabranch.frontends.every_step.speed import BatchTimes
 from anabranch.frontends.every_step.tools import known_loss
 from anabranch.workers.member.steps.shapes import MAX_SHAPES
 
@@ -48,7 +48,7 @@ class Observer:
 
     def choose(self, source, indices):
         size = next(self.sizes)
-        return indices[:size], Batch(len(indices), size)
+        return indices[:size], SlicedBatch(len(indices), size)
 
     def before_batch(self, source):
         pass
@@ -91,7 +91,7 @@ def test_each_backward_pass_is_matched_with_its_batch(stack, batches_of, backwar
     for batch in batches_of(DataLoader(range(100), 20)):
         firsts = [tracker.use() for _ in range(backward_passes)]
         assert firsts == [True] + [False] * (backward_passes - 1)
-        assert tracker.end_step() == [Batch(20, len(batch))]
+        assert tracker.end_step() == [SlicedBatch(20, len(batch))]
     assert tracker.position == 15
     assert tracker.may_slice
 
@@ -126,7 +126,7 @@ def check_of(declared, loss_of, seed):
     for step in range(200):
         size = 64 if check.wants_whole_batch() else 16
         if check.is_running:
-            check.observe(Batch(64, size), torch.tensor(loss_of(size, draw) * 0.9**step))
+            check.observe(SlicedBatch(64, size), torch.tensor(loss_of(size, draw) * 0.9**step))
     assert not check.is_running
     return check.contradiction and check.contradiction.describe(declared)
 
@@ -158,7 +158,7 @@ def test_workers_draw_one_order_and_their_own_augmentations_and_end_in_common():
     def worker(data_seed, augmentations):
         torch.manual_seed(0)
         with ExitStack() as stack:
-            draws = Draws(7, data_seed, stack)
+            draws = RandomStates(7, data_seed, stack)
             own = [draw() for _ in range(augmentations)]
             with draws.in_common():
                 order = draw()
@@ -201,7 +201,7 @@ def test_slices_respect_batch_norm_and_a_worker_keeps_to_a_few_sizes():
 
 
 def test_the_speed_separates_the_fixed_time_and_ignores_a_compilation():
-    speed = Speed(64)
+    speed = BatchTimes(64)
     for step, size in enumerate([64, 32, 64, 32, 64] + [32] * 12):
         speed.record(size, 60 if step < 2 else (16 + size) / 1000)
     assert speed.overhead == pytest.approx(16)

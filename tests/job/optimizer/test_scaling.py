@@ -85,6 +85,17 @@ def test_the_noise_scale_is_found_despite_oscillation_overflow_and_unused_weight
     assert noise.scale == pytest.approx(2**2 * 8, rel=0.15)
 
 
+def test_the_noise_scale_still_follows_the_gradients_if_most_steps_go_unobserved():
+    torch.manual_seed(0)
+    noise, parameters, true = GradientNoise(), weights(), torch.randn(8, 16, 32)
+    noise.rest_steps = 32
+    for step in range(400):
+        for parameter, gradient in zip(parameters, true, strict=True):
+            parameter.grad = gradient + (1 if step < 100 else 2) * torch.randn(16, 32)
+        noise.observe(parameters, 8)
+    assert noise.scale == pytest.approx(2**2 * 8, rel=0.15)
+
+
 def descent(kind, items, noise, limit):
     """Return how far steps with so many of 16 items move the weights on a slope, after the first measurements."""
     torch.manual_seed(0)

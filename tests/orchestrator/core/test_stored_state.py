@@ -43,6 +43,7 @@ from anabranch.orchestrator.core.state import (
     Scores,
     ScriptEvaluation,
     Serving,
+    Slicing,
     Standing,
     State,
     TextSample,
@@ -366,6 +367,7 @@ def a_state() -> State:
         unmarked=[(7, 1)],
         committing=[NOW - 2.5],
         spares_fit_at=2.0,
+        slicing=Slicing(rebalances=1),
         unmerged_since=NOW - 20.0,
         failure="quorum 1/2",
     )
@@ -478,7 +480,7 @@ def test_of_a_member_exactly_what_is_named_does_not_survive() -> None:
             "spec nonce revision members init_given init_reading orphaned due_at memory full unsaved draining "
             "init_requests initial "
             "evaluating "
-            "changed removed unmarked committing unmerged_since spares_fit_at failure joiners",
+            "changed removed unmarked committing unmerged_since spares_fit_at slicing failure joiners",
         ),
         (stored_state.FRAGMENT_NOT_STORED, "in_hand opened_at"),
         (stored_state.ROUND_NOT_STORED, "stage quorum_at grace_s closed closed_at parts"),

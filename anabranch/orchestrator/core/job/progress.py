@@ -33,7 +33,6 @@ LAST_STEPS = 2  # Reports of the trained items may trail the updates by a step.
 LITTLE_GAIN = 0.2  # Below this power of the oversize, the user is told. Noisy gradients reach 0.5.
 SETTLED_STEPS = 30  # Gradients have unusually little noise for so many steps,
 SETTLED_SHARE = 0.1  # or for this share of a shorter job.
-ASSUMED_STEPS = 1000  # at least, of a job whose length is unknown
 REMAINDER_TRANSFERS = 4  # The second half of a model's bits takes as long to download as so many updates.
 SLOW_REMAINDER_S = 1.0  # That download matters from this time.
 
@@ -97,13 +96,6 @@ def length(state: State, job: JobState) -> int | None:
     if epochs is None:
         return None
     return epochs * job.dataset_items
-
-
-def expected_steps(job: JobState) -> int:
-    """Return the job's steps. A sliced job is assumed to be half done."""
-    if job.recipe.sliced:
-        return max(ASSUMED_STEPS, 2 * int(job.done / job.recipe.batch))
-    return job.recipe.steps
 
 
 def count(state: State, items: int) -> None:

@@ -17,7 +17,7 @@ from anabranch.orchestrator.core.instructions import Instruction, Note, Send
 from anabranch.orchestrator.core.job import progress, slice_sizes
 from anabranch.orchestrator.core.state import JobState, Member, Stall, State
 from anabranch.orchestrator.core.status.findings import several
-from anabranch.queue.protocol.messages import Capacity, Pace, Positions
+from anabranch.queue.protocol.messages import Capacity, Positions, ScriptPace
 
 ADMITTED_LAG = 8  # batches by which a worker may trail the job when it gets a slice
 HANG_S = 3.0  # for which the others wait for one step,
@@ -66,7 +66,7 @@ def end(state: State, job: JobState, member: Member) -> None:
 # --- who trains -------------------------------------------------------------------------------------------
 
 
-def _watch_stalls(state: State, paces: Mapping[int, Pace], now: float) -> None:
+def _watch_stalls(state: State, paces: Mapping[int, ScriptPace], now: float) -> None:
     earlier = state.slicing.stalls
     state.slicing.stalls = {}
     furthest = max((pace.position for pace in paces.values()), default=0)
@@ -89,7 +89,7 @@ def _watch_stalls(state: State, paces: Mapping[int, Pace], now: float) -> None:
         stall.is_overdue = stall.is_overdue or now - stall.awaited_since > patience_s
 
 
-def _is_ready(state: State, job: JobState, number: int, pace: Pace) -> bool:
+def _is_ready(state: State, job: JobState, number: int, pace: ScriptPace) -> bool:
     if state.slicing.stalls[number].is_overdue:
         return False
     return number in job.batches or pace.position + ADMITTED_LAG >= job.done / job.recipe.batch
@@ -141,7 +141,7 @@ def _is_worth_rebalancing(
 
 
 def _announce(
-    state: State, job: JobState, paces: Mapping[int, Pace], now: float, *, always: bool
+    state: State, job: JobState, paces: Mapping[int, ScriptPace], now: float, *, always: bool
 ) -> Iterator[Instruction]:
     slicing = state.slicing
     positions = Positions(
@@ -162,7 +162,7 @@ def _announce(
     yield Send(f"the job is at batch {job.done / job.recipe.batch:,.0f}", progress.status(state, job))
 
 
-def _merged_up_to(member: Member, pace: Pace) -> int:
+def _merged_up_to(member: Member, pace: ScriptPace) -> int:
     if any(member.held):
         return pace.position - 1
     return pace.position

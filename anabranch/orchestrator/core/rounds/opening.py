@@ -169,8 +169,11 @@ def _open_for_what_is_left(state: State, now: float) -> Iterator[Instruction]:
     else:
         needed = state.spec.rounds.quorum
     verifying = {fragment for _, fragment in state.verifying}
+    in_flight = state.spec.rounds.in_flight
+    if state.job is not None and state.job.recipe.sliced:  # Its scripts wait for this at every evaluation.
+        in_flight = len(state.fragments)
     for fragment in state.fragments:
-        if len(state.rounds) >= state.spec.rounds.in_flight:
+        if len(state.rounds) >= in_flight:
             return
         if fragment.index in verifying:
             continue  # More final contributions are about to be buffered.

@@ -14,7 +14,7 @@ from statistics import fmean
 from anabranch._util.values import brief
 from anabranch.orchestrator.core import tuning
 from anabranch.orchestrator.core.instructions import NOT_ON_TERMINAL, Instruction, Note
-from anabranch.orchestrator.core.job import equal_loss, progress
+from anabranch.orchestrator.core.job import equal_loss
 from anabranch.orchestrator.core.rounds import eligibility
 from anabranch.orchestrator.core.rounds.grace import GRACE_HEADROOM
 from anabranch.orchestrator.core.state import FragmentState, JobState, Member, State
@@ -95,8 +95,7 @@ def _affordable_s(state: State, job: JobState, workers: int, cost_s: float, step
     """Return the sync period below which merging more often costs more time than the smaller drift wins back."""
     if state.revision < 11:
         return cost_s / tuning.MAX_SYNC_SHARE
-    steps = progress.expected_steps(job)
-    best_s = step_s * equal_loss.best_interval(workers, steps, cost_s / step_s, tuning.TYPICAL_DRIFT)
+    best_s = step_s * equal_loss.best_interval(workers, job.expected_steps, cost_s / step_s, tuning.TYPICAL_DRIFT)
     return min(max(best_s, cost_s / tuning.MAX_SYNC_SHARE), cost_s / tuning.FREE_SYNC_SHARE)
 
 

@@ -13,12 +13,14 @@ def rare_merges(state: State, now: float) -> Finding | None:
     job = state.job
     if job is None or not job.recipe.is_of_a_script or job.stage != "training" or state.merges < len(state.fragments):
         return None
+    if job.recipe.sliced and state.merges < tuning.H_SETTLING_PERIODS * len(state.fragments):
+        return None  # The first rounds are slow, and may raise H for a moment.
     fleet = {n: worker for n, worker in progress.workers(state).items() if n in job.batches and worker.items_per_s}
     if len(fleet) < 2 or (job.larger_parts is False and larger_parts.are_needed(state, job, fleet)):
         return None
     parts = [job.batches[number] for number in fleet]
     usual = sum(part**2 for part in parts) / sum(parts)  # A small part has little weight in a merge.
-    steps = progress.expected_steps(job)
+    steps = job.expected_steps
     if not larger_parts.reaches(tuning.HARMFUL_DRIFT, job.recipe.batch / usual, state.inner_steps, steps):
         return None
     length = "" if job.recipe.sliced else f", in a job of {steps:,} steps"

@@ -8,7 +8,15 @@ from anabranch.orchestrator.core import stored_state
 from anabranch.orchestrator.core.job import progress, slice_sizes
 from anabranch.orchestrator.core.job.slice_sizes import SliceCost
 from anabranch.orchestrator.core.status.view import view
-from anabranch.queue.protocol.messages import ANY_DATASET, Capacity, JobRecipe, JobReport, Leases, Pace, RangeRequest
+from anabranch.queue.protocol.messages import (
+    ANY_DATASET,
+    Capacity,
+    JobRecipe,
+    JobReport,
+    Leases,
+    RangeRequest,
+    ScriptPace,
+)
 from tests.support.core.bench import Bench, told
 
 BATCH = 64
@@ -36,7 +44,7 @@ class SlicedJob:
         return said
 
     def capacity(self, name):
-        pace = Pace(position=self.positions[name], missed=self.missed.get(name, 0))
+        pace = ScriptPace(position=self.positions[name], missed=self.missed.get(name, 0))
         return Capacity(least=self.least, most=BATCH, grain=2, alone_per_s=self.speeds.get(name, 0.0), pace=pace)
 
     def report(self, name, **fields):
