@@ -54,7 +54,7 @@ def admit(trained: Trained, source: LoaderPass, batch: int, loss: str, position:
     with writing_weights(trained.model.parameters()):
         session = join_job(None, trained.model, trained.optimizers, script, also_sync=_frozen_for_now(trained))
         try:
-            return _enter(session, trained, script, batch, position)
+            return _enter(session, trained, script, source, position)
         except BaseException as error:
             session.__exit__(type(error), error, None)
             raise
@@ -90,13 +90,14 @@ def _frozen_for_now(trained: Trained) -> list[Any]:
     return frozen
 
 
-def _enter(session: Participation, trained: Trained, script: Script, batch: int, position: int) -> Admitted:
+def _enter(session: Participation, trained: Trained, script: Script, source: LoaderPass, position: int) -> Admitted:
+    batch = script.loader.batch_size
     controls = session._on_rank_0(lambda controls: controls)
     incarnation = controls.client.current
     if incarnation is None:
         _give_up(session.stopped)
     settings = incarnation.settings
-    limits = limits_for(batch, trained.model, settings.job.micro_batch)
+    limits = limits_for(batch, trained.model, settings.job.micro_batch, has_own_batches=source.has_own_batches)
     responses = [response_of(optimizer) for optimizer in trained.optimizers]
     is_averaged = settings.measures_rates and all(responses)
     own = JobRecipe(steps=0, batch=batch, seed=script.seed, averaged=is_averaged, sliced=True)

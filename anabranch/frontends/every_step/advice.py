@@ -65,9 +65,7 @@ class Advice:
         elif limits.batch == 1:
             show(f"{joined}. {NO_GAIN}, because a batch of one cannot be split: use a larger batch")
         else:
-            remedy = (
-                f"use a batch of at least {2 * limits.least:,}, or start the host with --set job.micro_batch=divide"
-            )
+            remedy = "if slices would do no harm, start the host with --set job.micro_batch=divide"
             show(f"{joined}. {NO_GAIN}, because its batch cannot be split{why}: {remedy}")
 
     def after_training(self, batch: SlicedBatch, news: JobNews, speed: BatchTimes, *, combines_loaders: bool) -> None:

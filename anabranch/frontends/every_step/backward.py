@@ -32,19 +32,19 @@ def watch_backward(on_backward: Callable[[torch.Tensor], float], stack: ExitStac
 
     @outside_graphs
     def with_factor(tensors: Any) -> Any:
-        losses = [tensors] if isinstance(tensors, torch.Tensor) else list(tensors)
-        loss = unscaled.pop() if unscaled else losses[0]
-        if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
-            return losses
+        losses = list(tensors) if isinstance(tensors, list | tuple) else [tensors]
+        loss = unscaled.pop() if unscaled else next(iter(losses), None)
+        if not isinstance(loss, torch.Tensor) or loss.numel() != 1:  # It passes on the gradient of an activation.
+            return tensors
         factor = on_backward(loss.detach())
         if factor == 1:
-            return losses
+            return tensors
         with torch.enable_grad():
             return [one * factor for one in losses]
 
     @wraps(backward)
     def noting_backward(tensors: Any, grad_tensors: Any = None, *args: Any, **named: Any) -> None:
-        if grad_tensors is None:  # Otherwise it continues another pass, as with activation checkpoints.
+        if torch._C._current_graph_task_id() == -1:  # Otherwise an activation checkpoint continues another pass.
             tensors = with_factor(tensors)
         backward(tensors, grad_tensors, *args, **named)
 

@@ -38,6 +38,8 @@ class BatchTracker:
         self._trained_data: tuple[object, int | None] = (None, None)  # the dataset and batch size of the last step
         self._mixed = 0
         self._uses = 0
+        self._received_slices = 0
+        self._has_used_a_slice = False
 
     def is_for_training(self, source: LoaderPass) -> bool:
         """Whether its loader has fed a step, or is rebuilt from the dataset that the last step has used."""
@@ -55,10 +57,19 @@ class BatchTracker:
     def may_slice(self) -> bool:
         return not self.combines_loaders and (self._mixed == 0 or self._uses > MIXED_BATCHES)
 
+    @property
+    def refused_slices(self) -> int:
+        """The slices that the script has got, if it has never trained one. Those that it reads ahead do not count."""
+        source = self.source
+        if self._has_used_a_slice or source is None or source.thread != threading.get_ident():
+            return 0
+        return max(0, self._received_slices - (source.read_ahead or 0))
+
     def receive(self, source: LoaderPass, batch: SlicedBatch | None) -> None:
         """The batch is None at the end of a pass."""
         if batch is not None and batch.size < batch.whole:
             self.skipped_slices += 1
+            self._received_slices += 1
         elif not torch.is_grad_enabled() and not self.is_for_training(source):
             return
         if batch is not None:
@@ -85,13 +96,14 @@ class BatchTracker:
         self.position += len(batches)
         self.batch = batches[-1]
         self._step.append(self.batch)
+        self._has_used_a_slice |= self.batch.size < self.batch.whole
         return True
 
     def _take_delivered(self, candidates: list[LoaderPass]) -> list[SlicedBatch]:
         running = [source for source in candidates if not source.is_exhausted]
-        if len({id(source.dataset) for source in running}) > 1:
+        if len(running) > 1:
             self._mixed += 1
-        elif running:
+        elif running and not self.combines_loaders:
             self._mixed = 0
         source = max(reversed(candidates), key=lambda source: (self.is_for_training(source), not source.is_exhausted))
         if self.source is not None and source.dataset is not self.source.dataset:

@@ -4,42 +4,29 @@ from __future__ import annotations
 
 import math
 import signal
-import sys
 import threading
 import time
 from contextlib import ExitStack
-from functools import wraps
 from types import FrameType
-from typing import Any, NoReturn
 
 from anabranch.frontends.every_step.link import RunLink
 from anabranch.job.facts import JobFacts
 from anabranch.workers.common.notice import ShutdownNotice
-from anabranch.workers.common.patching import replace
 
 ASK_AGAIN_S = 3.0
 LAST_POSITION = "last step"  # the fact
 
 
 class Interruptions:
-    """Knows whether a script ends for a reason of its own machine, which must not end the job for the others."""
+    """Notes the signals that a script gets. One that exits after a signal must not end the job for the others."""
 
     def __init__(self, notice: ShutdownNotice, stack: ExitStack) -> None:
         self._notice = notice
-        self._has_failed = False
         stack.enter_context(notice.watching())
         is_main = threading.current_thread() is threading.main_thread()
         if is_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
             signal.signal(signal.SIGINT, self._interrupt)  # A script may catch `KeyboardInterrupt`, and exit with 0.
             stack.callback(self._restore_interrupt)
-        usual_exit = sys.exit
-
-        @wraps(usual_exit)
-        def noting_exit(status: Any = None, /) -> NoReturn:  # Hydra, for example, turns exceptions into this.
-            self._has_failed = status not in (None, 0)
-            usual_exit(status)
-
-        replace(stack, sys, "exit", noting_exit)
 
     def _interrupt(self, number: int, frame: FrameType | None) -> None:
         self._notice.received = self._notice.received or number
@@ -53,15 +40,6 @@ class Interruptions:
     @property
     def signal_name(self) -> str | None:
         return self._notice.signal_name
-
-    def reason(self) -> str:
-        """Say why the script is exiting, or return "" if it has come to its end."""
-        error = getattr(sys, "last_value", None)  # Python sets it for an exception that nothing has caught.
-        if self.signal_name:
-            return self.signal_name
-        if error is not None:
-            return type(error).__name__
-        return "the script has failed" if self._has_failed else ""
 
 
 def await_end(link: RunLink, facts: JobFacts, position: int) -> str:
@@ -85,6 +63,8 @@ def await_end(link: RunLink, facts: JobFacts, position: int) -> str:
             asked_at = time.monotonic()
         return False
 
+    link.set_idle(is_idle=True)
+    link.set_evaluating(is_evaluating=False)
     link.wait(is_decided, adopts=False)
     if link.news.stage == "training":
         return f"this script has ended after {position:,} batches, and the job continues"

@@ -27,7 +27,7 @@ class Guards:
     def after_step(self, news: JobNews) -> None:
         self._check_declaration()
         self._check_kept_slices(news)
-        self.check_skipped_slices()
+        self._stop_if_skipped()
 
     def _check_declaration(self) -> None:
         if self.loss_check.contradiction is not None:
@@ -37,16 +37,19 @@ class Guards:
         if found is not None:
             refuse(Contradiction(*found).describe(self._loss))
 
-    def check_skipped_slices(self) -> None:
-        """Call this also when a pass or a pause begins. Within a pass, the script may be collecting its batches."""
-        if self._batches.skipped_slices > MAX_SKIPPED_SLICES:
-            self._facts.agree(_SKIPPED, self._batches.skipped_slices)
-        skipped = self._facts.known(_SKIPPED)
-        if skipped is not None:
+    def check_skipped_slices(self, *, is_last_chance: bool = False) -> None:
+        """Call this when a pass or a pause begins. Within a pass, the script may be collecting its batches."""
+        excused = 0 if is_last_chance else 1  # The script may evaluate between taking a batch and training it.
+        if self._batches.skipped_slices > MAX_SKIPPED_SLICES or self._batches.refused_slices > excused:
+            self._facts.agree(_SKIPPED, True)
+        self._stop_if_skipped()
+
+    def _stop_if_skipped(self) -> None:
+        if self._facts.known(_SKIPPED):
             refuse(
-                f"the script has taken {skipped:,} training batches without a backward pass, and a worker had only a "
-                "slice of each. If it skips batches that are smaller than its batch size, use drop_last=True "
-                "instead. If it evaluates on its training loader, call model.eval() first"
+                "the script has taken training batches without a backward pass, and a worker had only a slice of "
+                "each. If it skips batches that are smaller than its batch size, or ends the epoch at one, use "
+                "drop_last=True instead. If it evaluates on its training loader, call model.eval() first"
             )
 
     def _check_kept_slices(self, news: JobNews) -> None:

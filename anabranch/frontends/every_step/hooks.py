@@ -21,6 +21,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.frontends.every_step.backward import outside_graphs, watch_backward
 from anabranch.frontends.every_step.batches import BatchTracker
+from anabranch.frontends.every_step.failures import Failures
 from anabranch.frontends.every_step.loaders import LoaderPass, SlicedBatch, watch_loaders
 from anabranch.frontends.every_step.registry import Registry
 from anabranch.frontends.every_step.tools import known_loss
@@ -54,6 +55,7 @@ class _UnchangedLoop:
         self._declared_loss = declared_loss
         self._stack = ExitStack()
         self._registry = Registry(self._stack)
+        self._failures = Failures(self._stack)
         self._batches = BatchTracker()
         self._worker: SliceWorker | None = None
         self._is_active = True
@@ -115,7 +117,9 @@ class _UnchangedLoop:
         worker = self._current()
         if worker is None:
             is_watching = self._is_active and not self._is_left_alone
-            may_train = is_watching and self._registry.has_optimizers and torch.is_grad_enabled()
+            may_train = (
+                is_watching and torch.is_grad_enabled() and (source.is_lasting or self._registry.has_optimizers)
+            )
         else:
             with self._handling():
                 worker.check_skipped_slices()
@@ -175,6 +179,7 @@ class _UnchangedLoop:
             raise self._failure
         if self._worker is not None and self._worker.optimizers.is_stepping:  # One optimizer's step calls another's.
             return
+        self._failures.note_step()
         with self._handling():
             if self._needs_a_job(optimizer):
                 self._finish_job()
@@ -251,7 +256,7 @@ class _UnchangedLoop:
         if not worker.is_open:
             return
         self._is_active = False
-        reason = worker.interruptions.reason()
+        reason = worker.interruptions.signal_name or self._failures.reason(worker.thread)
         try:
             if self._failure is not None or reason:
                 worker.abandon(reason or type(self._failure).__name__)

@@ -36,6 +36,8 @@ class LoaderPass:
     Attributes:
         batch_size: That of a full batch, or None if a batch sampler does not name it.
         has_indices: Whether the loader forms its batches from lists of indices.
+        is_lasting: Whether its processes may serve further passes, and keep their seeds for them.
+        has_own_batches: Whether a sampler composes them, and so may give each place in a batch a meaning.
         draws_from_globals: Whether the next indices may depend on the global generators. Those of torch's samplers
             do so only at the start of a pass, which spares the other steps the exchange of the generators' states.
         drawn: The batches that are being loaded.
@@ -52,6 +54,8 @@ class LoaderPass:
         self.processes = loader.num_workers
         self.batch_size: int | None = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None)
         self.has_indices = loader.batch_sampler is not None and not isinstance(loader.dataset, IterableDataset)
+        self.is_lasting = loader.persistent_workers or type(loader) is not DataLoader
+        self.has_own_batches = loader.batch_size is None and not _batches_as_torch_does(loader.batch_sampler)
         self.has_torch_sampler = _has_torch_sampler(loader)
         self.draws_from_globals = True
         self.drawn: deque[SlicedBatch] = deque()
@@ -60,6 +64,12 @@ class LoaderPass:
         self.read_ahead: int | None = None
         self.thread = 0
         self.is_exhausted = False
+
+
+def _batches_as_torch_does(batches: Any) -> bool:
+    while type(batches).__module__ == "accelerate.data_loader":  # These only pass another's batches on.
+        batches = getattr(batches, "batch_sampler", None)
+    return getattr(type(batches), "__iter__", None) is BatchSampler.__iter__
 
 
 def _has_torch_sampler(loader: DataLoader[Any]) -> bool:

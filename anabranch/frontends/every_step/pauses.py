@@ -22,6 +22,7 @@ from anabranch.workers.session.controls import Controls
 log = logging.getLogger("anabranch.worker")
 
 SILENCE_S = 300.0  # without news from the run, after which the script continues with its own weights
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by their bytes
 
 
 @contextmanager
@@ -51,13 +52,13 @@ class Pauses:
         self._store = controls.store
         self._fragments = range(len(controls.layout.fragments))
         self._is_exact = False
-        self._checksums: list[list[str]] = []  # of the weights that this pause has written
+        self._checksums: list[list[int]] = []  # of the weights that this pause has written
 
     def begin(self, position: int, *, exact: bool) -> None:
         """Weights that the script has put into the model, such as their moving average, stay as they are."""
         began = time.monotonic()
         self.is_paused = True
-        if not self.is_merged and not self._controls.weight_checks.script_has_written_weights():
+        if not self.is_merged and not self._controls.weight_checks.script_has_replaced_weights():
             self._link.set_evaluating(is_evaluating=False)
             with writing_weights(self._store.parameters):
                 self._merge(position)
@@ -126,7 +127,10 @@ class Pauses:
         self._checksums.append(self._checksum())
 
     @torch.no_grad()
-    def _checksum(self) -> list[str]:
-        """As text, a sum that is not a number equals itself."""
-        sums = [parameter.sum(dtype=torch.float32) for parameter in self._store.parameters]
-        return list(map(repr, torch.stack([one.to(sums[0].device) for one in sums]).tolist()))
+    def _checksum(self) -> list[int]:
+        """Sum the bits as integers, which gives the same result after the script has moved its model to the CPU."""
+        sums = []
+        for parameter in self._store.parameters:
+            integers = _INTEGERS[min(8, parameter.element_size())]
+            sums.append(parameter.view(integers).sum(dtype=integers).long())
+        return torch.stack([one.to(sums[0].device) for one in sums]).tolist()

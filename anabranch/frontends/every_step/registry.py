@@ -21,12 +21,14 @@ class Trained(NamedTuple):
         model: The outermost module with the optimizers' parameters, or a list of them if there are several.
         roots: Those outermost modules.
         holders: The roots, and any part of them that has all parameters of an optimizer, as within a wrapper.
+        parts: All modules that have any of those parameters.
     """
 
     model: torch.nn.Module
     optimizers: list[torch.optim.Optimizer]
     roots: list[torch.nn.Module]
     holders: list[torch.nn.Module]
+    parts: list[torch.nn.Module]
 
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
@@ -85,7 +87,8 @@ class Registry:
                 owners.append((module, held))
         roots = _outermost(owners)
         holders = [module for module, held in owners if any(group <= held for group in groups)]
-        return Trained(self._as_one(roots, optimizers), optimizers, roots, [*roots, *holders])
+        parts = [module for module, _ in owners]
+        return Trained(self._as_one(roots, optimizers), optimizers, roots, [*roots, *holders], parts)
 
     def _as_one(self, roots: list[torch.nn.Module], optimizers: list[torch.optim.Optimizer]) -> torch.nn.Module:
         if len(roots) == 1:

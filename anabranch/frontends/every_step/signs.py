@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from anabranch.frontends.every_step.registry import Trained
 from anabranch.workers.common.patching import replace
 
 
@@ -29,9 +30,10 @@ HABIT_STEPS = dict.fromkeys(Sign, 1) | {Sign.STATE_DICT: 16, Sign.SAVE: 0}
 SAVING_SIGNS = frozenset({Sign.STATE_DICT, Sign.SAVE})
 
 
-def watch_signs(holders: list[torch.nn.Module], on_sign: Callable[[Sign], None], stack: ExitStack) -> None:
+def watch_signs(trained: Trained, on_sign: Callable[[Sign], None], stack: ExitStack) -> None:
     """Hooks on the modules themselves would be copied and pickled with them, so their class is wrapped instead."""
-    watched = set(map(id, holders))
+    holders = set(map(id, trained.holders))
+    parts = set(map(id, trained.parts))
     train = torch.nn.Module.train
     save = torch.save
 
@@ -40,7 +42,8 @@ def watch_signs(holders: list[torch.nn.Module], on_sign: Callable[[Sign], None],
 
         @wraps(method)
         def watching(module: torch.nn.Module, *args: Any, **named: Any) -> Any:
-            if not torch.compiler.is_compiling() and id(module) in watched:
+            # `state_dict` passes the keyword `prefix` when it calls itself for the children.
+            if not torch.compiler.is_compiling() and not named.get("prefix") and id(module) in parts:
                 on_sign(sign)
             return method(module, *args, **named)
 
@@ -59,7 +62,7 @@ def watch_signs(holders: list[torch.nn.Module], on_sign: Callable[[Sign], None],
 
     @wraps(train)
     def watching_train(module: torch.nn.Module, mode: bool = True) -> torch.nn.Module:
-        if not mode and not torch.compiler.is_compiling() and id(module) in watched:
+        if not mode and not torch.compiler.is_compiling() and id(module) in holders:
             on_sign(Sign.EVAL_MODE)
         return train(module, mode)
 

@@ -23,9 +23,10 @@ class SliceLimits(NamedTuple):
     grain: int
     void: int  # of a batch that this worker only passes through
     why: str = ""  # the reason for a limit that the batch size does not explain
+    splits_own_batches: bool = False  # that a custom batch sampler has composed
 
 
-def limits_for(batch: int, model: torch.nn.Module, setting: str) -> SliceLimits:
+def limits_for(batch: int, model: torch.nn.Module, setting: str, *, has_own_batches: bool = False) -> SliceLimits:
     """`setting` is `job.micro_batch`."""
     grain = 1
     if batch >= LARGE_BATCH and batch % 8 == 0:
@@ -36,9 +37,13 @@ def limits_for(batch: int, model: torch.nn.Module, setting: str) -> SliceLimits:
     void = min(batch, 2 if grain > 1 or has_batch_norm else 1)
     if setting == "keep":
         return SliceLimits(batch, batch, grain, void, 'job.micro_batch is "keep"')
-    if has_batch_norm and setting != "divide":
+    if setting == "divide":
+        return SliceLimits(batch, max(grain, void), grain, void, splits_own_batches=True)
+    if has_own_batches:
+        return SliceLimits(batch, batch, grain, void, "the script's batch sampler forms its own batches")
+    if has_batch_norm:
         least = min(batch, MIN_BATCH_NORM_EXAMPLES)
-        return SliceLimits(batch, least, grain, void, f"BatchNorm needs {MIN_BATCH_NORM_EXAMPLES} examples at a time")
+        return SliceLimits(batch, least, grain, void, f"BatchNorm needs {MIN_BATCH_NORM_EXAMPLES} examples on each")
     return SliceLimits(batch, max(grain, void), grain, void)
 
 

@@ -88,7 +88,7 @@ class SliceWorker:
             self._stack.enter_context(optimizer.register_step_post_hook(post_hook))
         self.draws = RandomStates(admitted.seed, session.data_seed, self._stack)
         self.interruptions = ending.Interruptions(session.notice, self._stack)
-        watch_signs(trained.holders, self.notice, self._stack)
+        watch_signs(trained, self.notice, self._stack)
         share_plateau_metrics(admitted.facts, self.optimizers.knows, self._stack)
         self._advice.announce(session.name, loss)
         warn_of_a_shared_folder(self._stack)
@@ -114,12 +114,14 @@ class SliceWorker:
         if not self.is_training_batch(source) or not self._batches.may_slice:
             return indices, SlicedBatch(whole, whole)
         news = self._link.news
+        limits = self._admitted.limits
+        must_stay_whole = source.has_own_batches and not limits.splits_own_batches
         if not news.part:
-            size = min(whole, self._admitted.limits.void)
+            size = whole if must_stay_whole else min(whole, limits.void)
             return indices[:size], SlicedBatch(whole, size, is_void=True)
         # An epoch's short last batch stays whole, because each of its slices would be another shape.
         is_short = source.batch_size not in (None, whole)
-        if is_short or not news.others or self._guards.loss_check.wants_whole_batch():
+        if must_stay_whole or is_short or not news.others or self._guards.loss_check.wants_whole_batch():
             return indices, SlicedBatch(whole, whole)
         own = indices[self._slicer.slice_of(whole, news.offset, news.part)]
         return own, SlicedBatch(whole, len(own))
@@ -289,6 +291,7 @@ class SliceWorker:
         """
         self._is_after_pass = False
         self._end_pending_step()
+        self._guards.check_skipped_slices(is_last_chance=True)
         has_seen_result = self._has_paused
         self._pause(exact=continues)
         position = self._batches.position

@@ -65,11 +65,9 @@ class LoadedWeights:
         """What the next call of `stepped` will return."""
         return self._found
 
-    def have_changed(self) -> bool:
-        """Whether the script has written to the weights since the last boundary, although it usually does not."""
-        if self._mark is None or self._changed_before:
-            return False
-        return not torch.equal(self._sample().cpu(), self._mark.cpu())
+    def are_replaced(self) -> bool:
+        """Whether the model holds other weights than at the last boundary. Unlike a step, this always reads them."""
+        return self._mark is not None and self._is_a_load(self._sample().cpu(), self._mark.cpu())
 
     def close(self) -> bool:
         """Stop watching. Returns whether the model holds loaded weights."""
@@ -98,6 +96,9 @@ class LoadedWeights:
         self._changed_before = not torch.equal(now, mark)
         if habitual or not self._changed_before:
             return False
+        return self._is_a_load(now, mark)
+
+    def _is_a_load(self, now: torch.Tensor, mark: torch.Tensor) -> bool:
         if self._step is None:
             step = torch.zeros_like(now)
         else:

@@ -62,9 +62,9 @@ class WeightChecks:
         """Ask after the optimizer's step. `after_step` would then discard these weights."""
         return self._loaded is not None and self._loaded.were_loaded
 
-    def script_has_written_weights(self) -> bool:
+    def script_has_replaced_weights(self) -> bool:
         """Ask between two steps. This waits for the device."""
-        return self._loaded is not None and self._loaded.have_changed()
+        return self._loaded is not None and self._loaded.are_replaced()
 
     def close(self) -> bool:
         """Stop watching for loaded weights. Return whether the script has replaced them since the last step."""

@@ -57,6 +57,14 @@ def test_other_kinds_of_loop_are_divided(machines, loop):
     assert machines.notes("a", "weights") == machines.notes("b", "weights")
 
 
+def test_a_compiled_model_with_a_gradient_scaler_and_a_plateau_scheduler_is_divided(machines):
+    machines.together("compiled", a={"meets_at": 12}, b={"meets_at": 12})
+    machines.all_succeed()
+    assert machines.error_ratio() < 1.25
+    assert machines.sizes("a")[-1] < BATCH
+    assert machines.notes("a", "weights") == machines.notes("b", "weights")
+
+
 def test_each_stage_of_a_script_is_a_job_that_begins_with_its_weights(machines):
     machines.together("stages")
     machines.all_succeed()

@@ -14,10 +14,12 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
+from anabranch.errors import UsageError
 from anabranch.frontends.every_step.backward import watch_backward
 from anabranch.frontends.every_step.batches import BatchTracker
 from anabranch.frontends.every_step.declaration import LossCheck
 from anabranch.frontends.every_step.draws import RandomStates
+from anabranch.frontends.every_step.guards import Guards
 from anabranch.frontends.every_step.loaders import SlicedBatch, watch_loaders
 from anabranch.frontends.every_step.registry import Registry
 from anabranch.frontends.every_step.signs import Habits, Sign
@@ -111,6 +113,43 @@ def test_a_loader_is_for_training_once_it_has_fed_a_step_and_so_is_its_rebuilt_t
     assert not tracker.is_for_training(iter(held_out)._anabranch_pass)
 
 
+def test_loaders_that_a_step_combines_stay_whole_also_once_one_is_replayed(stack):
+    observer = Observer()
+    watch_loaders(observer, stack)
+    data = range(200)
+    for _ in zip(DataLoader(data, 20), itertools.cycle(DataLoader(data, 50)), strict=False):
+        observer.tracker.use()
+        observer.tracker.end_step()
+        assert not observer.tracker.may_slice
+
+
+class LocalFacts(dict):
+    agree = dict.setdefault
+    known = dict.get
+
+
+def test_a_script_that_ends_at_its_first_slice_is_stopped_but_may_evaluate_before_training_it(stack):
+    observer = Observer()
+    observer.sizes = iter([20, 10])
+    watch_loaders(observer, stack)
+    guards = Guards(LocalFacts(), observer.tracker, "mean")
+    for batch in DataLoader(range(100), 20):
+        guards.check_skipped_slices()
+        if len(batch) < 20:
+            break
+        observer.tracker.use()
+        observer.tracker.end_step()
+    with pytest.raises(UsageError, match="drop_last=True"):
+        guards.check_skipped_slices(is_last_chance=True)
+
+
+def test_only_batches_that_torch_has_composed_count_as_plain(stack):
+    watch_loaders(Observer(), stack)
+    plain = DataLoader(range(8), 4)
+    loaders = [plain, prepared(plain).base_dataloader, DataLoader(range(8), batch_sampler=[[0, 1], [2, 3]])]
+    assert [iter(loader)._anabranch_pass.has_own_batches for loader in loaders] == [False, False, True]
+
+
 def test_a_factor_applies_once_and_the_loss_is_seen_without_the_scalers(stack):
     seen = []
     watch_backward(lambda loss: seen.append(loss.item()) or 3.0, stack)
@@ -119,6 +158,9 @@ def test_a_factor_applies_once_and_the_loss_is_seen_without_the_scalers(stack):
     scaler.scale(checkpoint(torch.square, weight, use_reentrant=True).sum()).backward()
     assert seen == [4.0]
     assert weight.grad.item() == 8 * 3 * 4
+    weight.grad = None
+    weight.square().backward(torch.tensor([-1.0]))  # as in a Wasserstein GAN
+    assert weight.grad.item() == -3 * 4
 
 
 def check_of(declared, loss_of, seed):

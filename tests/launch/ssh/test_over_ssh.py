@@ -276,3 +276,18 @@ def test_a_killed_host_is_started_again_and_another_terminal_can_stop_the_job(la
     assert "has ended" in laptop.type(STOP).ends()
     assert "the same command continues it" in launch.ends(130)
     laptop.no_process_is_left()
+
+
+def test_an_unchanged_loop_resumes_from_the_files_that_ctrl_c_has_fetched(laptop):
+    shutil.copy(ROOT / "tests/support/training/resuming_loop.py", laptop.project / "train.py")
+    [line] = lines_of(ROOT / "docs/unchanged-loop.md")
+    assert line in lines_of(ROOT / "README.md")
+    launch = laptop.type(line)
+    launch.says("saved epoch 2")
+    launch.process.send_signal(signal.SIGINT)
+    assert "resume the script from a checkpoint of its own" in launch.ends(130)
+    assert (laptop.project / "out/last.pt").exists()
+    laptop.pace.touch()
+    laptop.type(line).ends()
+    assert laptop.result()["first"] >= 2
+    laptop.no_process_is_left()

@@ -37,9 +37,9 @@ class Machine:
             time.sleep(0.01)
 
     def train(self, numbers):
-        """The third batch follows the join, and waits until the machines in `meets` have joined too."""
+        """Some batch after the join waits until the machines in `meets` have joined too."""
         self.batches += 1
-        if self.batches == 3:
+        if self.batches == self.quirks.get("meets_at", 3):
             (self.folder / f"{self.name}.joined").touch()
             self.wait_for(*(f"{other}.joined" for other in self.quirks.get("meets", "")))
         self.note(numbers=numbers.tolist())
@@ -51,7 +51,7 @@ class Machine:
         if how == "hang":
             self.wait_for("wake")
         elif how == "exit":
-            sys.exit(1)
+            raise MemoryError
         else:
             self.note(pid=os.getpid())
             os.kill(os.getpid(), getattr(signal, how))
@@ -230,6 +230,25 @@ def zipped():
     evaluate(model)
 
 
+def compiled():
+    """It also has a gradient scaler that skips its first steps, and a plateau scheduler on its own training loss."""
+    model, optimizer, loader = usual()
+    fast = torch.compile(model, backend="aot_eager")
+    scaler = torch.amp.GradScaler("cpu", init_scale=2.0**24)
+    schedule = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.8, patience=0, threshold=0.3)
+    for _ in range(5):
+        for batch in loader:
+            optimizer.zero_grad()
+            with torch.autocast("cpu", torch.float16):
+                loss = loss_of(fast, batch)
+            scaler.scale(loss).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        schedule.step(loss.item())
+    with torch.inference_mode():
+        evaluate(fast)
+
+
 def long():
     model, optimizer, loader = usual()
     for _ in range(machine.quirks.get("epochs", 12)):
@@ -265,7 +284,15 @@ def without_a_loader():
         step(model, optimizer, (rows.inputs, rows.labels, torch.arange(32), None))
 
 
+def main():
+    torch.manual_seed(0)
+    try:
+        globals()[sys.argv[1]]()
+    except MemoryError:
+        return 1
+    return 0
+
+
 if __name__ == "__main__":
     machine = Machine()
-    torch.manual_seed(0)
-    globals()[sys.argv[1]]()
+    sys.exit(main())

@@ -24,6 +24,7 @@ HANG_S = 3.0  # for which the others wait for one step,
 HANG_STEPS = 4  # or for the time of so many steps.
 PAUSE_S = 10.0  # They wait so long for the end of an evaluation,
 PAUSE_FACTOR = 2  # or this many times as long as their own has taken.
+DECIDER_PAUSE_S = 60.0
 ANNOUNCE_S = 0.15  # between two announcements that only report positions
 REBALANCE_FACTOR = 1.08  # by which a new division must shorten the steps, because each size may compile the model
 REBALANCE_S = 0.5  # It must do so for this time, which doubles with each new division,
@@ -67,26 +68,40 @@ def end(state: State, job: JobState, member: Member) -> None:
 
 
 def _watch_stalls(state: State, paces: Mapping[int, ScriptPace], now: float) -> None:
+    """A worker is awaited if another is further, or waits at the same position for a merge or for the job's end."""
     earlier = state.slicing.stalls
     state.slicing.stalls = {}
-    furthest = max((pace.position for pace in paces.values()), default=0)
+    reached = {number: (pace.position, _is_waiting(state.members[number])) for number, pace in paces.items()}
+    furthest = max(reached.values(), default=(0, False))
     longest_step_s = max((state.members[number].step_s for number in paces), default=0.0)
     for number, pace in paces.items():
         stall = earlier.get(number)
         if stall is None or stall.position != pace.position:
             stall = Stall(pace.position, now)
         state.slicing.stalls[number] = stall
-        if furthest <= pace.position:
+        member = state.members[number]
+        if reached[number] == furthest:
             stall.awaited_since = None
-            stall.is_overdue = False
+            stall.is_overdue = stall.is_overdue and not _is_waiting(member)
             continue
         if stall.awaited_since is None:
             stall.awaited_since = now
         patience_s = max(HANG_S, HANG_STEPS * longest_step_s)
-        member = state.members[number]
         if member.evaluating or member.idle:
-            patience_s = max(patience_s, PAUSE_S, PAUSE_FACTOR * (stall.awaited_since - stall.since))
+            patience_s = max(patience_s, _pause_s(state, number, stall.awaited_since - stall.since))
         stall.is_overdue = stall.is_overdue or now - stall.awaited_since > patience_s
+
+
+def _is_waiting(member: Member) -> bool:
+    return member.idle and not member.evaluating
+
+
+def _pause_s(state: State, number: int, own_pause_s: float) -> float:
+    """The decider gets longer, because it may have stopped early, and be testing its model before it exits."""
+    announced = state.slicing.announced
+    if announced is not None and announced.decider == number:
+        return max(DECIDER_PAUSE_S, 2 * PAUSE_FACTOR * own_pause_s)
+    return max(PAUSE_S, PAUSE_FACTOR * own_pause_s)
 
 
 def _is_ready(state: State, job: JobState, number: int, pace: ScriptPace) -> bool:

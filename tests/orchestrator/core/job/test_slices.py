@@ -122,7 +122,7 @@ def test_workers_beyond_the_smallest_slices_are_spares_and_take_over_from_a_dead
     assert job.decider == "b"
 
 
-@pytest.mark.parametrize(("evaluating", "patience_s"), [(False, 3), (True, 10)])
+@pytest.mark.parametrize(("evaluating", "patience_s"), [(False, 3), (True, 60)])
 def test_a_hung_worker_loses_its_slice_and_its_say_and_returns_when_it_has_caught_up(evaluating, patience_s):
     job = SlicedJob("a", "b")
     job.run(1, "a", "b")
@@ -150,6 +150,20 @@ def test_nobody_hangs_in_an_evaluation_that_all_workers_make():
     job.report("b", evaluating=False)
     job.run(150, "b")
     assert job.slices == {"a": 32, "b": 32}
+
+
+@pytest.mark.parametrize(("evaluating", "patience_s"), [(False, 3), (True, 10)])
+def test_a_worker_that_hangs_where_the_other_waits_loses_its_slice_too(evaluating, patience_s):
+    job = SlicedJob("a", "b")
+    job.run(1, "a", "b")
+    job.report("b", evaluating=evaluating)
+    job.report("a", idle=True)
+    job.run(patience_s - 0.5)
+    assert job.slices == {"a": 32, "b": 32}
+    job.run(1.5)
+    job.report("a", idle=False, evaluating=True)
+    job.run(2)
+    assert job.slices == {"a": 64}
 
 
 def test_a_position_is_merged_once_every_worker_has_passed_it_or_holds_no_work_there():
