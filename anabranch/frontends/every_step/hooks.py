@@ -117,9 +117,8 @@ class _UnchangedLoop:
         worker = self._current()
         if worker is None:
             is_watching = self._is_active and not self._is_left_alone
-            may_train = (
-                is_watching and torch.is_grad_enabled() and (source.is_lasting or self._registry.has_optimizers)
-            )
+            may_last_until_training = source.is_lasting or self._registry.has_optimizers
+            may_train = is_watching and may_last_until_training and torch.is_grad_enabled()
         else:
             with self._handling():
                 worker.check_skipped_slices()

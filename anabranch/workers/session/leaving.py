@@ -106,6 +106,8 @@ class Departure:
         client = self.membership.client
         incarnation = client.current
         has_failed = self.membership.background.error is not None
+        if not within_s and not ended_normally:  # The caller wants nothing more from the run, and says so itself.
+            return
         if not within_s:
             report_local_model("final_s is 0", logging.INFO)
         elif self.notice.reason is not None:

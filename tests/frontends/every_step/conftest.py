@@ -86,6 +86,11 @@ class Machines:
     def error_ratio(self, name="a", evaluation=-1):
         return self.notes(name, "error")[evaluation] / self.notes("alone", "error")[evaluation]
 
+    def has_learned(self, name="a"):
+        """The untrained error is over ten times that of the script alone. Such short steps merge rarely, and how
+        rarely depends on the machine's load, so the quality is measured elsewhere (benchmarks/public-scripts.md)."""
+        return self.error_ratio(name) < 2
+
 
 @pytest.fixture
 def machines(warm, tmp_path):

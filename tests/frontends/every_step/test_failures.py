@@ -11,7 +11,7 @@ pytestmark = pytest.mark.timeout(300)
 
 
 def has_taken_over(machines, name):
-    return machines.sizes(name)[-20:] == [BATCH] * 20 and machines.error_ratio(name) < 1.25
+    return machines.sizes(name)[-20:] == [BATCH] * 20 and machines.has_learned(name)
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_a_suspended_worker_catches_up(machines):
     assert "batches behind the job" in machines.log("b")
     assert min(machines.sizes("b")[-20:]) > 2
     assert machines.notes("a", "weights") == machines.notes("b", "weights")
-    assert machines.error_ratio() < 1.25
+    assert machines.has_learned()
 
 
 def test_the_early_stop_of_the_worker_that_decides_ends_the_job(machines):

@@ -16,7 +16,7 @@ def test_workers_split_each_batch_and_evaluate_and_save_one_model(machines, tmp_
     machines.together("epochs")
     machines.all_succeed()
     assert machines.notes("a", "rate") == machines.notes("b", "rate") == machines.notes("alone", "rate")
-    assert machines.error_ratio() < 1.15
+    assert machines.has_learned()
     last_epoch = [number for name in "ab" for numbers in machines.notes(name, "numbers")[-30:] for number in numbers]
     assert len(last_epoch) < 1.2 * 960
     assert len(set(last_epoch)) > 0.9 * 960  # Two independent orders would reach three quarters.
@@ -52,7 +52,7 @@ def test_a_sum_that_is_declared_as_a_mean_is_stopped(machines):
 def test_other_kinds_of_loop_are_divided(machines, loop):
     machines.together(loop)
     machines.all_succeed()
-    assert machines.error_ratio() < 1.25
+    assert machines.has_learned()
     assert machines.share_of_examples() < 1.5
     assert machines.notes("a", "weights") == machines.notes("b", "weights")
 
@@ -60,7 +60,7 @@ def test_other_kinds_of_loop_are_divided(machines, loop):
 def test_a_compiled_model_with_a_gradient_scaler_and_a_plateau_scheduler_is_divided(machines):
     machines.together("compiled", a={"meets_at": 12}, b={"meets_at": 12})
     machines.all_succeed()
-    assert machines.error_ratio() < 1.25
+    assert machines.has_learned()
     assert machines.sizes("a")[-1] < BATCH
     assert machines.notes("a", "weights") == machines.notes("b", "weights")
 

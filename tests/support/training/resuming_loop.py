@@ -2,6 +2,7 @@
 
 import json
 import os
+import sys
 import time
 from pathlib import Path
 
@@ -30,5 +31,5 @@ for epoch in range(first, EPOCHS):
             time.sleep(0.01 * len(x))
     torch.save({"model": model.state_dict(), "epochs": epoch + 1}, "out/next.pt")
     Path("out/next.pt").replace(CHECKPOINT)
-    print(f"saved epoch {epoch + 1}")
+    sys.stdout.write(f"saved epoch {epoch + 1}\n")
 Path("out/result.json").write_text(json.dumps({"slope": model.weight.item(), "first": first}))
