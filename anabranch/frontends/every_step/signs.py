@@ -91,3 +91,19 @@ class Habits:
             counted = step - earlier > HABIT_STEPS[sign]
             self._last[sign] = (step, counted)
         return counted
+
+
+class Rhythm:
+    """Predicts the next pause from the last two, as for a script that evaluates after each epoch."""
+
+    def __init__(self, start: int) -> None:
+        self._last = start
+        self._next: int | None = None
+
+    def note_pause(self, position: int) -> None:
+        if position != self._last:
+            self._next = position + (position - self._last)
+            self._last = position
+
+    def expects_pause(self, position: int) -> bool:
+        return position == self._next

@@ -21,7 +21,7 @@ from anabranch.frontends.every_step.loaders import LoaderPass, SlicedBatch
 from anabranch.frontends.every_step.pacing import Pacing
 from anabranch.frontends.every_step.pauses import Pauses
 from anabranch.frontends.every_step.registry import Trained
-from anabranch.frontends.every_step.signs import SAVING_SIGNS, Habits, Sign, watch_signs
+from anabranch.frontends.every_step.signs import SAVING_SIGNS, Habits, Rhythm, Sign, watch_signs
 from anabranch.frontends.every_step.slices import Slicer
 from anabranch.frontends.every_step.steps import SlicedSteps
 from anabranch.job.departure import UNFINISHED
@@ -69,6 +69,7 @@ class SliceWorker:
         self._pacing = Pacing(admitted.link, admitted.limits, controls.store.accelerators)
         self._pauses = Pauses(controls, admitted.link)
         self._habits = Habits()
+        self._rhythm = Rhythm(batches.position - len(batches.step_batches))
         self._rate_check = RateCheck(admitted.facts)
         self._advice = Advice(admitted.limits)
         self._last_loss: torch.Tensor | None = None
@@ -208,6 +209,10 @@ class SliceWorker:
         self._compare_rates(position)
         self._pacing.await_others(position)
         self._follow(self._link.news, position)
+        if self._rhythm.expects_pause(position) and not self.interruptions.signal_name:
+            # The script may still update its moving average before it pauses, and then evaluates and saves that.
+            self._pauses.begin(position, exact=False)
+            self._pauses.end()
         source = self._batches.source
         if source is not None and source.is_exhausted and not source.unused and not self._batches.replayed:
             self.draws.use_common()  # A loader that reads ahead has ended before this step.
@@ -270,6 +275,7 @@ class SliceWorker:
     def _pause(self, *, exact: bool) -> None:
         self.check_skipped_slices()
         self._has_paused = True
+        self._rhythm.note_pause(self._batches.position)
         self._pacing.discard_step_time()
         self._pacing.report(self._batches.position)
         if not self.must_restart:

@@ -23,6 +23,7 @@ def test_workers_split_each_batch_and_evaluate_and_save_one_model(machines, tmp_
     draws = [{draw for batch in machines.notes(name, "drawn") for draw in batch} for name in "ab"]
     assert len(draws[0] & draws[1]) < 5
     assert machines.notes("a", "evaluated")[:4] == [960] * 4
+    assert machines.notes("a", "last_seen")[3] == machines.notes("b", "last_seen")[3]  # by the average
     assert machines.notes("a", "weights")[3] == machines.notes("b", "weights")[3]
 
     wait_until_sync(lambda: "the job has ended" in machines.host.log.read_text(), "the host has stored the model")

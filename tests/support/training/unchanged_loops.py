@@ -123,6 +123,8 @@ def epochs():
             schedule.step()
             for old, new in zip(average.state_dict().values(), model.state_dict().values(), strict=True):
                 old.lerp_(new, 0.1)
+            last_seen = model[0].weight.sum().item()
+        machine.note(last_seen=last_seen)
         evaluate(model, loader)
     save(model)
     torch.save(model, machine.folder / f"{machine.name}.whole.pt")
