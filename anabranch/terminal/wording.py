@@ -139,7 +139,7 @@ class _Narrator:
         if not (shown.get("tokens") or shown.get("progress")) or now - self._progress_at < SUMMARY_EVERY_S:
             return {"plain": ""}
         self._progress_at = now
-        has_progress_bar = bool((shown.get("job") or {}).get("steps"))
+        has_progress_bar = (shown.get("job") or {}).get("step") is not None
         return {"plain": progress_line(shown, loss), "log_only": has_progress_bar}
 
 

@@ -1,8 +1,8 @@
 """Time an unchanged DataLoader loop with short steps alone, under `anabranch launch --loss mean` and under DDP.
 
-    python -m benchmarks.clock.short_steps [CASE ...] [--seconds 90]
+    python -m benchmarks.clock.short_steps [CASE ...] [--seconds 480]
 
-All cases take up to eight minutes, and then rewrite the table in docs/speed.md. The case `step` measures what
+All cases take a quarter of an hour, and then rewrite the table in docs/speed.md. The case `step` measures what
 the front end adds to a step of a single worker. The rate-limited links need root and iproute2.
 """
 
@@ -34,10 +34,11 @@ SCRIPT = "benchmarks.clock.short_steps_script"
 JOB = "detector"
 BATCH = 64
 STEP_S = 0.15
-SECONDS = 90.0
+SECONDS = 480.0
 LINK = "100mbit"
 ROUND_TRIP_S = 0.02
 DDP_STEPS = 4  # that are timed; the rest is extrapolated
+ALONE_STEPS = EPOCHS * TURNS  # likewise
 
 COST_STEPS = 2 * EPOCHS * TURNS
 COST_STEP_S = 0.04
@@ -67,10 +68,15 @@ def network(workers: int) -> Iterator[list[Host]]:
 
 
 def alone(setup: Setup) -> Row:
-    with scripts(setup, "alone") as run:
+    """Extrapolate from the first steps, since all of them are padded alike."""
+    steps = min(setup.steps, ALONE_STEPS)
+    with scripts(replace(setup, steps=steps), "alone") as run:
         run.start(JOB, BATCH)
         run.go()
-        return {"seconds": run.results()[0]["seconds"]}
+        seconds = run.results()[0]["seconds"]
+        ends = run.step_ends(0)
+    step_s = (ends[-1] - ends[0]) / (len(ends) - 1)
+    return {"seconds": round(seconds + (setup.steps - steps) * step_s, 2)}
 
 
 def launch(setup: Setup, fleet: Fleet) -> Row:

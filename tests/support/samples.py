@@ -68,7 +68,9 @@ recipe = st.builds(
     sliced=st.booleans(),
 )
 pace = st.builds(messages.ScriptPace, position=count, missed=count, overhead=seconds)
-positions = st.builds(messages.Positions, workers=numbers, decider=count, merged=count, versions=numbers)
+positions = st.builds(
+    messages.Positions, workers=numbers, decider=count, merged=count, versions=st.lists(count, max_size=4)
+)
 capacity = st.builds(
     messages.Capacity,
     least=items,

@@ -87,7 +87,8 @@ class JobRecord(BaseModel):
             return {"task": self.task}
         first = self.outlines[0]
         named = {name: first.details[name] for name in ("script", "model") if name in first.details}
-        sizes = {"after job": first.after, "examples": first.examples, "steps": first.steps, "batch": first.batch}
+        steps = first.steps if first.steps > 1 else 0  # An unchanged loop's outline has 1 for its unknown length.
+        sizes = {"after job": first.after, "examples": first.examples, "steps": steps, "batch": first.batch}
         return named | {name: f"{size:,}" for name, size in sizes.items() if size} | first.settings
 
 

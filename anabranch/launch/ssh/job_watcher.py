@@ -57,8 +57,9 @@ class JobWatcher:
         for name in our_workers:
             if name in live or name in merged:
                 self.merged_tokens[name] = merged.get(name, 0)
-        progress = status.get("progress")
-        if progress:
+        progress = status.get("progress") or 0.0
+        has_steps = bool((status.get("job") or {}).get("step"))  # An unchanged loop has no known length.
+        if progress or has_steps:
             self.is_trained = progress >= 1
             if plan.state == "starting":
                 self._launch.enter("training")

@@ -16,7 +16,11 @@ def has_taken_over(machines, name):
 
 @pytest.mark.parametrize(
     ("loop", "how", "status"),
-    [("long", "SIGKILL", -signal.SIGKILL), ("long", "exit", 1), ("catches_ctrl_c", "SIGINT", 75)],
+    [
+        pytest.param("long", "SIGKILL", -signal.SIGKILL, marks=pytest.mark.release),
+        pytest.param("long", "exit", 1, marks=pytest.mark.release),
+        ("catches_ctrl_c", "SIGINT", 75),
+    ],
 )
 def test_the_job_survives_the_worker_that_decides(machines, loop, how, status):
     machines.together(loop, a={"at": 100, "does": how})
@@ -27,6 +31,7 @@ def test_the_job_survives_the_worker_that_decides(machines, loop, how, status):
     assert machines.notes("b", "rate") == machines.notes("alone", "rate")
 
 
+@pytest.mark.release
 def test_a_hung_worker_is_replaced_and_then_ends_without_a_result(machines):
     machines.together("long", b={"at": 100, "does": "hang"})
     machines.until(lambda: "take over the slices of b" in machines.host.log.read_text(), "the host has given up")
@@ -39,6 +44,7 @@ def test_a_hung_worker_is_replaced_and_then_ends_without_a_result(machines):
     assert "ends without the job's result" in machines.ends("b", 75)
 
 
+@pytest.mark.release
 def test_a_suspended_worker_catches_up(machines):
     machines.together("long", a={"epochs": 20}, b={"at": 60, "does": "SIGSTOP", "epochs": 20})
     machines.until(lambda: len(machines.sizes("a")) > 200, "a has continued")
@@ -56,6 +62,7 @@ def test_the_early_stop_of_the_worker_that_decides_ends_the_job(machines):
     assert "the worker that decides has ended the job after 60 batches" in machines.ends("b", 75)
 
 
+@pytest.mark.release
 def test_the_early_stop_of_another_worker_does_not(machines):
     machines.together("long", b={"epochs": 2})
     assert "the job continues" in machines.ends("b", 75)
@@ -64,12 +71,14 @@ def test_the_early_stop_of_another_worker_does_not(machines):
     assert has_taken_over(machines, "a")
 
 
+@pytest.mark.release
 def test_a_worker_with_other_rates_leaves(machines):
     machines.together("long", a={"epochs": 6}, b={"decay": 1.0})
     assert "its learning rate at batch" in machines.ends("b", 75)
     machines.ends("a")
 
 
+@pytest.mark.release
 def test_kept_slices_cannot_be_taken_over(machines):
     machines.together("cycled", a={"steps": 400}, b={"steps": 400, "at": 80, "does": "SIGKILL"})
     assert "itertools.cycle" in machines.ends("a", 1)

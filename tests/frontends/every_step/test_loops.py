@@ -49,7 +49,7 @@ def test_a_sum_that_is_declared_as_a_mean_is_stopped(machines):
     assert "pass --loss sum" in machines.ends("b", 1)
 
 
-@pytest.mark.parametrize("loop", ["accelerated", "two_networks", "cycled"])
+@pytest.mark.parametrize("loop", ["accelerated", "two_networks", pytest.param("cycled", marks=pytest.mark.release)])
 def test_other_kinds_of_loop_are_divided(machines, loop):
     machines.together(loop)
     machines.all_succeed()
@@ -58,6 +58,7 @@ def test_other_kinds_of_loop_are_divided(machines, loop):
     assert machines.notes("a", "weights") == machines.notes("b", "weights")
 
 
+@pytest.mark.release
 def test_a_compiled_model_with_a_gradient_scaler_and_a_plateau_scheduler_is_divided(machines):
     machines.together("compiled", a={"meets_at": 12}, b={"meets_at": 12})
     machines.all_succeed()
@@ -83,6 +84,7 @@ def test_an_average_that_the_script_swaps_in_is_neither_replaced_nor_merged(mach
     assert machines.log("a").count("the job is finished") == 1
 
 
+@pytest.mark.release
 def test_zipped_loaders_stay_whole_and_the_user_is_told(machines):
     machines.together("zipped")
     machines.all_succeed()

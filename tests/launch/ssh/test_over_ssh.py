@@ -278,11 +278,13 @@ def test_a_killed_host_is_started_again_and_another_terminal_can_stop_the_job(la
     laptop.no_process_is_left()
 
 
+@pytest.mark.release
 def test_an_unchanged_loop_resumes_from_the_files_that_ctrl_c_has_fetched(laptop):
     shutil.copy(ROOT / "tests/support/training/resuming_loop.py", laptop.project / "train.py")
     [line] = lines_of(ROOT / "docs/unchanged-loop.md")
     assert line in lines_of(ROOT / "README.md")
     launch = laptop.type(line)
+    launch.says("anabranch: batch ")
     launch.says("saved epoch 2")
     launch.process.send_signal(signal.SIGINT)
     assert "resume the script from a checkpoint of its own" in launch.ends(130)

@@ -58,7 +58,7 @@ class Screen:
         self._live = Live(console=self._console, transient=True, redirect_stdout=False, auto_refresh=False)
         self._loss = RecentLoss()
         self._progress_line = ""  # about the job, while it trains
-        self._progress = 0.0
+        self._progress: float | None = None  # unless the job's length is unknown
         self._machines: list[MachineState] = []
         self._shown_at = time.monotonic()
 
@@ -84,7 +84,7 @@ class Screen:
         if not self._progress_line:
             self._shown_at = -math.inf
         self._progress_line = progress_line(status, self._loss.take(status, time.monotonic()))
-        self._progress = status.get("progress") or 0.0
+        self._progress = status.get("progress")
         self._show()
 
     def machines(self, states: list[MachineState]) -> None:
@@ -124,7 +124,8 @@ class Screen:
         if not self._progress_line:
             return rows
         bar = Table.grid(padding=(0, 1))
-        bar.add_row(ProgressBar(1.0, self._progress, width=20), Text(self._progress_line))
+        total = None if self._progress is None else 1.0  # A bar without a total pulses.
+        bar.add_row(ProgressBar(total, self._progress or 0.0, width=20), Text(self._progress_line))
         return Group(rows, bar)
 
     def end_progress(self) -> None:

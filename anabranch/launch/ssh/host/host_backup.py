@@ -88,7 +88,7 @@ class HostBackup:
                 continue
             status = await host.status()
             # Without a forwarded port, `JobWatcher` gets no status, and so cannot notice that the training has begun.
-            if status.get("progress") and plan.state == "starting":
+            if (status.get("progress") or _step(status)) and plan.state == "starting":
                 self._launch.enter("training")
             if host.local_url is not None and _step(status):
                 with suppress(UsageError):  # The disk is full.
