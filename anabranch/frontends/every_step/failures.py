@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 from anabranch.workers.common.patching import replace
 
 
-class Failures:
+class ScriptFailures:
     """Construct it early, because `sys.exit(main())` looks the function up before `main` runs."""
 
     def __init__(self, stack: ExitStack) -> None:

@@ -21,7 +21,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.frontends.every_step.backward import outside_graphs, watch_backward
 from anabranch.frontends.every_step.batches import BatchTracker
-from anabranch.frontends.every_step.failures import Failures
+from anabranch.frontends.every_step.failures import ScriptFailures
 from anabranch.frontends.every_step.loaders import LoaderPass, SlicedBatch, watch_loaders
 from anabranch.frontends.every_step.registry import Registry
 from anabranch.frontends.every_step.tools import known_loss
@@ -55,7 +55,7 @@ class _UnchangedLoop:
         self._declared_loss = declared_loss
         self._stack = ExitStack()
         self._registry = Registry(self._stack)
-        self._failures = Failures(self._stack)
+        self._failures = ScriptFailures(self._stack)
         self._batches = BatchTracker()
         self._worker: SliceWorker | None = None
         self._is_active = True
