@@ -150,7 +150,10 @@ def _behavior(
     roots = {"the model": model, "the optimizer": list(optimizers), "the loader": loader, **script.holds}
     captured = CapturedValues(roots, without=[dataset, *model.parameters()])
     of_data = CapturedValues({"content": script.draws or dataset}, without=model.parameters())
-    digests = captured.digests() | {f"the dataset's {key}": digest for key, digest in of_data.digests().items()}
+    digests = captured.digests()
+    if script.is_sliced:  # Its first forward pass has changed buffers and caches, with this worker's augmentations.
+        digests = {key: digest for key, digest in digests.items() if not digest.startswith("~")}
+    digests |= {f"the dataset's {key}": digest for key, digest in of_data.digests().items()}
     layers = [
         type(module).__name__ for module in model.modules() if type(module).__module__.startswith("torch.nn.modules")
     ]

@@ -26,6 +26,8 @@ from anabranch.frontends.every_step.signs import Habits, Sign
 from anabranch.frontends.every_step.slices import Slicer, limits_for
 from anabranch.frontends.every_step.speed import BatchTimes
 from anabranch.frontends.every_step.tools import known_loss
+from anabranch.identity.outline import outline_of
+from anabranch.identity.script import Script
 from anabranch.workers.member.steps.shapes import MAX_SHAPES
 
 
@@ -264,3 +266,14 @@ def test_only_a_tested_tools_own_classes_need_no_declaration():
     assert known_loss(model(), dataset) == "sum"
     assert known_loss(type("WithMyLoss", (model,), {})(), dataset) == ""
     assert known_loss(model(), []) == ""
+
+
+@pytest.mark.parametrize("is_sliced", [True, False])
+def test_statistics_of_the_first_batch_do_not_set_two_workers_apart(is_sliced):
+    def held(seed):
+        model = nn.BatchNorm1d(2)
+        model(torch.randn(8, 2, generator=torch.Generator().manual_seed(seed)))
+        script = Script(DataLoader(range(8), 4), steps=0, is_sliced=is_sliced)
+        return outline_of(script, model, [torch.optim.SGD(model.parameters(), 0.1)]).held
+
+    assert (held(0) == held(1)) == is_sliced
