@@ -40,6 +40,7 @@ def next_version(
     bounded: Sequence[bool] = (),
     last: bool = False,
     averaged: bool = False,
+    share: float = 1.0,
     map_blocks: MapBlocks = map,
 ) -> VersionData | str:
     """Return the version after `old`, or the reason why there is none. No argument is changed.
@@ -55,10 +56,12 @@ def next_version(
         bounded: See `merge_fragment`.
         last: Whether to round the version, so that workers can compute its second half without a download.
         averaged: See `MergeRules`.
+        share: A factor above 0 for the outer learning rate, which does not apply to buffers.
         map_blocks: Maps a function over blocks of elements, possibly in several threads.
     """
     if averaged:
         merger = replace(merger, rules=replace(merger.rules, averaged=True))
+    merger = replace(merger, outer=replace(merger.outer, lr=share * merger.outer.lr))
     advance = partial(
         merger.advance, fragment, old.theta, old.momentum, deltas, weights,
         norms=norms, bounded=bounded, map_blocks=map_blocks,

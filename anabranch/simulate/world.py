@@ -293,6 +293,7 @@ class World:
             bounded=[offer.message.parcel > 0 for offer, _ in order.parts],
             last=order.last,
             averaged=order.averaged,
+            share=order.share,
         )
         self._merging_until.sort()
         took_s = max(0.0, self._merging_until[0] - self.now) + self._merge_s(order.fragment, len(order.parts))

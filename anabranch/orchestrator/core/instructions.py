@@ -107,10 +107,13 @@ class Merge(Instruction):
     parts: tuple[tuple[Offer, float], ...]  # with token weights, in a fixed order by worker
     last: bool = False  # The result may be final, and should need no further download (`merge/version_parts.py`).
     averaged: bool = False  # as in `JobRecipe`
+    share: float = 1.0  # of a sliced job's batch that the senders train, by which the outer step is scaled
 
     @property
-    def flags(self) -> list[bool]:
-        """`last` and `averaged` for journals and archives. Released ones have no trailing false values."""
+    def flags(self) -> list[bool | float]:
+        """`last`, `averaged` and `share` for journals and archives. Released ones have no trailing defaults."""
+        if self.share != 1:
+            return [self.last, self.averaged, self.share]
         if self.averaged:
             return [self.last, True]
         if self.last:

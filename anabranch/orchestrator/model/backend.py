@@ -176,6 +176,7 @@ class LocalBackend(MergeBackend):
             last=order.last,
             map_blocks=self._block_threads.map if is_threaded else map,
             averaged=order.averaged,
+            share=order.share,
         )
         result = await asyncio.get_running_loop().run_in_executor(self._merge_threads, advance)
         if isinstance(result, str):

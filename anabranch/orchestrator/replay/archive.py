@@ -7,7 +7,7 @@
         mean norms three
     [BASE, fragment, Θ, momentum, claims, weights]   where the last merge did not lead to it; momentum None: zeros;
         weights: the workers' copy, if differences led there
-    [MERGED, fragment, round, base, codec, parts, claims]    and True, if it was rounded as a last version
+    [MERGED, fragment, round, base, codec, parts, claims]    and then `Merge.flags`
         parts: [sender, incarnation, tokens, digest of the base, weight, payload] of each, and its push number
         claims: [part, digest, bytes of a chunk] of each uploaded part
 
@@ -208,7 +208,8 @@ def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
             bounded = [_push_number(part) > 0 for part in parts]
             old = reached[fragment.index]
             last = any(flags[:1])
-            averaged = any(flags[1:])
+            averaged = any(flags[1:2])
+            share = flags[2] if len(flags) > 2 else 1.0
             made = next_version(
                 merger,
                 fragment,
@@ -219,6 +220,7 @@ def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
                 bounded=bounded,
                 last=last,
                 averaged=averaged,
+                share=share,
             )
             where = f"round {round_}, fragment {fragment.index}, version {base + 1}"
             if isinstance(made, str):

@@ -231,6 +231,7 @@ def test_an_averaged_merge_does_not_lengthen_updates_that_disagree():
     [fragment], deltas = layout_for(RunSpec(), [("bias", [64])]).fragments, list(np.eye(4, 64, dtype=np.float32))
     merge = partial(next_version, merger_for(RunSpec()), fragment, VersionData(0 * deltas[0]), deltas, [1] * 4)
     assert [merge(broadcast="fp32", averaged=on).theta[0] for on in (True, False)] == [-0.25, -0.5]
+    assert merge(broadcast="fp32", averaged=True, share=0.5).theta[0] == -0.125
 
 
 def test_the_sampled_positions_outlive_their_upload(monkeypatch):

@@ -105,8 +105,16 @@ def _close(state: State, round_: Round, how: Closed, now: float) -> Iterator[Ins
     round_.reason = f"{how} after {waited:.2f} s: {len(offers)} of {len(offers) + len(missing)}"
     if missing:
         round_.reason += ", without " + ", ".join(m.name for m in missing[:8])
-    last = progress.ends_on_a_slow_link(state)
-    yield Merge(round_.reason, round_.number, fragment.index, round_.base, round_.parts, last, credit.averages(state))
+    yield Merge(
+        round_.reason,
+        round_.number,
+        fragment.index,
+        round_.base,
+        round_.parts,
+        last=progress.ends_on_a_slow_link(state),
+        averaged=credit.averages(state),
+        share=credit.share_of_batch(state, round_.parts),
+    )
 
 
 def _give_up(state: State, round_: Round, reason: str, now: float) -> Iterator[Instruction]:

@@ -152,6 +152,28 @@ def averages(state: State) -> bool:
     return state.job is not None and state.job.recipe.averaged
 
 
+def _is_sliced(state: State) -> bool:
+    return state.job is not None and state.job.recipe.sliced
+
+
+def share_of_batch(state: State, parts: Sequence[tuple[Offer, float]]) -> float:
+    """Return the share of a sliced job's batch that the senders train, and 1 in any other run.
+
+    Every worker's update covers the same steps. If a round merged one of them in full, and a later round another,
+    these steps would count twice. A quarantined worker, or one in push mode, never delivers its whole share, so the
+    others make up for it. A sender without a slice counts for one example, since the others have taken over.
+    """
+    if state.job is None or not _is_sliced(state):
+        return 1.0
+    slices = state.job.batches
+    workers = [member for number, member in state.members.items() if number in slices]
+    expected = sum(slices[worker.incarnation] for worker in workers if not (worker.distant or worker.standing.aside))
+    arrived = sum(slices.get(offer.message.incarnation, 1) for offer, weight in parts if weight)
+    if 0 < arrived < expected:
+        return arrived / expected
+    return 1.0
+
+
 def weights(state: State, offers: Sequence[Offer]) -> list[float]:
     """The weights by `merge.weighting`; zero for a quarantined worker. A pushed update may hold the tokens of many
     versions, so its token weight is capped at that of the heaviest answer."""
@@ -190,6 +212,8 @@ def _weight(state: State, offer: Offer, sizes: Mapping[int, float]) -> float:
         return 0.0
     match state.spec.merge.weighting:
         case "auto" | "tokens":
+            if averages(state) and _is_sliced(state):  # An update with more steps is longer already.
+                return offer.tokens / max(1, offer.message.steps)
             if averages(state):
                 return float(offer.tokens)
             return token_weight(offer.tokens, offer.message.steps)

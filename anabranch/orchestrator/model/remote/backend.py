@@ -42,7 +42,9 @@ class RemoteBackend(MergeBackend):
     async def merge(self, model: ModelVersions, order: Merge) -> Version | str:
         parts = [(offer.sender, offer.entry, offer.message, weight) for offer, weight in order.parts]
         before = model.versions[order.fragment].claims
-        request = protocol.MergeRequest(order.round, order.fragment, order.base, parts, before, *order.flags)
+        request = protocol.MergeRequest(
+            order.round, order.fragment, order.base, parts, before, order.last, order.averaged, order.share
+        )
         try:
             result = await self._roster.ask(order.fragment, request)
             if result is None:

@@ -44,11 +44,12 @@ class RequestHandler:
         return None
 
     async def _merge(self, request: protocol.MergeRequest) -> protocol.MergeResult:
-        number, fragment, base, parts, before, last, averaged = request
+        number, fragment, base, parts, before, last, averaged, share = request
         self._rebase(fragment, self._cached(before) or Version.stored(before, self.model.versions[fragment].exact))
         offers = tuple((Offer(sender, entry, message), weight) for sender, entry, message, weight in parts)
+        order = Merge("", number, fragment, base, offers, last, averaged, share)
         try:
-            new = await self.backend.merge(self.model, Merge("", number, fragment, base, offers, last, averaged))
+            new = await self.backend.merge(self.model, order)
         except PartsUnread as error:
             return protocol.MergeResult(None, str(error), error.parts)
         if isinstance(new, str):

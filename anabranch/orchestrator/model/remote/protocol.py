@@ -48,6 +48,7 @@ class MergeRequest(NamedTuple):
     before: dict[Part, Claim]
     last: bool = False
     averaged: bool = False
+    share: float = 1.0
 
 
 class InstallRequest(NamedTuple):

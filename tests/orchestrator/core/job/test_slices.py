@@ -5,8 +5,10 @@ import random
 import pytest
 
 from anabranch.orchestrator.core import stored_state
+from anabranch.orchestrator.core.instructions import Merge
 from anabranch.orchestrator.core.job import progress, slice_sizes
 from anabranch.orchestrator.core.job.slice_sizes import SliceCost
+from anabranch.orchestrator.core.rounds import credit
 from anabranch.orchestrator.core.status.view import view
 from anabranch.queue.protocol.messages import (
     ANY_DATASET,
@@ -17,15 +19,15 @@ from anabranch.queue.protocol.messages import (
     RangeRequest,
     ScriptPace,
 )
-from tests.support.core.bench import Bench, told
+from tests.support.core.bench import Bench, make_spec, only, told
 
 BATCH = 64
-RECIPE = JobRecipe(steps=0, batch=BATCH, sliced=True)
+RECIPE = JobRecipe(steps=0, batch=BATCH, averaged=True, sliced=True)
 
 
 class SlicedJob:
     def __init__(self, *names, least=2):
-        self.bench = Bench()
+        self.bench = Bench(make_spec(in_flight=1))
         self.least = least
         self.positions = {}
         self.speeds = {}
@@ -59,6 +61,20 @@ class SlicedJob:
             for name in names:
                 self.positions[name] += 1
                 self.report(name)
+
+    def merge(self, **steps):
+        """Only these workers answer a round, each with so many steps. Return the steps by which the model moves."""
+        mark = len(self.bench.log)
+        for _ in range(3):
+            self.bench.steps(**dict.fromkeys(self.positions, 2))
+        [fragment] = {round_.fragment for round_ in self.bench.state.rounds.values()}
+        for name, count in steps.items():
+            self.bench.contribute(name, fragment, tokens=count * self.slices.get(name, 32), steps=count)
+        self.bench.elapse(2.5)
+        [order] = only(Merge, self.bench.log[mark:])
+        self.bench.merge(order)
+        total = sum(weight for _, weight in order.parts)
+        return order.share * sum(offer.message.steps * weight / total for offer, weight in order.parts)
 
     @property
     def slices(self):
@@ -177,6 +193,40 @@ def test_a_position_is_merged_once_every_worker_has_passed_it_or_holds_no_work_t
     job.bench.puppets["b"].held = [0, 0]
     job.report("b")
     assert job.announced.merged == 10
+
+
+@pytest.mark.parametrize(
+    "rounds",
+    [
+        [{"a": 4, "b": 4}, {"a": 4, "b": 4}],
+        [{"a": 4}, {"a": 4, "b": 8}],
+        [{"a": 8}, {"b": 8}],
+        [{"a": 8, "b": 2}, {"b": 6}],
+    ],
+)
+def test_eight_steps_count_as_eight_in_whichever_rounds_they_arrive(rounds):
+    job = SlicedJob("a", "b")
+    job.speeds = {"a": 300.0, "b": 100.0}
+    job.run(1, "a", "b")
+    assert job.slices == {"a": 48, "b": 16}
+    assert sum(job.merge(**steps) for steps in rounds) == pytest.approx(8)
+
+
+def test_the_others_make_up_for_a_worker_that_is_quarantined_or_in_push_mode():
+    job = SlicedJob("a", "b", "c", "d")
+    members = {member.name: member for member in job.bench.state.members.values()}
+    parts = [(job.bench.offer("a"), 1.0)]
+    assert credit.share_of_batch(job.bench.state, parts) == 1 / 4
+    members["c"].standing.aside = True
+    members["d"].distant = True
+    assert credit.share_of_batch(job.bench.state, parts) == 1 / 2
+
+
+def test_the_late_update_of_a_worker_whose_slice_was_taken_over_hardly_counts():
+    job = SlicedJob("a", "b")
+    job.run(5, "a")
+    assert job.slices == {"a": 64}
+    assert job.merge(b=4) == 4 / 64
 
 
 def test_the_job_keeps_its_position_without_workers_and_under_a_new_leader():
