@@ -94,5 +94,5 @@ class Machines:
 
 @pytest.fixture
 def machines(warm, tmp_path):
-    with up(tmp_path / "run", "--stay") as host, ExitStack() as stack:
+    with up(tmp_path / "run", "--stay", "--archive-mb", "10") as host, ExitStack() as stack:
         yield Machines(host, tmp_path, stack)

@@ -6,6 +6,7 @@ from safetensors.torch import load_file
 from typer.testing import CliRunner
 
 from anabranch.cli import app
+from anabranch.orchestrator.replay.archive import replay_merges
 from tests.support.training.unchanged_loops import BATCH
 from tests.support.wait import wait_until_sync
 
@@ -35,12 +36,16 @@ def test_workers_split_each_batch_and_evaluate_and_save_one_model(machines, tmp_
     assert b"anabranch" not in (tmp_path / "a.whole.pt").read_bytes()
 
 
-def test_a_sum_is_scaled_to_the_whole_batch_and_a_rebuilt_loader_is_divided(machines):
-    machines.together("summed", "sum")
+def test_sums_over_unequal_slices_of_a_rebuilt_loader_are_scaled_to_the_whole_batch(machines):
+    machines.together("summed", "sum", b={"slowness": 3})
     machines.all_succeed()
-    assert 0.7 < machines.error_ratio() < 1.1
+    assert (machines.sizes("a")[-1], machines.sizes("b")[-1]) == (24, 8)
+    assert machines.notes("a", "odometer") == pytest.approx(machines.notes("alone", "odometer"), rel=0.2)
     assert machines.notes("a", "output") == machines.notes("b", "output")  # Only `no_grad` has announced it.
     assert machines.share_of_examples() < 1.3
+    replayed = replay_merges(machines.host.directory)
+    assert replayed.difference is None
+    assert replayed.merges > 0
 
 
 def test_a_sum_that_is_declared_as_a_mean_is_stopped(machines):
@@ -80,7 +85,10 @@ def test_each_stage_of_a_script_is_a_job_that_begins_with_its_weights(machines):
 def test_an_average_that_the_script_swaps_in_is_neither_replaced_nor_merged(machines):
     machines.together("swapped_average")
     machines.all_succeed()
-    assert all(0.8 < machines.error_ratio("a", evaluation) < 1.25 for evaluation in range(4))
+    for name in "ab":
+        assert machines.notes(name, "weights")[:3] == machines.notes(name, "averaged")
+        assert machines.notes(name, "marker") == [0.0]
+    assert machines.has_learned()
     assert machines.log("a").count("the job is finished") == 1
 
 

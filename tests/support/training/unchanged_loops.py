@@ -1,7 +1,10 @@
-"""Loops that never mention Anabranch: `python unchanged_loops.py LOOP`.
+"""Loops that never call Anabranch: `python unchanged_loops.py LOOP`.
 
 A loop fits a small network to four smooth functions. The variable `MACHINE` names the machine, whose notes go to the
 folder `NOTES`. `QUIRKS` is a JSON object with whatever sets this machine apart.
+
+A worker times its steps by the machine's simulated clock. By the real one, equal workers on busy cores get slices as
+unequal as 4 and 28, so that every result would depend on the load.
 """
 
 import copy
@@ -12,10 +15,13 @@ import signal
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset
+
+from anabranch.job import step_clock
 
 BATCH = 32
 EXAMPLE_S = 0.0006
@@ -27,6 +33,7 @@ class Machine:
         self.folder = Path(os.environ["NOTES"])
         self.quirks = json.loads(os.environ.get("QUIRKS", "{}"))
         self.batches = 0
+        self.trained_s = 0.0
 
     def note(self, **fields):
         with (self.folder / f"{self.name}.notes").open("a") as file:
@@ -43,7 +50,9 @@ class Machine:
             (self.folder / f"{self.name}.joined").touch()
             self.wait_for(*(f"{other}.joined" for other in self.quirks.get("meets", "")))
         self.note(numbers=numbers.tolist())
-        time.sleep(EXAMPLE_S * len(numbers) * self.quirks.get("slowness", 1))
+        seconds = EXAMPLE_S * len(numbers) * self.quirks.get("slowness", 1)
+        self.trained_s += seconds
+        time.sleep(seconds)
         if self.batches == self.quirks.get("at"):
             self.misbehave(self.quirks["does"])
 
@@ -81,11 +90,15 @@ def loss_of(model, batch, reduction="mean"):
     return nn.functional.mse_loss(model(inputs), labels, reduction=reduction)
 
 
-def step(model, optimizer, batch, reduction="mean"):
+def step(model, optimizer, batch):
     optimizer.zero_grad()
-    loss_of(model, batch, reduction).backward()
+    loss_of(model, batch).backward()
     optimizer.step()
     machine.note(rate=optimizer.param_groups[0]["lr"])
+
+
+def size_of(tensors):
+    return sum(tensor.double().abs().sum().item() for tensor in tensors)
 
 
 def evaluate(model, loader=None):
@@ -93,7 +106,7 @@ def evaluate(model, loader=None):
     with torch.no_grad():
         batches = list(loader or DataLoader(Rows(256, seed=1), 64))
         error = sum(nn.functional.mse_loss(model(inputs), labels).item() for inputs, labels, *_ in batches)
-        weights = sum(parameter.double().abs().sum().item() for parameter in model.parameters())
+        weights = size_of(model.parameters())
     model.train()
     machine.note(error=error / len(batches), weights=weights, evaluated=sum(len(batch[0]) for batch in batches))
     return error / len(batches)
@@ -132,13 +145,18 @@ def epochs():
 
 
 def summed():
+    """The odometer has a gradient of -1 for each example, so it shows how many the merged model has counted."""
     model = network()
+    model.odometer = nn.Parameter(torch.zeros(()))
     optimizer = torch.optim.SGD(model.parameters(), 2e-4)
     for _ in range(3):
         for batch in DataLoader(Rows(960), BATCH, shuffle=True):
-            step(model, optimizer, batch, "sum")
+            optimizer.zero_grad()
+            motion = model.odometer - model.odometer.detach()
+            (loss_of(model, batch, "sum") - len(batch[0]) * motion).backward()
+            optimizer.step()
     with torch.no_grad():
-        machine.note(output=model(torch.ones(16)).tolist())
+        machine.note(output=model(torch.ones(16)).tolist(), odometer=model.odometer.item())
     evaluate(model)
 
 
@@ -200,8 +218,12 @@ def stages():
 
 
 def swapped_average():
+    """No step changes the marker, which is far from 0 only in the average."""
     model, optimizer, loader = usual()
+    model.marker = nn.Parameter(torch.zeros(1))
+    optimizer.add_param_group({"params": [model.marker]})
     average = [parameter.detach().clone() for parameter in model.parameters()]
+    average[0].fill_(7.0)
     for _ in range(3):
         for batch in loader:
             step(model, optimizer, batch)
@@ -210,10 +232,12 @@ def swapped_average():
         kept = [parameter.detach().clone() for parameter in model.parameters()]
         for parameter, values in zip(model.parameters(), average, strict=True):
             parameter.data.copy_(values)
+        machine.note(averaged=size_of(average))
         evaluate(model)
         for parameter, values in zip(model.parameters(), kept, strict=True):
             parameter.data.copy_(values)
     evaluate(model)
+    machine.note(marker=model.marker.item())
 
 
 def cycled():
@@ -287,6 +311,7 @@ def without_a_loader():
 
 
 def main():
+    step_clock.time = SimpleNamespace(monotonic=lambda: machine.trained_s)
     torch.manual_seed(0)
     try:
         globals()[sys.argv[1]]()
