@@ -1,6 +1,6 @@
 """Warns once about each tensor that is not synchronized, including after changes to a joined model.
 
-The check runs after a step, at most once per second, and costs a few microseconds per parameter.
+The check runs after a step. It costs several microseconds per tensor, so a model with many is checked less often.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from anabranch.workers.model.tensors import persistent_buffers, plain_name, resh
 log = logging.getLogger("anabranch.worker")
 
 EVERY_S = 1.0
+USUAL_CHECK_S = 0.001  # A check that takes longer delays the next one in proportion.
 _NAMED = 3  # names listed in a warning
 
 _STAY = "are not synchronized (see merge.buffers)"
@@ -71,7 +72,12 @@ class Watch:
         now = time.monotonic()
         if now < self._next_at:
             return
-        self._next_at = now + self._every_s
+        began = time.thread_time()
+        self._check()
+        cost = (time.thread_time() - began) / USUAL_CHECK_S
+        self._next_at = now + self._every_s * max(1.0, cost)
+
+    def _check(self) -> None:
         reshard(self._model)
         there = {plain_name(n): p for n, p in unwrapped(self._model).named_parameters()}
         self._warn(

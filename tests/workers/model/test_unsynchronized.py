@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -121,3 +123,19 @@ def test_it_looks_now_and_then_only(caplog: pytest.LogCaptureFixture) -> None:
     unfreeze(model)
     watch.look()
     assert not caplog.records
+
+
+@pytest.mark.parametrize(("check_s", "checked_at"), [(0.0001, [1, 2, 3, 4, 5]), (0.004, [1, 5])])
+def test_a_check_that_takes_long_is_made_less_often(monkeypatch, check_s, checked_at) -> None:
+    clock = SimpleNamespace(now=0)
+    readings = itertools.cycle([0.0, check_s])
+    clock.monotonic = lambda: clock.now
+    clock.thread_time = lambda: next(readings)
+    monkeypatch.setattr("anabranch.workers.model.unsynchronized.time", clock)
+    checks = []
+    watch = Watch(model_of())
+    monkeypatch.setattr(watch, "_check", lambda: checks.append(clock.now))
+    for now in range(6):
+        clock.now = now
+        watch.look()
+    assert checks == checked_at
