@@ -5,6 +5,7 @@ from __future__ import annotations
 from anabranch.frontends.every_step.batches import BatchTracker
 from anabranch.frontends.every_step.declaration import Contradiction, LossCheck
 from anabranch.frontends.every_step.link import JobNews
+from anabranch.frontends.every_step.schedule import ScheduleCheck
 from anabranch.job.facts import JobFacts
 from anabranch.job.refusal import refuse
 
@@ -12,6 +13,7 @@ MAX_SKIPPED_SLICES = 8  # in a row
 REPLAYED_STEPS = 4  # So many in a row show that the script has kept its batches.
 _CONTRADICTION = "contradiction of the declared loss"  # the facts
 _SKIPPED = "skipped slices"
+_COUNTED = "schedule that counts examples"
 
 
 class Guards:
@@ -19,6 +21,7 @@ class Guards:
 
     def __init__(self, facts: JobFacts, batches: BatchTracker, loss: str) -> None:
         self.loss_check = LossCheck(loss)
+        self.schedule_check = ScheduleCheck()
         self._facts = facts
         self._batches = batches
         self._loss = loss
@@ -26,6 +29,7 @@ class Guards:
 
     def after_step(self, news: JobNews) -> None:
         self._check_declaration()
+        self._check_schedule()
         self._check_kept_slices(news)
         self._stop_if_skipped()
 
@@ -36,6 +40,17 @@ class Guards:
         found = self._facts.known(_CONTRADICTION)
         if found is not None:
             refuse(Contradiction(*found).describe(self._loss))
+
+    def _check_schedule(self) -> None:
+        if self.schedule_check.follows_examples:
+            self._facts.agree(_COUNTED, True)
+            self.schedule_check.follows_examples = False
+        if self._facts.known(_COUNTED):
+            refuse(
+                "the script's learning rate changes in proportion to the examples of each step. A worker has only a "
+                "slice of each batch, so this schedule would advance more slowly than alone. Let it count steps, or "
+                "add the configured batch size to its counter"
+            )
 
     def check_skipped_slices(self, *, is_last_chance: bool = False) -> None:
         """Call this when a pass or a pause begins. Within a pass, the script may be collecting its batches."""

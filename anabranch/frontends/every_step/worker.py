@@ -222,6 +222,7 @@ class SliceWorker:
         batch = self._batches.batch or SlicedBatch(1, 1)
         self._link.set_idle(is_idle=False)
         self._admitted.session.step(sum(one.size for one in batches) or batch.size, self._shown_loss(batch))
+        self._guards.schedule_check.observe(batches, self.optimizers.rates())
         combines = self._batches.combines_loaders
         self._advice.after_training(batch, self._link.news, self._pacing.speed, combines_loaders=combines)
 

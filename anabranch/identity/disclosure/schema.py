@@ -78,7 +78,8 @@ FACTS: dict[str, Content] = {
     "writer at .+|worker that carries the state": "own",  # a worker's name
     r"lasting settings \d+|fewer micro-batches": "own",  # `loop/guards/settings.py`, `loop/normalization.py`
     "schedulers that count steps": "numbers",
-    "contradiction of the declared loss|skipped slices": "numbers",  # `every_step/guards.py`
+    # `every_step/guards.py`:
+    "contradiction of the declared loss|skipped slices|schedule that counts examples": "numbers",
     r"rates at batch \d+": "numbers",  # of the worker that decides (`every_step/decisions.py`)
 }
 _EVENTS = frozenset({"on_log", "on_evaluate", "result"})  # of the `Trainer`, which come with its metrics

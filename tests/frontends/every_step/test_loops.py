@@ -100,10 +100,17 @@ def test_zipped_loaders_stay_whole_and_the_user_is_told(machines):
     assert "combine several loaders" in machines.log("a")
 
 
-def test_a_script_that_skips_short_batches_is_stopped(machines):
-    machines.together("skips_short_batches")
-    assert "drop_last=True" in machines.ends("a", 1)
-    assert "drop_last=True" in machines.ends("b", 1)
+@pytest.mark.parametrize(
+    ("loop", "remedy"),
+    [
+        pytest.param("skips_short_batches", "drop_last=True", marks=pytest.mark.release),
+        ("warms_up_by_examples", "Let it count steps"),
+    ],
+)
+def test_a_script_that_depends_on_the_size_of_its_batches_is_stopped(machines, loop, remedy):
+    machines.together(loop)
+    assert remedy in machines.ends("a", 1)
+    assert remedy in machines.ends("b", 1)
 
 
 def test_a_loop_without_a_loader_is_stopped_and_one_without_a_declaration_is_told(machines):

@@ -22,6 +22,7 @@ from anabranch.frontends.every_step.draws import RandomStates
 from anabranch.frontends.every_step.guards import Guards
 from anabranch.frontends.every_step.loaders import SlicedBatch, watch_loaders
 from anabranch.frontends.every_step.registry import Registry
+from anabranch.frontends.every_step.schedule import ScheduleCheck
 from anabranch.frontends.every_step.signs import Habits, Sign
 from anabranch.frontends.every_step.slices import Slicer, limits_for
 from anabranch.frontends.every_step.speed import BatchTimes
@@ -193,6 +194,41 @@ def test_a_false_declaration_is_contradicted():
     assert all("pass --loss sum" in check_of("mean", summed_loss, seed) for seed in range(20))
     assert all(check_of("sum", mean_loss, seed) for seed in range(20))
     assert "stay whole" in check_of("mean", lambda size, draw: math.log(size) * draw.uniform(0.98, 1.02), 0)
+
+
+SCHEDULES = {
+    "warm-up": lambda steps: 1e-3 * steps / 100,
+    "cosine": lambda steps: 1e-3 * (1 + math.cos(math.pi * steps / 1000)),
+    "exponential": lambda steps: 1e-3 * 0.99**steps,
+    "inverse root": lambda steps: 1e-3 / math.sqrt(1 + steps),
+}
+
+
+def follows_examples(schedule, sizes, *, counts_examples, counts_first=True, whole=None):
+    check = ScheduleCheck()
+    counter = 0
+    for size in sizes:
+        before = counter
+        counter += size / 32 if counts_examples else 1
+        check.observe([SlicedBatch(whole or size, size)], [schedule(counter if counts_first else before), None])
+    return check.follows_examples
+
+
+@pytest.mark.parametrize("counts_first", [True, False])
+@pytest.mark.parametrize("size", [4, 16])
+@pytest.mark.parametrize("name", SCHEDULES)
+def test_a_schedule_that_counts_examples_is_told_from_one_that_counts_steps(name, size, counts_first):
+    sizes = [32, 32, *[size, 32] * 4, *[size] * 10]
+    options = {"counts_first": counts_first, "whole": 32}
+    assert follows_examples(SCHEDULES[name], sizes, counts_examples=True, **options)
+    assert not follows_examples(SCHEDULES[name], sizes, counts_examples=False, **options)
+
+
+def test_a_schedule_may_count_whole_batches_of_unequal_sizes_and_may_jump():
+    sizes = [16, 32] * 10
+    assert not follows_examples(SCHEDULES["warm-up"], sizes, counts_examples=True)
+    assert not follows_examples(lambda steps: 0.9 ** (steps // 2), sizes, counts_examples=False, whole=32)
+    assert not follows_examples(lambda _: 1e-3, sizes, counts_examples=False, whole=32)
 
 
 def test_workers_draw_one_order_and_their_own_augmentations_and_end_in_common():

@@ -303,6 +303,17 @@ def skips_short_batches():
     evaluate(model)
 
 
+def warms_up_by_examples():
+    model, optimizer, loader = usual()
+    seen = 0
+    for _ in range(3):
+        for batch in loader:
+            seen += len(batch[0])
+            optimizer.param_groups[0]["lr"] = 1e-2 * min(1, seen / 2000)
+            step(model, optimizer, batch)
+    evaluate(model)
+
+
 def without_a_loader():
     model, optimizer, _ = usual()
     rows = Rows(32)
