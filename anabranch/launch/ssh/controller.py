@@ -240,7 +240,9 @@ class _Controller:
         self._notify("the job continues. `anabranch attach` shows it and fetches its files, and --stop there ends it")
 
     def _describe_machines(self) -> list[MachineState]:
-        return self._states.describe(self._machines.values(), self._pool.workers, self._job.live_workers)
+        return self._states.describe(
+            self._machines.values(), self._pool.workers, self._job.live_workers, is_trained=self._job.is_trained
+        )
 
     async def _show_machines(self) -> None:
         while True:

@@ -121,3 +121,11 @@ def test_a_machine_that_installs_is_shown_while_another_trains(monkeypatch, caps
     said = capsys.readouterr().err
     assert "installing the packages of [bold]uv.lock (Downloading torch)" in said
     assert ("it is unreachable" in said) == is_terminal
+
+
+@pytest.mark.parametrize(("is_trained", "stage"), [(False, "starting"), (True, "finished")])
+def test_a_script_that_runs_on_after_the_job_is_not_shown_as_starting(is_trained, stage):
+    machine = machine_with(name="gpu1")
+    workers = [SimpleNamespace(name="gpu1", machine=machine, state="running")]
+    [shown] = machine_states.MachineStates().describe([machine], workers, set(), is_trained=is_trained)
+    assert shown.state == stage

@@ -23,7 +23,12 @@ class MachineStates:
         self._idle[machine] = (stage, reason)
 
     def describe(
-        self, machines: Iterable[Machine], workers: Collection[RemoteWorker], joined: Collection[str]
+        self,
+        machines: Iterable[Machine],
+        workers: Collection[RemoteWorker],
+        joined: Collection[str],
+        *,
+        is_trained: bool = False,
     ) -> list[MachineState]:
         """Return the state of each machine. `joined` names the workers that are in the run."""
         now = time.monotonic()
@@ -35,7 +40,7 @@ class MachineStates:
                 stage = task.stage
                 detail = task.detail
             elif its_workers:
-                stage, detail = _of_workers(its_workers, joined)
+                stage, detail = _of_workers(its_workers, joined, is_trained=is_trained)
             else:
                 stage, detail = self._idle.get(machine.name, ("checking", "its links"))
             if machine.name not in self._since or self._since[machine.name][0] != stage:
@@ -45,13 +50,17 @@ class MachineStates:
         return states
 
 
-def _of_workers(workers: list[RemoteWorker], joined: Collection[str]) -> tuple[MachineStage, str]:
+def _of_workers(
+    workers: list[RemoteWorker], joined: Collection[str], *, is_trained: bool
+) -> tuple[MachineStage, str]:
     states = {worker.state for worker in workers}
     training = [worker for worker in workers if worker.state == WorkerState.RUNNING and worker.name in joined]
     if training and len(workers) > 1:
         return "training", f"on {len(training)} of {counted(len(workers), 'GPU')}"
     if training:
         return "training", ""
+    if is_trained and WorkerState.RUNNING in states:
+        return "finished", "the training, but its script still runs"
     if states & {WorkerState.RUNNING, WorkerState.PREPARING}:
         return "starting", "the script"
     if states & {WorkerState.FINISHED, WorkerState.NOT_THE_WRITER}:
