@@ -42,6 +42,11 @@ class Machines:
         self.until(lambda: (self.folder / "a.joined").exists(), "a has joined")
         self.start("b", loop, loss, meets="ab", **b or {})
 
+    def restart_host(self, how):
+        self.host.child.send_signal(how)
+        self.host.child.wait(LIMIT_S)
+        self.host = self._stack.enter_context(up(self.host.directory, "--stay"))
+
     def until(self, condition, what):
         def holds():
             have_ended = all(process.poll() is not None for process in self._processes.values())

@@ -82,3 +82,16 @@ def test_a_worker_with_other_rates_leaves(machines):
 def test_kept_slices_cannot_be_taken_over(machines):
     machines.together("cycled", a={"steps": 400}, b={"steps": 400, "at": 80, "does": "SIGKILL"})
     assert "itertools.cycle" in machines.ends("a", 1)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL], ids=["stopped", "killed"])
+def test_the_workers_continue_when_their_host_is_back(machines, how):
+    machines.together("long", a={"at": 100, "does": "hang"}, b={"at": 100, "does": "hang"})
+    machines.until(lambda: len(machines.sizes("a")) == len(machines.sizes("b")) == 100, "both are at batch 100")
+    (machines.folder / "wake").touch()
+    machines.restart_host(how)
+    machines.all_succeed()
+    assert machines.has_learned()
+    assert machines.notes("a", "weights") == machines.notes("b", "weights")
+    assert machines.sizes("a")[-1] + machines.sizes("b")[-1] == BATCH
