@@ -40,7 +40,7 @@ ROUND_TRIP_S = 0.02
 DDP_STEPS = 4  # that are timed; the rest is extrapolated
 ALONE_STEPS = EPOCHS * TURNS  # likewise
 
-COST_STEPS = 2 * EPOCHS * TURNS
+COST_STEPS = 4 * EPOCHS * TURNS
 COST_STEP_S = 0.04
 COST_WARM_UP = 2 * TURNS
 MOST_ADDED_MS = 1.0
@@ -118,30 +118,31 @@ def ddp_seconds(setup: Setup, fleet: Fleet) -> float:
     return round(setup.steps * (ends[-1] - ends[0]) / (len(ends) - 1), 1)
 
 
-def _thread_ms(run: Scripts) -> list[float]:
-    """Return the CPU time of the training thread in each step after the warm-up."""
-    run.go()
-    run.results()
-    marks = [float(line.split()[2]) for line in (run.folder / "0.steps").read_text().splitlines()]
+def _thread_ms(run: Scripts, number: int) -> list[float]:
+    """Return the CPU time of a script's training thread in each step after the warm-up."""
+    marks = [float(line.split()[2]) for line in (run.folder / f"{number}.steps").read_text().splitlines()]
     return [1000 * (after - before) for before, after in pairwise(marks[COST_WARM_UP:])]
 
 
-def _launched_ms(setup: Setup, settings: Mapping[str, object]) -> list[float]:
-    with live.run_with(settings, "--stay") as host, scripts(setup, "step launched") as run:
+def _alone_and_launched_ms(setup: Setup, settings: Mapping[str, object]) -> tuple[list[float], list[float]]:
+    """Both run at once, because a shared processor's speed can change by more than the difference between them."""
+    with live.run_with(settings, "--stay") as host, scripts(setup, "step") as run:
+        run.start(JOB, BATCH)
         run.start(JOB, BATCH, url=host.url)
-        return _thread_ms(run)
+        run.go()
+        run.results()
+        return _thread_ms(run, 0), _thread_ms(run, 1)
 
 
 def step_cost(setup: Setup) -> Row:
     """Compare the training thread's CPU time per step, alone and as the one worker of a host on loopback."""
     setup = replace(setup, steps=COST_STEPS, example_s=COST_STEP_S / BATCH)
-    with scripts(setup, "step alone") as run:
-        run.start(JOB, BATCH)
-        usual = _thread_ms(run)
+    usual, rarely_merged = _alone_and_launched_ms(setup, RARELY)
+    beside, merged = _alone_and_launched_ms(setup, {})
     return {
         "alone_ms": round(median(usual), 2),
-        "between_ms": round(median(_launched_ms(setup, RARELY)) - median(usual), 2),
-        "with_ms": round(fmean(_launched_ms(setup, {})) - fmean(usual), 2),
+        "between_ms": round(median(rarely_merged) - median(usual), 2),
+        "with_ms": round(fmean(merged) - fmean(beside), 2),
     }
 
 
