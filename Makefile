@@ -21,7 +21,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # Add the programs that tests/support/tools.py installs, including the server that the tests use.
 test test-slow test-release test-changed test-oldest cases flaky: export PATH := $(PATH):$(CURDIR)/$(VENV)/programs/bin
 
-.PHONY: help setup demo test test-slow test-release test-changed test-all test-oldest cases audit flaky soak promises lint docs format bench bench-steps bench-clock bench-laptop bench-account bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
+.PHONY: help setup demo test test-slow test-release test-changed test-all test-oldest cases audit flaky soak promises lint docs format bench bench-steps bench-clock bench-laptop bench-short-steps bench-account bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
 .DEFAULT_GOAL := help
 
 help:  ## list the targets
@@ -115,6 +115,9 @@ bench-clock: $(STAMP)  ## whole jobs compared with one machine and DDP on slow l
 
 bench-laptop: $(STAMP)  ## `launch --on` from a laptop with a slow link (DATA=folder; 20 minutes, as root); writes docs/speed.md
 	$(BIN)/python -m benchmarks.clock.laptop --data '$(or $(DATA),data)'
+
+bench-short-steps: $(STAMP)  ## an unchanged loop with short steps, beside DDP (a quarter of an hour, as root); writes docs/speed.md
+	$(BIN)/python -m benchmarks.clock short-steps
 
 bench-account: $(STAMP)  ## where a short job's time goes, beside the previous release (DATA=folder; 5 minutes, as root); run it before a release
 	$(BIN)/python -m benchmarks.clock --data '$(or $(DATA),data)' --account
