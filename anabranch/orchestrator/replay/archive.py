@@ -30,7 +30,7 @@ from anabranch._util.recordings import AGAIN_S, ReplayResult, Segments, read_fra
 from anabranch.errors import UsageError
 from anabranch.merge.average import MergeRules
 from anabranch.merge.codecs import decode, encode
-from anabranch.merge.fragments import Layout
+from anabranch.merge.fragments import Fragment, Layout
 from anabranch.merge.merger import Merger
 from anabranch.merge.names import Codec
 from anabranch.merge.next_version import VersionData, next_version
@@ -202,26 +202,9 @@ def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
             new = VersionData(theta, momentum, memoryview(later[0]) if later and later[0] is not None else None)
             where = f"the base version of fragment {fragment.index}"
         else:
-            _, _, round_, base, codec, parts, claims, *flags = frame
-            deltas = [decode(cast("Codec", codec), part[5], fragment.size, fragment.exact) for part in parts]
-            weights = [part[4] for part in parts]
-            bounded = [_push_number(part) > 0 for part in parts]
+            _, _, round_, base, _, parts, claims, *_ = frame
             old = reached[fragment.index]
-            last = any(flags[:1])
-            averaged = any(flags[1:2])
-            share = flags[2] if len(flags) > 2 else 1.0
-            made = next_version(
-                merger,
-                fragment,
-                old,
-                deltas,
-                weights,
-                broadcast=broadcast,
-                bounded=bounded,
-                last=last,
-                averaged=averaged,
-                share=share,
-            )
+            made = _merge_again(merger, fragment, old, frame, broadcast)
             where = f"round {round_}, fragment {fragment.index}, version {base + 1}"
             if isinstance(made, str):
                 total.difference = f"{where}: {made}"
@@ -245,6 +228,26 @@ def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
             total.contributions = total.contributions + len(parts)
             if index is not None:
                 index.note(fragment.index, parts)
+
+
+def _merge_again(
+    merger: Merger, fragment: Fragment, old: VersionData, frame: list[Any], broadcast: str
+) -> VersionData | str:
+    _, _, _, _, codec, parts, _, *flags = frame
+    deltas = [decode(cast("Codec", codec), part[5], fragment.size, fragment.exact) for part in parts]
+    weights = [part[4] for part in parts]
+    return next_version(
+        merger,
+        fragment,
+        old,
+        deltas,
+        weights,
+        broadcast=broadcast,
+        bounded=[_push_number(part) > 0 for part in parts],
+        last=any(flags[:1]),
+        averaged=any(flags[1:2]),
+        share=flags[2] if len(flags) > 2 else 1.0,
+    )
 
 
 def _merger(spec: RunSpec, recorded: list[Any]) -> Merger:
