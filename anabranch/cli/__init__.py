@@ -7,13 +7,13 @@ import os
 import sys
 
 from anabranch._util.loops import fill_standard_descriptors, leaf
-from anabranch.cli import access, fleet, gpu_check, launch, logs, models, operators, runs, studies, workers
+from anabranch.cli import access, attach, gpu_check, launch, logs, models, operators, runs, studies, workers
 from anabranch.cli.common import app, is_debugging
 
 __all__ = [
     "access",
     "app",
-    "fleet",
+    "attach",
     "gpu_check",
     "launch",
     "main",

@@ -36,6 +36,7 @@ class LaunchPlan(BaseModel):
 
     format: Literal[1, 2] = 2
     command: list[str]
+    subfolder: str = ""  # of the project, in which the command starts
     options: list[str] = []  # of each worker's `anabranch launch`
     machines: dict[str, str] = {}  # addresses, by the name that workers and folders get
     variables: dict[str, str | None] = {}  # A secret's value is not stored.

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import re
-import secrets
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 
@@ -17,11 +15,8 @@ from anabranch.launch.ssh import release
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.machines.address import LOCAL, Address
 from anabranch.launch.ssh.phrases import list_some
-from anabranch.launch.ssh.plan import command, git_files, local_environment, packages, project, variables
+from anabranch.launch.ssh.plan import command, git_files, local_environment, packages, project, succession, variables
 from anabranch.launch.ssh.plan.local_environment import PythonEnvironment
-
-#: An interrupted launch is continued only if these are the same.
-_DEFINING = ("command", "options", "python", "conda", "setup", "remote_dir")
 
 
 def machines_in(texts: Iterable[str], known: Mapping[str, str] | None = None) -> dict[str, str]:
@@ -79,13 +74,8 @@ def begin(
     path_variables = [f"{name}={value}" for name, value in _paths(assigned)]
     files = project.choose(root, [*plan.command, *path_variables], sent)
     with locks.held(RunDirectory(root / project.OURS).path / "lock"):  # Two launches must not choose one place.
-        earlier = [(launch_folder, launch_folder.plan()) for launch_folder in LaunchFolder.all_in(root)]
-        if earlier and _continues(plan, files, *earlier[0]):
-            launch_folder, before = earlier[0]
-            _inherit(plan, before)
-            notify(f"continuing the interrupted launch in {launch_folder}. --again starts anew")
-        else:
-            launch_folder = _create(root, plan, earlier)
+        launch_folder, is_new = succession.choose_folder(root, plan, files, notify)
+        if is_new:
             _fill(launch_folder, plan, files, local_env, sent, ignored)
         plan.release = release.pack(launch_folder.archive)  # It may be newer than the interrupted launch's.
         launch_folder.remove("requests")
@@ -151,57 +141,6 @@ def _notes(launch_folder: LaunchFolder, plan: LaunchPlan) -> list[str]:
             "the project come back"
         )
     return notes
-
-
-def _continues(plan: LaunchPlan, files: project.Project, launch_folder: LaunchFolder, before: LaunchPlan) -> bool:
-    """Whether the new command continues the interrupted launch, whose folder is then locked."""
-    if plan.again or plan.url or before.url or before.state != "training":
-        return False
-    if any(getattr(plan, name) != getattr(before, name) for name in _DEFINING):
-        return False
-    if not plan.chooses_host and plan.host_on != before.host_on:
-        return False
-    # Format 1 listed the same packages in other files. The host still compares the scripts.
-    if before.format > 1 and plan.packages.files != before.packages.files:
-        return False
-    if _without_secrets(plan.variables) != _without_secrets(before.variables):
-        return False
-    return (
-        files.digest() == launch_folder.project().digest()
-        and not launch_folder.is_active(before)
-        and launch_folder.lock()
-    )
-
-
-def _inherit(plan: LaunchPlan, before: LaunchPlan) -> None:
-    """Take over what identifies an interrupted launch on the machines, and how far it had come."""
-    plan.id = before.id
-    plan.key = before.key
-    plan.place = before.place
-    plan.state = before.state
-    plan.sends_outputs = before.sends_outputs
-    if plan.chooses_host:
-        plan.host_on = before.host_on
-
-
-def _without_secrets(values: Mapping[str, str | None]) -> dict[str, str]:
-    return {name: value for name, value in values.items() if value is not None}
-
-
-def _create(root: Path, plan: LaunchPlan, earlier: list[tuple[LaunchFolder, LaunchPlan]]) -> LaunchFolder:
-    """Make the folder of a new launch, and choose its identity and its folder on the machines."""
-    # A copy of the project, with this folder in it, must not get the original's folders on the machines.
-    salt = RunDirectory(root / project.OURS).secret("salt")
-    digest = hashlib.sha256(ascii([salt, root]).encode()).hexdigest()[:8]
-    stem = f"{re.sub(r'[^A-Za-z0-9_-]+', '-', root.name)[:30]}-{digest}"
-    taken = {before.place for launch_folder, before in earlier if launch_folder.is_active(before)}
-    number = 1
-    while f"{stem}/{number}" in taken:
-        number += 1
-    plan.place = f"{stem}/{number}"
-    plan.id = secrets.token_hex(8)
-    plan.key = secrets.token_urlsafe(24)
-    return LaunchFolder.create(root)
 
 
 def _fill(
