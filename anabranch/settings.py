@@ -9,12 +9,12 @@ from __future__ import annotations
 import logging
 import os
 import re
-import tomllib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
+from anabranch._util.compat import tomllib
 from anabranch._util.toml_files import TomlFile
 from anabranch._util.values import unquoted
 from anabranch.errors import SpecError

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import suppress
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
-from typing import Annotated, Any, Literal, Self, get_args
+from typing import Annotated, Any, Literal, get_args
 from unicodedata import normalize
 
 from pydantic import (
@@ -29,6 +29,7 @@ from pydantic import (
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
 from anabranch._util import values
+from anabranch._util.compat import Self
 from anabranch.errors import SpecError
 from anabranch.merge.names import COARSE, Codec, Rule
 

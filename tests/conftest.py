@@ -21,6 +21,7 @@ import pytest
 import redis
 from hypothesis import HealthCheck, settings
 
+from anabranch._util import compat
 from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions
 from tests.support import rare_collections, stalls, warm_starts
 from tests.support.leaks import changes, look
@@ -92,7 +93,7 @@ def _bounded(test: Callable[..., Any], limit_s: float) -> Callable[..., Any]:
     @functools.wraps(test)
     async def bounded(*args: Any, **kwargs: Any) -> None:
         try:
-            async with asyncio.timeout(limit_s) as limit:
+            async with compat.timeout(limit_s) as limit:
                 await test(*args, **kwargs)
         except TimeoutError:
             if limit.expired():

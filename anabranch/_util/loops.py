@@ -10,6 +10,9 @@ from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import Future
 from typing import Any, ParamSpec, TypeVar
 
+from anabranch._util import compat
+from anabranch._util.compat import BaseExceptionGroup
+
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -29,13 +32,14 @@ def fill_standard_descriptors() -> None:
 def run_async(work: Coroutine[Any, Any, T]) -> T:
     """`asyncio.run` on uvloop, in whichever thread calls it."""
     if sys.platform == "win32":
-        return asyncio.run(work)
+        return compat.run(work)
     import uvloop
 
     fill_standard_descriptors()
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with compat.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.get_loop().set_exception_handler(_handle)
-        return runner.run(work)
+        result: T = runner.run(work)
+    return result
 
 
 def _handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

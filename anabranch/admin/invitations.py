@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
+from anabranch._util import compat
+from anabranch._version import OLDEST_PYTHON
 from anabranch.admin.operate import operator
 from anabranch.errors import ServerError, UsageError
 from anabranch.installation import install_command
@@ -58,7 +59,8 @@ async def preparations(url: RunUrl) -> list[str]:
             return []
         task = record.spec.task
         shared = await read_manifest(redis, Keys(url.run), task.options)
-    notes = [f"install with Python 3.11 or newer: {install_command(task)}"]
+    python = "{}.{}".format(*OLDEST_PYTHON)
+    notes = [f"install with Python {python} or newer: {install_command(task)}"]
     data = local_data(task)
     if data and "data" not in shared:
         notes.append(f"the worker needs a copy of {data} (--data), unless you share it with `anabranch share`")
@@ -153,7 +155,7 @@ async def _silence(redis: Redis, url: RunUrl) -> str | None:
     """Ping a server, and return the error or None."""
     try:
         with plainly(url):
-            async with asyncio.timeout(ANSWER_S):
+            async with compat.timeout(ANSWER_S):
                 await redis.ping()
     except ServerError as error:
         return str(error)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from redis.exceptions import ResponseError
 
+from anabranch._util import compat
 from anabranch._version import VERSION
 from anabranch.errors import (
     AnabranchError,
@@ -286,7 +287,7 @@ async def _primaries(redis: Redis) -> AsyncIterator[list[Redis]]:
     async with whole_cluster(redis, primaries=True) as servers:
         for server in servers:
             with plainly(url_of(server)):
-                async with asyncio.timeout(ANSWER_S):
+                async with compat.timeout(ANSWER_S):
                     await server.ping()
         yield servers
 
@@ -419,7 +420,7 @@ async def _second_server(
     stack.push_async_callback(redis.aclose)
     try:
         with plainly(url.beside(address)):
-            async with asyncio.timeout(ANSWER_S):
+            async with compat.timeout(ANSWER_S):
                 await redis.ping()
     except ServerError:
         if requested:

@@ -6,6 +6,7 @@ import io
 import os
 import sys
 
+from anabranch._util.compat import BaseExceptionGroup
 from anabranch._util.loops import fill_standard_descriptors, leaf
 from anabranch.cli import access, attach, gpu_check, launch, logs, models, operators, runs, studies, workers
 from anabranch.cli.common import app, is_debugging

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from anabranch._util import compat
 from anabranch.cli.common import app
 from anabranch.cli.fleet import hide_outages
 from anabranch.errors import UsageError
@@ -48,7 +48,7 @@ def attach(
         request = ""
     if launch_folder.lock():
         hide_outages()
-        raise typer.Exit(asyncio.run(controller.run(launch_folder, Screen(), attaches=True, request=request)))
+        raise typer.Exit(compat.run(controller.run(launch_folder, Screen(), attaches=True, request=request)))
     if not request:
         raise UsageError(
             f"another terminal shows {launch_folder}. `anabranch attach --add` and --stop work from here too"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import os
 from collections.abc import Mapping
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from anabranch._util import compat
 from anabranch._util.loops import run_async
 from anabranch.cli.common import running_url
 from anabranch.errors import UsageError
@@ -177,7 +177,7 @@ def launch(
         ignored=ignore,
         sends_logins=options.send_logins,
     )
-    return asyncio.run(controller.run(launch_folder, screen))
+    return compat.run(controller.run(launch_folder, screen))
 
 
 def _plan_from(options: MachineOptions, command: list[str], *, has_run: bool) -> LaunchPlan:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import secrets
 import shutil
@@ -16,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from redis.exceptions import RedisError
 from redis.utils import str_if_bytes
 
-from anabranch._util import values
+from anabranch._util import compat, values
 from anabranch._util.values import count_text, duration_text, rate_text, size_text
 from anabranch.admin.operate import operator, status
 from anabranch.errors import AnabranchError, CommandRefused, UsageError
@@ -308,7 +307,7 @@ async def _tightest(redis: Redis) -> dict[str, Any]:
     async with whole_cluster(redis, primaries=True) as nodes:
         for node in nodes:
             with suppress(AnabranchError, RedisError, OSError):  # unreachable nodes are reported elsewhere
-                async with asyncio.timeout(NODE_S):
+                async with compat.timeout(NODE_S):
                     found.append(dict(await node.info("memory")))
     return min(found, key=_room, default={})
 

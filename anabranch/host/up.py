@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch.admin.operate import status
 from anabranch.host.run_setup.remembered import Remembered
@@ -292,7 +293,7 @@ async def run_stored(led: Led, ending: asyncio.Event) -> None:
     """Wait for a leader's first write. Until then, `status` finds no run, and `invite` no payload server."""
     synchronizer = led.synchronizer
     with suppress(TimeoutError):
-        async with asyncio.timeout(FIRST_WRITE_S):
+        async with compat.timeout(FIRST_WRITE_S):
             while not (synchronizer.has_stored or synchronizer.standby_for or led.task.done() or ending.is_set()):  # noqa: ASYNC110
                 await asyncio.sleep(_POLL_INTERVAL_S)
 
@@ -300,7 +301,7 @@ async def run_stored(led: Led, ending: asyncio.Event) -> None:
 async def members_left(synchronizer: Synchronizer, within_s: float = LEAVE_S) -> None:
     """Wait for the members of a stopped run to leave. One that missed the stop would wait for the server forever."""
     with suppress(TimeoutError):
-        async with asyncio.timeout(within_s):
+        async with compat.timeout(within_s):
             while _has_live_members(synchronizer):  # noqa: ASYNC110
                 await asyncio.sleep(_POLL_INTERVAL_S)
 

@@ -6,12 +6,12 @@ import json
 import os
 import re
 import sys
-import tomllib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from anabranch._util.compat import tomllib
 from anabranch.identity.machine import HARDWARE, PATH, is_local, names_the_machine, portable, short_digest
 from anabranch.identity.source_code import is_project
 from anabranch.launch.hook.marks import is_placeholder

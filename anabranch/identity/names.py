@@ -44,7 +44,8 @@ def _joined(also: str, _modules: int) -> SourceNames:
 @cache
 def names_in(file: str) -> SourceNames:
     nodes = []
-    with suppress(SyntaxError, ValueError), warnings.catch_warnings(action="ignore"):
+    with suppress(SyntaxError, ValueError), warnings.catch_warnings():
+        warnings.simplefilter("ignore")
         nodes = list(ast.walk(ast.parse("".join(linecache.getlines(file)))))
     literals = {"", *(_name(node) for node in nodes if isinstance(node, ast.Constant | ast.keyword))}
     assigned = {_name(node) for node in nodes if isinstance(getattr(node, "ctx", None), ast.Store)} - {""}

@@ -15,7 +15,8 @@ def notebook_code() -> dict[str, ast.AST]:
     shell = getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)()
     found: dict[str, ast.AST] = {}
     for text in getattr(getattr(shell, "history_manager", None), "input_hist_parsed", ()):
-        with suppress(SyntaxError, ValueError), warnings.catch_warnings(action="ignore"):
+        with suppress(SyntaxError, ValueError), warnings.catch_warnings():
+            warnings.simplefilter("ignore")
             body = ast.parse(text).body
             found |= {
                 statement.name: statement

@@ -148,7 +148,8 @@ def _content(file: str) -> bytes:
 
 
 def _parsed(file: str) -> ast.AST | None:
-    with suppress(SyntaxError, ValueError), warnings.catch_warnings(action="ignore"):
+    with suppress(SyntaxError, ValueError), warnings.catch_warnings():
+        warnings.simplefilter("ignore")
         return ast.parse(_content(file))
     return None
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import Any
 
+from anabranch._util import compat
 from anabranch.errors import ServerError
 from anabranch.queue.protocol.keys import CORE_FIELD
 from anabranch.queue.protocol.messages import STATE_LIMIT, Claim, pack, read_claims, unpack
@@ -70,7 +70,7 @@ class Attachments:
     def _transfer(self, work: Callable[[RunConnection], Awaitable[Any]], what: str, within_s: float) -> Any:
         async def connected() -> Any:
             try:
-                async with AsyncExitStack() as stack, asyncio.timeout(within_s):
+                async with AsyncExitStack() as stack, compat.timeout(within_s):
                     connection = RunConnection.to(self._member.url, self._member.name)
                     connection.close_with(stack)
                     return await connection.persist(partial(work, connection), what, bounded=False)

@@ -62,8 +62,13 @@ def _install() -> None:
 
     def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         remedy = _latest[0].remedy(error)
-        if remedy:
+        if not remedy:
+            usual(kind, error, trace)
+        elif sys.version_info >= (3, 11):
             error.add_note(remedy)
-        usual(kind, error, trace)
+            usual(kind, error, trace)
+        else:
+            usual(kind, error, trace)
+            sys.stderr.write(f"{remedy}\n")
 
     sys.excepthook = show

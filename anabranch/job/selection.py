@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 
 import torch
 
+from anabranch._util import compat
 from anabranch._util.loops import run_async
 from anabranch.errors import AnabranchError, CommandRefused, MemberRefused, ServerUnreachable, UsageError
 from anabranch.identity.disclosure.keys import users_key
@@ -270,7 +271,7 @@ class _HostInquiry:
         while not self._cancelled.is_set():
             problem = "the host does not answer"
             try:
-                async with asyncio.timeout(REPLY_S):
+                async with compat.timeout(REPLY_S):
                     if not self._has_host and await read_notice(redis, Keys(self._url.run)) is None:
                         return None
                     self._has_host = True

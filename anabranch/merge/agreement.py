@@ -52,6 +52,7 @@ class RecentDirection:
         """Return a unit-norm sample in which tensors count by size, not by norm, or None if it is uninformative."""
         if not self._large_enough:
             return None
+        taken: Float32
         if self._runs is None:
             taken = delta[: self._spans[-1][1]].copy()
         elif isinstance(delta, PackedUpdate):

@@ -137,7 +137,7 @@ def scaled(codec: Codec, payload: memoryview, size: int, exact: int, factor: flo
     scales = raw[: 2 * -(-(size - exact) // SHARING)].view(ml_dtypes.bfloat16)
     with np.errstate(all="ignore"):  # A subnormal scale would make decoding the zeros of its group slow.
         scales[:] = np.maximum(scales.astype(np.float64) * factor, np.finfo(np.float32).tiny)
-    return raw.data
+    return memoryview(raw)
 
 
 def _encode_fp32(flat: Float32) -> memoryview:

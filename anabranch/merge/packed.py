@@ -35,7 +35,8 @@ class PackedUpdate:
         """Decode a range that lies within the weights or within the buffers."""
         start, stop, _ = span.indices(self.size)
         if start >= self._weights:
-            return self.buffers[start - self._weights : stop - self._weights]
+            buffers: Float32 = self.buffers[start - self._weights : stop - self._weights]
+            return buffers
         return self.groups(slice(start // SHARING, -(-stop // SHARING)))[start % SHARING :][: stop - start]
 
     def briefly(self, start: int, stop: int) -> Float32:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from redis.asyncio import Redis
 
+from anabranch._util import compat
 from anabranch.orchestrator.clock import SteadyClock
 from anabranch.orchestrator.replay.archive import Archive
 from anabranch.orchestrator.replay.journal import Journal
@@ -65,7 +66,7 @@ class Context:
     redis: Redis
     writer: FencedWriter
     stack: AsyncExitStack  # closes the term's resources
-    tasks: asyncio.TaskGroup
+    tasks: compat.TaskGroup
     ended: asyncio.Event = field(default_factory=asyncio.Event)  # The term's tasks are being cancelled.
     applied: frozenset[str] = frozenset()  # see `LeadOptions.applied`
     stay: bool = False  # see `LeadOptions.stay`
@@ -96,7 +97,8 @@ class Context:
         return Payloads(RedisBlobs(self.redis, self.keys), (redis, RedisBlobs(redis, self.keys)), self.outages)
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        return self.tasks.create_task(work, name=f"synchronizer: {name}")
+        task: asyncio.Task[None] = self.tasks.create_task(work, name=f"synchronizer: {name}")
+        return task
 
     async def persist(
         self, action: Callable[[], Awaitable[T]], what: str, *, reading: bool = False, bounded: bool = True
@@ -106,7 +108,7 @@ class Context:
 
         def attempt() -> Awaitable[T]:
             # A transfer that fails while it is cancelled raises only its error. Retrying would block the term's end.
-            if self.ended.is_set() and (task := asyncio.current_task()) is not None and task.cancelling():
+            if self.ended.is_set() and (task := asyncio.current_task()) is not None and compat.is_cancelling(task):
                 raise asyncio.CancelledError
             return action()
 

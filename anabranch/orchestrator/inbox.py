@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from redis.exceptions import ResponseError
 
+from anabranch._util import compat
 from anabranch._util.faults import fail_at
 from anabranch.errors import CommandRefused, MessageError, ReplyTooLong, ServerUnfit
 from anabranch.orchestrator.context import Context
@@ -162,7 +163,7 @@ class Inbox:
     async def drain(self) -> None:
         """Read all waiting entries before a timer fires."""
         with suppress(CommandRefused, *STALL):  # the reading task deals with those
-            async with asyncio.timeout(REPLY_S):
+            async with compat.timeout(REPLY_S):
                 self._enqueue(await self.inboxes.read(self._reading, None))
 
     def _enqueue(self, entries: list[StreamEntry]) -> None:

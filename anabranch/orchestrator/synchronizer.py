@@ -16,6 +16,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
+from anabranch._util import compat
+from anabranch._util.compat import BaseExceptionGroup
 from anabranch._util.loops import end_tasks, leaf
 from anabranch.errors import (
     AnabranchError,
@@ -257,7 +259,7 @@ class Synchronizer:
         reason = f"the server lost acknowledged writes or was restarted {self._quick} times in quick succession"
         self._stand_still(findings.forgetful_server(f"{reason}: waiting up to {wait_s:g} s"))
         with suppress(TimeoutError):
-            async with asyncio.timeout(wait_s):
+            async with compat.timeout(wait_s):
                 await self._ending.wait()
         self._stand_still(None)
 
@@ -272,7 +274,7 @@ class Synchronizer:
     async def _check_schema(self, redis: Redis) -> None:
         """Raise `SchemaMismatch` for an incompatible run at startup instead of at failover."""
         try:
-            async with asyncio.timeout(REPLY_S):
+            async with compat.timeout(REPLY_S):
                 await read_run(redis, self.keys)
         except SchemaMismatch:
             raise
@@ -324,7 +326,7 @@ class Synchronizer:
         self, redis: Redis, instance: ServerInstance, writer: FencedWriter, lease_s: float, stack: AsyncExitStack
     ) -> None:
         try:
-            async with asyncio.TaskGroup() as tasks:
+            async with compat.TaskGroup() as tasks:
                 context = Context(
                     url=self.url,
                     spec=self.spec,
@@ -443,7 +445,7 @@ class Synchronizer:
 
     async def _release(self, writer: FencedWriter) -> None:
         with suppress(LeadershipLost, ServerError, *STALL):
-            async with asyncio.timeout(RELEASE_S):
+            async with compat.timeout(RELEASE_S):
                 await writer.renew(0)
 
     async def _persist(self, action: Callable[[], Awaitable[T]]) -> T:

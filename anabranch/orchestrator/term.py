@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
+from anabranch._util import compat
 from anabranch._util.faults import fail_at
 from anabranch.errors import LeadershipLost, ServerChanged, ServerError
 from anabranch.orchestrator.background_work import BackgroundWork
@@ -142,20 +143,20 @@ class Term:
             return
         self._events.put_nowait(Draining())
         with suppress(TimeoutError):
-            async with asyncio.timeout(within_s):
+            async with compat.timeout(within_s):
                 await self._drained.wait()
                 await self.checkpoint()
 
     async def stop_deciding(self) -> None:
         """Stop deciding, once the batch in flight has reached the journal and event log or has timed out."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(LAST_WRITE_TIMEOUT_S):
+            async with compat.timeout(LAST_WRITE_TIMEOUT_S):
                 await self._deciding.acquire()
 
     async def record_shutdown(self) -> None:
         """Record a clean shutdown, so that the next leader need not suspect data loss after a server restart."""
         with suppress(LeadershipLost, WriteRefused, ServerError, *STALL):
-            async with asyncio.timeout(LAST_WRITE_TIMEOUT_S):
+            async with compat.timeout(LAST_WRITE_TIMEOUT_S):
                 await self._context.writer.write(self._batch_writer.parting())
                 await self._slots.part()
 
@@ -264,7 +265,7 @@ class Term:
             wait_s = max(0.0, min(BLOCK_S, next_at - now))
         if self._events.empty() and wait_s > 0:
             with suppress(TimeoutError):
-                async with asyncio.timeout(wait_s):
+                async with compat.timeout(wait_s):
                     return self._queued_events(await self._events.get())
         fired = self._timers.pop_due(self._clock.tick())
         if not fired:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import aiohttp
 
+from anabranch._util import compat
 from anabranch._util.values import unquoted
 from anabranch.queue.protocol.messages import Load
 from anabranch.serving.pressure import Pressure
@@ -131,7 +132,7 @@ class _Scraper:
 def _of_number(ask: Hook) -> Look:
     async def look() -> Load:
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with compat.timeout(ANSWER_S):
                 number = await asyncio.to_thread(ask)
         except Exception as error:  # A faulty user hook must not stop training.
             raise ValueError(f"{type(error).__name__}: {error}") from error

@@ -31,7 +31,7 @@ _DEPTH = 3  # of nested containers that are searched for samplers
 
 def derive_seed(*parts: object) -> int:
     """A seed below `SEEDS` that depends on all parts, and is the same in every process."""
-    return int.from_bytes(hashlib.sha256(repr(parts).encode()).digest()[:8]) % SEEDS
+    return int.from_bytes(hashlib.sha256(repr(parts).encode()).digest()[:8], "big") % SEEDS
 
 
 def reseed(loader: object, data_seed: int) -> bool:

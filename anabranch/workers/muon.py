@@ -22,11 +22,12 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Self, cast
+from typing import Any, cast
 
 import torch
 from torch.optim.adamw import adamw
 
+from anabranch._util.compat import Self
 from anabranch.errors import UsageError
 from anabranch.merge.spectrum import A, B, C
 from anabranch.workers.common.arguments import real

@@ -11,11 +11,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from operator import methodcaller
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 import redis
 from redis.crc import key_slot
 
+from anabranch._util.compat import Self
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions
 

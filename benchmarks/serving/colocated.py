@@ -19,6 +19,7 @@ from typing import Any
 
 import aiohttp
 
+from anabranch._util import compat
 from anabranch._util.loops import run_async
 from anabranch.admin import operate
 from anabranch.queue.client.url import RunUrl
@@ -197,7 +198,7 @@ class Beside:
                 async with http.post(f"{self._address}/generate", json=said) as answer:
                     return float((await answer.json())["first_s"])
 
-            async with asyncio.timeout(seconds + LAST_S):
+            async with compat.timeout(seconds + LAST_S):
                 answers = await asyncio.gather(*map(one, requests))
             await asyncio.sleep(start_at + seconds - time.monotonic())
             return answers

@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from anabranch._util import compat
 from anabranch._util.loops import run_async
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.url import RunUrl
@@ -43,7 +44,7 @@ def rows(quick: bool) -> Iterator[Row]:
         there = live.start(["benchmarks.speed.payload_speed", "there", url, str(port), str(size)])
         stack.callback(live.end, [there])
         plain = stack.enter_context(socket.create_connection(("127.0.0.1", port)))
-        with asyncio.Runner(loop_factory=_loop) as runner:
+        with compat.Runner(loop_factory=_loop) as runner:
             redis = connect(RunUrl.parse(url), name="here")
             blobs, back = RedisBlobs(redis, Keys("bench")), np.empty(size, np.uint8).data
 

@@ -9,7 +9,7 @@ import stat
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
 
 import pytest
@@ -220,7 +220,7 @@ def test_incomplete_uploads_are_abandoned_after_a_day(monkeypatch: pytest.Monkey
     left, later = put(place, "a", "b"), put(place, MANIFEST)
     assert not place.abandoned(left, later)
     stamps: dict[str, datetime] = {}
-    now = datetime.now(UTC)
+    now = datetime.now(timezone.utc)
 
     def modified(system: MemoryFileSystem, path: str) -> datetime:
         return stamps.get(path.rpartition("/")[2], now)

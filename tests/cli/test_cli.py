@@ -27,6 +27,7 @@ from redis.exceptions import ResponseError
 from typer.testing import CliRunner
 
 from anabranch import cli
+from anabranch._util.compat import BaseExceptionGroup
 from anabranch._version import VERSION
 from anabranch.admin import operate
 from anabranch.cli import common
@@ -448,7 +449,7 @@ def test_an_error_of_the_server_that_nobody_expected_is_one_line(
     failing: Fail, monkeypatch: pytest.MonkeyPatch, nobody: str
 ) -> None:
     async def surprise(*_: object) -> None:
-        raise ExceptionGroup("of a task", [ResponseError("SURPRISE what is this")])
+        raise BaseExceptionGroup("of a task", [ResponseError("SURPRISE what is this")])
 
     monkeypatch.setattr(operate, "status", surprise)
     assert failing("status", nobody) == "anabranch: SURPRISE what is this"

@@ -30,6 +30,7 @@ from anabranch.queue.client.url import RunUrl
 from anabranch.queue.server.embedded import free_port
 from tests.conftest import ServerFactory
 from tests.support.documents import lines_of
+from tests.support.notes import add_note
 from tests.support.wait import wait_until_sync
 from tests.support.zygote import Forked, ForkedWithTrainers, run
 
@@ -275,7 +276,7 @@ class Story:
         try:
             wait_until_sync(does, f"it takes part: {line}", LONG_S)
         except AssertionError as error:
-            error.add_note(one.said()[-3000:])
+            add_note(error, one.said()[-3000:])
             raise
         if verb in ("evaluator", "launch"):  # No later command needs it, and it would keep a core busy.
             one.end()

@@ -5,9 +5,9 @@ from __future__ import annotations
 import ast
 import asyncio
 import sys
-import tomllib
 from pathlib import Path
 
+from anabranch._util.compat import tomllib
 from anabranch.queue.client.url import RunUrl
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
 from tests.support.harness import make_spec

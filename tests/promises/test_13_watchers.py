@@ -20,6 +20,7 @@ from aiohttp import ClientError, ClientSession
 from playwright.async_api import Browser
 from prometheus_client.parser import text_string_to_metric_families
 
+from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch.admin.operate import status
 from anabranch.orchestrator.options import PageOptions
@@ -179,7 +180,7 @@ async def led(url: RunUrl, folder: Path, size: int, paces: list[Pace]) -> AsyncI
         stack.push_async_callback(child.wait)
         stack.callback(child.kill)
         http = await stack.enter_async_context(ClientSession())
-        group = await stack.enter_async_context(asyncio.TaskGroup())
+        group = await stack.enter_async_context(compat.TaskGroup())
         crew = [SyntheticWorker(url, f"w{number:03}", pace) for number, pace in enumerate(paces)]
         tasks = [group.create_task(worker.run(), name=worker.client.identity.name) for worker in crew]
 

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import pytest
 
+from anabranch._util import compat
 from anabranch._version import VERSION
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol import messages
@@ -129,7 +130,7 @@ async def test_a_rolling_upgrade_and_a_rollback(release, old, start, run_url):
     leader = start(old, *lead, *(word for setting in settings for word in ("--set", setting)))
     old_worker = start(old, "worker", run_url, "--name", "old")
     leaving = asyncio.Event()
-    async with stored_run(url) as stored, asyncio.TaskGroup() as tasks:
+    async with stored_run(url) as stored, compat.TaskGroup() as tasks:
         new_worker = tasks.create_task(SyntheticWorker(url, "new", Pace(step_s=0.01)).run(leaving.is_set))
         await both_are_merged(stored)
         for code, version in ((ROOT, VERSION), (old, release.version)):

@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 from redis.asyncio import Redis
 
+from anabranch._util import compat
 from anabranch.merge.codecs import decode
 from anabranch.merge.fragments import Layout
 from anabranch.merge.version_parts import LACK, Part, complete, differ, join, split
@@ -37,6 +38,7 @@ from anabranch.spec import RunSpec, parse_spec
 from anabranch.workers.member.client import Client
 from anabranch.workers.member.incarnation import Incarnation
 from anabranch.workers.member.synthetic import NumpyStore, Pace, SyntheticWorker
+from tests.support.notes import add_note
 from tests.support.wait import PATIENCE_S, wait_until
 from tests.support.zygote import Forked
 
@@ -70,7 +72,7 @@ def _overlay(base: dict[str, Any], sections: dict[str, Any]) -> dict[str, Any]:
 class Bench:
     """A leading synchronizer and the workers that were added to it."""
 
-    def __init__(self, url: RunUrl, synchronizer: Synchronizer, redis: Redis, group: asyncio.TaskGroup) -> None:
+    def __init__(self, url: RunUrl, synchronizer: Synchronizer, redis: Redis, group: compat.TaskGroup) -> None:
         self.url = url
         self.synchronizer = synchronizer
         self.redis = redis
@@ -227,7 +229,7 @@ async def bench(
         synchronizer.tape.recent = deque(synchronizer.tape.recent)
     task = asyncio.create_task(synchronizer.run(), name="synchronizer")
     try:
-        async with asyncio.TaskGroup() as group:
+        async with compat.TaskGroup() as group:
             await wait_until(lambda: task.done() or synchronizer.has_stored, "the synchronizer leads")
             if task.done():
                 await task
@@ -237,7 +239,7 @@ async def bench(
                 yield made
             except AssertionError as error:
                 last = [f"{event['kind']}: {event['reason']}" for event in list(synchronizer.tape.recent)[-20:]]
-                error.add_note("\n".join(["the last on the tape:", *last]))
+                add_note(error, "\n".join(["the last on the tape:", *last]))
                 raise
             finally:
                 for worker in made.tasks.values():

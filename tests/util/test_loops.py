@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from anabranch._util import loops
+from anabranch._util.compat import BaseExceptionGroup
 from anabranch._util.loops import INLINE_BYTES, end_tasks, in_daemon_thread, leaf, off_loop
 from tests.support.wait import PATIENCE_S
 
@@ -70,7 +71,7 @@ def test_only_a_goodbye_that_nobody_hears_is_not_worth_a_word() -> None:
 
 def test_the_leaf_of_nested_groups_is_the_first_plain_error() -> None:
     inner = ValueError("here")
-    assert leaf(ExceptionGroup("outer", [ExceptionGroup("middle", [inner]), OSError()])) is inner
+    assert leaf(BaseExceptionGroup("outer", [BaseExceptionGroup("middle", [inner]), OSError()])) is inner
 
 
 async def test_tasks_have_ended_even_if_we_are_cancelled_while_we_wait() -> None:

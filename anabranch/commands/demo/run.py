@@ -18,6 +18,7 @@ from typing import Any
 
 from aiohttp import ClientError, ClientSession, ClientTimeout
 
+from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch.admin.operate import command
 from anabranch.commands.children import Child, end, start
@@ -153,7 +154,7 @@ class Demo:
         self.state.phase = "stopping"
         self._stopping = True
         await command(up.url, "stop", by="demo")
-        async with asyncio.timeout(_SETTLE_S):
+        async with compat.timeout(_SETTLE_S):
             await up.synchronizer.stopped.wait()
         check_final_checkpoint(up.synchronizer)
         await asyncio.to_thread(self._wait_children)
@@ -211,7 +212,7 @@ class Demo:
                             self._page_answers += 1
                         else:
                             self._page_failures += 1
-                except (ClientError, TimeoutError):
+                except (ClientError, *compat.TIMEOUTS):
                     self._page_failures += 1
                 await asyncio.sleep(_PAGE_CHECK_S)
 

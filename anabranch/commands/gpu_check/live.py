@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 
+from anabranch._util import compat
 from anabranch._util.loops import run_async
 from anabranch.admin.operate import command
 from anabranch.commands import children
@@ -91,7 +92,8 @@ class LiveRun:
     async def stop(self) -> Figures:
         """Stop the run, require that every member exits cleanly, and return the last status."""
         await command(self.up.url, "stop", by=RUN)
-        await asyncio.wait_for(self.up.synchronizer.stopped.wait(), END_S)
+        async with compat.timeout(END_S):
+            await self.up.synchronizer.stopped.wait()
         await members_left(self.up.synchronizer)
         for child in self.started:
             if not await asyncio.to_thread(child.wait, max(END_S, self._deadline - time.monotonic())):

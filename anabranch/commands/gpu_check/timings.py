@@ -174,7 +174,7 @@ class Float32Path:
         theta = decode("fp32", encode("fp32", live), live.size)  # It is read-only, like a download.
         expected = theta + (live - self._bases[fragment]) if carried else theta
         version = self._ledger.version(fragment) + 1
-        self._learner.offer(NewVersion(fragment, version, version.to_bytes(32), theta))
+        self._learner.offer(NewVersion(fragment, version, version.to_bytes(32, "big"), theta))
         seconds = self._boundary()
         found = self._store.initial(fragment)
         if carried:

@@ -29,7 +29,7 @@ class HeldIterator:
         self._stack = stack
         self._frame: FrameType | None = None
         self._lines = range(0)
-        self._handled = sys.exception()  # The whole loop may be inside an `except` block.
+        self._handled = sys.exc_info()[1]  # The whole loop may be inside an `except` block.
 
     def watch(self, frame: FrameType, created_at: tuple[str, int]) -> None:
         """`frame` asks for the first item of an iterator that was created in this file and line."""
@@ -65,7 +65,7 @@ class HeldIterator:
         if event == "return":
             self._left(instruction(frame).startswith("RETURN"))
         elif event == "line" and frame.f_lineno not in self._lines:
-            self._left(sys.exception() is self._handled and instruction(frame) != "PUSH_EXC_INFO")
+            self._left(sys.exc_info()[1] is self._handled and instruction(frame) != "PUSH_EXC_INFO")
         return frame.f_trace
 
     def _fail(self, line: str) -> None:

@@ -11,11 +11,12 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, Self, cast
+from typing import Any, cast
 
 import numpy as np
 import torch
 
+from anabranch._util.compat import Self
 from anabranch._util.shuffle import Indices
 from anabranch.errors import UsageError
 from anabranch.frontends.task_runner.fit import choose_devices, make_current

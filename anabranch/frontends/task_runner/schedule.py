@@ -75,4 +75,4 @@ class Schedule:
         items = np.linspace(0, len(dataset) - 1, min(len(dataset), _SAMPLED)).round().astype(np.int64)
         parts = np.array_split(items, -(-items.size // 64))
         tokens: int = sum(dataset.batch(part, 0).tokens for part in parts)
-        return tokens * len(dataset) // items.size
+        return tokens * len(dataset) // len(items)

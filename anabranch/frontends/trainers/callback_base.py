@@ -8,10 +8,11 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import KW_ONLY, dataclass
 from numbers import Real
 from types import TracebackType
-from typing import Any, NoReturn, Self
+from typing import Any, NoReturn
 
 import torch
 
+from anabranch._util.compat import Self
 from anabranch.errors import UsageError
 from anabranch.identity.disclosure.schema import is_needed_metric
 from anabranch.identity.script import Script

@@ -14,6 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.host.jobs import averages, next_job, records
@@ -140,7 +141,7 @@ class Host:
                 await end_tasks(loop, visits, announcements)
                 self._jobs.update_current(synchronizer, write=True)
                 with suppress(AnabranchError, *STALL):
-                    async with asyncio.timeout(KEEP_SERVED_S):
+                    async with compat.timeout(KEEP_SERVED_S):
                         await self._earlier_jobs.end_all()
 
     def _create_parts(self, on_job_end: Callable[[], None]) -> None:
@@ -207,7 +208,8 @@ class Host:
     async def _loop(self) -> None:
         while True:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._visitors.changed.wait(), POLL_INTERVAL_S)
+                async with compat.timeout(POLL_INTERVAL_S):
+                    await self._visitors.changed.wait()
             self._visitors.changed.clear()
             try:
                 await self._poll()

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
+from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch.errors import ServerError
 from anabranch.queue.server.embedded import MALLOC, watchdog_command
@@ -71,7 +72,7 @@ class Front:
         assert process.stdout is not None
         output = [b"", b""]
         with suppress(TimeoutError):
-            async with asyncio.timeout(START_S):
+            async with compat.timeout(START_S):
                 output = [await process.stdout.readline() for _ in range(2)]  # its pid, its ports
         if not output[1]:
             await self._end()

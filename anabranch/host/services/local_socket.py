@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 
+from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.host.run_setup.run_directory import LOOPBACK, RunDirectory
@@ -67,7 +68,7 @@ async def ask(directory: Path, request: str) -> str:
 
 async def _serve(answer: Handler, secret: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     with closing(writer), suppress(OSError, ValueError):
-        async with asyncio.timeout(WAIT_S):
+        async with compat.timeout(WAIT_S):
             if not hmac.compare_digest((await reader.readline()).strip(), secret.encode()):
                 return
             request = str(json.loads(await reader.readline()))

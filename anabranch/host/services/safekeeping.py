@@ -9,6 +9,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from anabranch._util import compat
 from anabranch.admin.operate import operator
 from anabranch.checkpoints.location import open_place
 from anabranch.errors import AnabranchError, CheckpointError, UsageError
@@ -93,7 +94,7 @@ class Safekeeping:
         server = self._running.server
         if server.running and not server.was_suspended:
             with suppress(AnabranchError, TimeoutError):
-                async with asyncio.timeout(REPLY_S), operator(RunUrl.parse(server.url), check=False) as redis:
+                async with compat.timeout(REPLY_S), operator(RunUrl.parse(server.url), check=False) as redis:
                     await confirm_appended(redis)
                     return True
         return False
@@ -115,7 +116,8 @@ class Safekeeping:
                     shlex.quote(str(self._directory)),
                 )
             with suppress(TimeoutError):  # Each attempt may write gigabytes before it fails.
-                await asyncio.wait_for(give_up.wait(), max(RETRY_S, 3 * (time.monotonic() - began)))
+                async with compat.timeout(max(RETRY_S, 3 * (time.monotonic() - began))):
+                    await give_up.wait()
 
     async def _write(self) -> str:
         """Write a checkpoint of the current model, and return its location or ""."""

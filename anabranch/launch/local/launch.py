@@ -18,6 +18,7 @@ from typing import Any
 
 from redis.asyncio import Redis
 
+from anabranch._util import compat
 from anabranch.errors import CommandRefused, ServerUnreachable, UsageError
 from anabranch.frontends import ATTACH
 from anabranch.launch.hook import marks
@@ -79,7 +80,7 @@ async def _retry(problem: Callable[[], Awaitable[str]], limit_s: float) -> str:
 async def _describe_silence(redis: Redis, url: RunUrl) -> str:
     """Describe a server that does not answer. `check_server` reports the errors that waiting cannot fix."""
     try:
-        async with asyncio.timeout(CONNECT_S):
+        async with compat.timeout(CONNECT_S):
             await redis.ping()
     except CommandRefused:
         pass

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import aclosing, contextmanager
 from functools import partial
 
+from anabranch._util import compat
 from anabranch._util.loops import end_tasks, run_async
 from anabranch.errors import AnabranchError
 from anabranch.launch.local import process_family
@@ -84,7 +85,7 @@ async def _visit(url: RunUrl, name: str, visit: Visit, ending: threading.Event) 
         nonlocal has_host
         while True:
             try:
-                async with asyncio.timeout(REPLY_S):
+                async with compat.timeout(REPLY_S):
                     has_host = has_host or await read_notice(redis, keys) is not None
                     if has_host:
                         await visitor.repeat(idle=activity.is_idle(time.monotonic()))

@@ -68,7 +68,7 @@ def _latest(first: int, notice: Notice) -> int | None:
 
 def _seed(value: object) -> int:
     """It has more than 32 bits, by which the front ends tell that the script has not seeded torch itself."""
-    return 2**62 + int.from_bytes(hashlib.sha256(str(value).encode()).digest()[:7])
+    return 2**62 + int.from_bytes(hashlib.sha256(str(value).encode()).digest()[:7], "big")
 
 
 def _identity(command: Sequence[str], ignore: Sequence[str], name: str) -> tuple[Key, str]:

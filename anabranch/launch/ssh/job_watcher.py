@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from anabranch._util import compat
 from anabranch.errors import AnabranchError
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.host.host_process import import_operate
@@ -37,7 +38,7 @@ class JobWatcher:
         operate = await import_operate()
         while True:
             with suppress(AnabranchError, *operate.STALL):
-                async with asyncio.timeout(STATUS_TIMEOUT_S):
+                async with compat.timeout(STATUS_TIMEOUT_S):
                     url = await self._hosting.current_url()
                     if url is not None:
                         status = await operate.status(url)

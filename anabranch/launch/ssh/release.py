@@ -53,6 +53,19 @@ def pack(to: Path) -> str:
     return digest()
 
 
+def module_arguments(module: str) -> list[str]:
+    """Return the arguments with which Python runs a module without importing from the current folder.
+
+    A project's `queue.py` or `anabranch/` would otherwise replace ours. This is `-P -m`, which Python 3.10 lacks.
+    The `-m` stays, so that the process is recognizable in `ps`.
+    """
+    code = (
+        "import sys; sys.path[:] = filter(None, sys.path); del sys.argv[:2]; "
+        "import runpy; runpy.run_module(sys.argv[0], run_name='__main__', alter_sys=True)"
+    )
+    return ["-c", code, "-m", module]
+
+
 def hand_over(archive: Path, arguments: Sequence[str]) -> NoReturn:
     """Replace this process by the archive's `anabranch`, which knows the programs that its launch has installed."""
     folder = archive.with_suffix("")
@@ -64,6 +77,5 @@ def hand_over(archive: Path, arguments: Sequence[str]) -> NoReturn:
                 target.parent.mkdir(parents=True, exist_ok=True)
                 target.write_bytes(content.read())
     paths = os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")]))
-    os.execve(
-        sys.executable, [sys.executable, "-P", "-m", "anabranch", *arguments], {**os.environ, "PYTHONPATH": paths}
-    )
+    command = [sys.executable, *module_arguments("anabranch"), *arguments]
+    os.execve(sys.executable, command, {**os.environ, "PYTHONPATH": paths})

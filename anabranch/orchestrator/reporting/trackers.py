@@ -14,6 +14,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, Protocol
 
+from anabranch._util import compat
 from anabranch._util.loops import in_daemon_thread
 from anabranch.errors import UsageError
 
@@ -149,7 +150,7 @@ async def fill(kind: str, where: str, snapshot: Callable[[], dict[str, Any]]) ->
     finally:
         if filling.sink is not None:
             with suppress(TimeoutError):
-                async with asyncio.timeout(CLOSE_S):
+                async with compat.timeout(CLOSE_S):
                     await in_daemon_thread(filling.sink.close)
 
 

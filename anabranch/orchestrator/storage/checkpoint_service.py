@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 from pydantic import ValidationError
 
+from anabranch._util import compat
 from anabranch._util.loops import in_daemon_thread
 from anabranch.checkpoints.location import MANIFEST
 from anabranch.checkpoints.reading import THETA
@@ -82,7 +83,7 @@ class CheckpointService:
             self._close()
             reply = [ERROR + str(error).encode(errors="replace")]
         for message in reply:
-            async with asyncio.timeout(REPLY_S):
+            async with compat.timeout(REPLY_S):
                 await redis.publish(self._context.keys.checkpoint_replies(request.client), message)
 
     def _read(self, request: CheckpointRequest) -> bytes:

@@ -24,6 +24,7 @@ from urllib.parse import unquote_to_bytes, urlsplit
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST
 
+from anabranch._util import compat
 from anabranch.errors import CommandRefused, ServerError, UsageError
 from anabranch.installation import install_command
 from anabranch.orchestrator.options import PageOptions
@@ -229,7 +230,7 @@ async def _events(request: web.Request) -> web.Response:
     if before and not _ENTRY.fullmatch(before):
         raise UsageError(f"before = {before!r:.40}: expected the `older` value of a previous response")
     try:
-        async with asyncio.timeout(CONTROL_S):
+        async with compat.timeout(CONTROL_S):
             found = await answers.events(request.app[SYNCHRONIZER], wanted, after, before, max(1, limit))
     except (CommandRefused, *STALL) as error:
         raise web.HTTPServiceUnavailable(text=f"{str(error) or NO_ANSWER}\n") from None
@@ -327,7 +328,7 @@ async def _stream(request: web.Request) -> web.StreamResponse:
                 parts.append(_sse("tape", answers.to_json(events).encode(), identity))
             parts.append(_sse("status", frames.newest(loop.time()), identity))
             parts += [] if held else [_sse("again", b"{}", identity)]
-            async with asyncio.timeout(WRITE_S):
+            async with compat.timeout(WRITE_S):
                 await response.write(b"".join(parts))
             if not held:
                 return response
@@ -355,7 +356,7 @@ async def _send_result(
         job = None
     if job is not None and job.stage == "trained" and response.prepared:
         with suppress(ConnectionResetError, TimeoutError):
-            async with asyncio.timeout(SHUTDOWN_S / 2):
+            async with compat.timeout(SHUTDOWN_S / 2):
                 await response.write(_sse("status", frames.current(), identity))
 
 
@@ -380,7 +381,7 @@ async def _next_change(synchronizer: Synchronizer) -> None:
     await asyncio.sleep(REFRESH_S)
     synchronizer.changed.clear()
     with suppress(TimeoutError):
-        async with asyncio.timeout(REFRESH_S):  # ages and countdowns move without an event, too
+        async with compat.timeout(REFRESH_S):  # ages and countdowns move without an event, too
             await synchronizer.changed.wait()
 
 
@@ -416,7 +417,7 @@ async def _control(request: web.Request) -> web.Response:
         raise web.HTTPNotFound(text=f"actions: {', '.join(ACTIONS)}\n")
     details = await _details(request, action, synchronizer)
     try:
-        async with aclosing(connect(synchronizer.url, name="anabranch-page")) as redis, asyncio.timeout(CONTROL_S):
+        async with aclosing(connect(synchronizer.url, name="anabranch-page")) as redis, compat.timeout(CONTROL_S):
             await send_command(redis, synchronizer.keys, action, by="page", **details)
     except (CommandRefused, *STALL) as error:
         text = str(error) or NO_ANSWER

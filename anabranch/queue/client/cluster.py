@@ -31,6 +31,7 @@ from redis.exceptions import (
 )
 from redis.exceptions import ConnectionError as RedisConnectionError
 
+from anabranch._util import compat
 from anabranch.errors import AnabranchError, UnsuitableServer
 from anabranch.queue.client.internals import socket_of
 from anabranch.queue.client.url import Address, RunUrl
@@ -269,7 +270,7 @@ class Following(AbstractConnection):
         loop = asyncio.get_running_loop()
         looking = list[asyncio.Task[None]]()
 
-        async def look(patience: asyncio.Timeout) -> None:
+        async def look(patience: compat.Timeout) -> None:
             while self.slot.node in (None, self._node):
                 if time.monotonic() - self.slot.asked_at >= ASK_S:
                     with suppress(RedisError, OSError, AnabranchError):
@@ -279,7 +280,7 @@ class Following(AbstractConnection):
             patience.reschedule(loop.time())
 
         try:
-            async with asyncio.timeout(None) as patience:
+            async with compat.timeout(None) as patience:
                 timer = loop.call_later(SILENT_S, lambda: looking.append(loop.create_task(look(patience))))
                 try:
                     return await doing

@@ -19,12 +19,14 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import TimeoutError as RedisTimeoutError
 from redis.utils import str_if_bytes
 
+from anabranch._util import compat
 from anabranch.errors import CommandRefused, InvitationOver, ServerChanged, ServerUnreachable, WrongCertificate
 from anabranch.queue.client.cluster import Slot, following, following_plainly, slot_of
 from anabranch.queue.client.internals import (
     limited_parser,
     pinned,
     pinned_blocking,
+    replace_timeouts,
     socket_of,
     tls_of,
     tunneled,
@@ -277,7 +279,7 @@ class ValueSizeLimit(NamedTuple):
 async def value_limit(redis: Redis) -> ValueSizeLimit | None:
     """Read the limit, or return None if it is unavailable."""
     try:
-        async with asyncio.timeout(CONNECT_S):
+        async with compat.timeout(CONNECT_S):
             found: Any = await redis.config_get("proto-max-bulk-len", "client-query-buffer-limit")
     except (CommandRefused, RedisError, OSError):
         return None
@@ -328,6 +330,7 @@ def connect(
         most_bytes: The reply size above which `ReplyTooLong` is raised.
         node: A fixed cluster node. By default, the client follows the owner of the run or of `payload_slot`.
     """
+    replace_timeouts()
     if node is not None:
         url = url.at(node)
     greet = _greet if instance is None else instance.greet

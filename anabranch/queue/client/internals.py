@@ -1,17 +1,20 @@
-"""All uses of redis-py's private attributes: socket access, TLS, tunnels, and a size limit for untrusted replies."""
+"""All uses of redis-py's private attributes: sockets, timeouts, TLS, tunnels, and a limit for untrusted replies."""
 
 from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Callable, Iterator
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import asynccontextmanager, contextmanager
+from functools import cache
 from typing import Any
 
 from redis.asyncio.connection import DefaultParser
 from redis.exceptions import ConnectionError as RedisConnectionError
 
+from anabranch._util import compat
 from anabranch.errors import ReplyTooLong
 from anabranch.queue.client.url import Address
 
@@ -24,6 +27,30 @@ def socket_of(connection: Any) -> Any:
 def tls_of(connection: Any) -> Any:
     """Return an asyncio connection's `ssl.SSLObject`."""
     return connection._writer.get_extra_info("ssl_object")
+
+
+@cache
+def replace_timeouts() -> None:
+    """On Python 3.10, give redis-py the timeout that it uses on newer versions.
+
+    `async_timeout` cancels its task and never takes that back. An enclosing timeout or task group would then take its
+    own cancellation for its caller's, and let it pass. redis-py lets such a timeout expire in many ordinary calls.
+    """
+    if sys.version_info < (3, 11):
+        for name, module in list(sys.modules.items()):
+            if name.startswith("redis.") and hasattr(module, "async_timeout"):
+                vars(module)["async_timeout"] = _redis_timeout
+
+
+@asynccontextmanager
+async def _redis_timeout(delay_s: float | None) -> AsyncIterator[compat.Timeout]:
+    try:
+        async with compat.timeout(delay_s) as limit:
+            yield limit
+    except TimeoutError:
+        if limit.expired():
+            raise asyncio.TimeoutError from None  # the class that redis-py catches
+        raise
 
 
 def with_checked_writes(kind: type[Any]) -> type[Any]:

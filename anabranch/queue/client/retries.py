@@ -12,6 +12,7 @@ from typing import TypeVar
 
 from redis.exceptions import ResponseError
 
+from anabranch._util import compat
 from anabranch.queue.client.connection import OUTAGE
 from anabranch.queue.client.server_errors import is_passing, is_unanswered, words
 
@@ -135,7 +136,7 @@ async def persist(
         while True:
             try:
                 with known.waiting(who, what) if timeout_s is not None else nullcontext():
-                    async with asyncio.timeout(timeout_s):
+                    async with compat.timeout(timeout_s):
                         result = await action()
             except STALL as error:
                 if isinstance(error, ResponseError) and not is_passing(error):

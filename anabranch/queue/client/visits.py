@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
+from anabranch._util import compat
 from anabranch.errors import AnabranchError, CommandRefused, MalformedMessage
 from anabranch.queue.client.retries import STALL
 from anabranch.queue.protocol.host import IDLE, SILENT_S, Announcement, Answer, Notice, Visit
@@ -52,7 +52,7 @@ class Visitor:
 
     async def leave(self) -> None:
         with suppress(CommandRefused, *STALL):
-            async with asyncio.timeout(LEAVE_S):
+            async with compat.timeout(LEAVE_S):
                 await self._redis.unlink(self._keys.visit(self._id))
                 await self._redis.publish(self._keys.visits, self._id)
 
@@ -71,7 +71,7 @@ class Announcer:
 
     async def withdraw(self) -> None:
         with suppress(AnabranchError, *STALL):
-            async with asyncio.timeout(LEAVE_S):
+            async with compat.timeout(LEAVE_S):
                 await self._redis.unlink(self._keys.visit(self._id))
                 await self._redis.publish(self._keys.announcements, self._id)
 

@@ -18,6 +18,7 @@ import numpy as np
 from blake3 import blake3
 from redis.exceptions import RedisError
 
+from anabranch._util import compat
 from anabranch._util.loops import INLINE_BYTES, off_loop, run_all
 from anabranch.errors import BlobCorrupt, BlobMissing, CommandRefused, ServerError
 from anabranch.queue.client.connection import (
@@ -238,7 +239,7 @@ class RedisBlobs:
         slots = asyncio.Semaphore(_CONCURRENT)
 
         async def one(number: int) -> None:
-            async with slots, asyncio.timeout(_CHUNK_S):
+            async with slots, compat.timeout(_CHUNK_S):
                 await plainly(number)
 
         await run_all(map(one, left), "blob chunk")
@@ -290,7 +291,7 @@ class RedisBlobs:
                 await asyncio.sleep(ttl_s / _REFRESHES)
                 # The transfer itself reports server and permission errors.
                 with suppress(RedisError, OSError, ServerError):
-                    async with asyncio.timeout(ttl_s / _REFRESHES):
+                    async with compat.timeout(ttl_s / _REFRESHES):
                         await self._expire(keys(), ttl_s, longer=True)
 
         refreshing = asyncio.create_task(refresh(), name="refresh payload TTLs")

@@ -6,11 +6,11 @@ therefore needs no disk and may fail at any time. It never holds the model or th
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, TypeVar
 
+from anabranch._util import compat
 from anabranch.errors import BlobMissing, ServerError
 from anabranch.queue.client.retries import STALL, Outages
 from anabranch.queue.payloads.blobs import RedisBlobs
@@ -77,7 +77,7 @@ class Payloads:
         redis, blobs = self._apart
         if not self._well:
             try:
-                async with asyncio.timeout(ANSWER_S):
+                async with compat.timeout(ANSWER_S):
                     await redis.ping()
             except _TROUBLE as error:
                 self._leave_alone(error)

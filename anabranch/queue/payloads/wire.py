@@ -21,6 +21,7 @@ from typing import Any
 import redis
 from redis.exceptions import RedisError
 
+from anabranch._util import compat
 from anabranch._util.loops import in_daemon_thread
 from anabranch.queue.client.internals import socket_of
 from anabranch.queue.client.url import Address, RunUrl, bytes_per_s
@@ -125,7 +126,7 @@ class Wires:
         failed = list[int]()
         loop = asyncio.get_running_loop()
         try:
-            async with asyncio.timeout(None) as patience, asyncio.TaskGroup() as group:
+            async with compat.timeout(None) as patience, compat.TaskGroup() as group:
 
                 def progress() -> None:
                     """Restart the timeout, which excludes the initial wait for a free wire."""

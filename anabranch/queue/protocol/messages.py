@@ -13,12 +13,12 @@ The stored state that members read consists of messages too. Tensors are sent as
 from __future__ import annotations
 
 import re
-from enum import StrEnum
-from typing import Annotated, Any, ClassVar, Literal, Self, TypeVar
+from typing import Annotated, Any, ClassVar, Literal, TypeVar
 
 import msgpack
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
 
+from anabranch._util.compat import Self, StrEnum
 from anabranch._version import VERSION
 from anabranch.errors import MalformedMessage, OversizedMessage, SchemaMismatch
 from anabranch.queue.protocol.actions import Action

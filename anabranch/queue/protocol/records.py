@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -10,6 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from pydantic import ValidationError
 
+from anabranch._util import compat
 from anabranch._version import VERSION
 from anabranch.errors import CommandRefused, MalformedMessage, SchemaMismatch, SpecError
 from anabranch.merge.fragments import Layout
@@ -233,7 +233,7 @@ async def runs_there(redis: Redis) -> list[str]:
     async with whole_cluster(redis, primaries=True) as servers:
         for server in servers:
             try:
-                async with asyncio.timeout(NODE_S if len(servers) > 1 else None):
+                async with compat.timeout(NODE_S if len(servers) > 1 else None):
                     found |= {run_of(key.decode()) async for key in server.scan_iter(SPECS, count=1000)}
             except OUTAGE:
                 if len(servers) == 1:

@@ -32,7 +32,7 @@ from redis.exceptions import BusyLoadingError, RedisError
 from redis.exceptions import TimeoutError as RedisTimeoutError
 from redis.retry import Retry
 
-from anabranch._util import locks
+from anabranch._util import compat, locks
 from anabranch.errors import ServerError
 from anabranch.queue.client import access
 from anabranch.queue.server import aof, snapshot
@@ -355,7 +355,7 @@ class EmbeddedServer:
         ).start()
         try:
             self._pid = reported.result(max(0.0, deadline - time.monotonic()))
-        except (TimeoutError, ValueError) as error:
+        except (*compat.TIMEOUTS, ValueError) as error:
             raise ServerError(f"the embedded server did not start\n{self.log_tail(log_start)}") from error
         self._wait_ready(deadline, log_start)
 

@@ -10,12 +10,13 @@ import hashlib
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from anabranch._util.compat import Self
 from anabranch._util.shuffle import Indices
 from anabranch.errors import UsageError
 from anabranch.workers.data.chat_tokens import ChatSource, tokenize

@@ -6,12 +6,13 @@ import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Generic, Protocol, Self, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from anabranch._util.compat import Self
 from anabranch._util.shuffle import Indices, shuffled
 from anabranch._util.values import folder
 from anabranch.errors import UsageError

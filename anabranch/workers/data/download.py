@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from anabranch._util import locks
+from anabranch._util import compat, locks
 from anabranch._util.values import size_text
 from anabranch.errors import BlobCorrupt, BlobMissing
 from anabranch.queue.client.url import RunUrl, bytes_per_s
@@ -81,7 +81,7 @@ async def _download(connection: RunConnection, archive: SharedArchive, packed: P
 
 
 async def _chunk(connection: RunConnection, digest: str) -> bytes:
-    async with asyncio.timeout(CHUNK_S):
+    async with compat.timeout(CHUNK_S):
         chunk = await connection.redis.get(connection.keys.data_chunk(digest))
     if not isinstance(chunk, bytes):
         raise BlobMissing(f"a part of the shared data is no longer on the server: {_SHARE_AGAIN}")

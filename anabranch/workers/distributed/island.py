@@ -17,12 +17,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from types import TracebackType
-from typing import Any, Self, SupportsInt, TypeVar, cast
+from typing import Any, SupportsInt, TypeVar, cast
 
 import numpy as np
 import torch
 import torch.distributed as dist
 
+from anabranch._util.compat import Self
 from anabranch._util.shuffle import Indices
 from anabranch.errors import IslandBroken, MemberRefused, PayloadError, UsageError
 from anabranch.merge.fragments import Layout

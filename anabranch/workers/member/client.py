@@ -16,6 +16,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from anabranch._util import compat
+from anabranch._util.compat import BaseExceptionGroup
 from anabranch._util.loops import leaf, run_async
 from anabranch.errors import CommandRefused, LayoutMismatch, MalformedMessage, MemberRefused, ServerError
 from anabranch.merge.fragments import Layout
@@ -197,7 +199,7 @@ class Client:
         until = time.monotonic() + self._server_wait_s
         while time.monotonic() < until:
             try:
-                async with asyncio.timeout(REPLY_S):
+                async with compat.timeout(REPLY_S):
                     await self.connection.redis.ping()
                 return
             except (CommandRefused, *STALL) as error:
@@ -210,7 +212,7 @@ class Client:
         """Register and participate until the run stops or `leave` is called. Raises `MemberRefused`."""
         self._sizes = [fragment.size for fragment in layout.fragments]
         try:
-            async with asyncio.TaskGroup() as tasks:
+            async with compat.TaskGroup() as tasks:
                 heartbeats = tasks.create_task(
                     self._send_heartbeats(record.spec.workers.heartbeat_s), name="client: heart"
                 )
@@ -268,7 +270,7 @@ class Client:
             return False
         await self._same_run(record)
         try:
-            async with asyncio.TaskGroup() as tasks:
+            async with compat.TaskGroup() as tasks:
                 incarnation = self._new_incarnation(admission, store, layout, tasks)
                 self.current = incarnation
                 await incarnation.follow()
@@ -351,7 +353,7 @@ class Client:
         await incarnation.finish(within_s - farewell_s(within_s))
         message = incarnation.farewell(reason)
         try:
-            async with asyncio.timeout(farewell_s(within_s)):
+            async with compat.timeout(farewell_s(within_s)):
                 await self._heartbeats.report()
                 await incarnation.post(message)
         except (ServerError, *STALL) as error:

@@ -7,10 +7,11 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
-from typing import Any, Self, TypeVar
+from typing import Any, TypeVar
 
 from redis.asyncio import Redis
 
+from anabranch._util.compat import Self
 from anabranch.queue.client.connection import at_once, connect
 from anabranch.queue.client.retries import REPLY_S, Outages, persist
 from anabranch.queue.client.streams import StreamEntry, StreamReader, last_id

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from anabranch._util import compat
 from anabranch.queue.protocol.messages import Capacity, Load, Progress
 from anabranch.queue.protocol.records import no_such_run
 from anabranch.workers.member.connection import RunConnection
@@ -116,7 +117,7 @@ class Heartbeats:
             await self._connection.persist(lambda: self.report(), "send a heartbeat", longest_s=heartbeat_s)
             await asyncio.sleep(max(0.0, least_s - (time.monotonic() - started)))
             with suppress(TimeoutError):
-                async with asyncio.timeout(max(0.0, heartbeat_s * HEARTBEAT_SHARE - least_s)):
+                async with compat.timeout(max(0.0, heartbeat_s * HEARTBEAT_SHARE - least_s)):
                     await self.due.wait()
             self.due.clear()
 

@@ -11,6 +11,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import Any
 
+from anabranch._util import compat
 from anabranch._util.values import brief
 from anabranch.errors import MessageError
 from anabranch.merge.fragments import Layout
@@ -68,7 +69,7 @@ class Incarnation:
         admission: AcceptedRegistration,
         store: ParameterStore,
         layout: Layout,
-        tasks: asyncio.TaskGroup,
+        tasks: compat.TaskGroup,
     ) -> None:
         self.number = admission.number
         self.nonce = admission.nonce
@@ -138,7 +139,8 @@ class Incarnation:
 
     def send_result(self, result: messages.Message) -> None:
         """Queue a message that must reach the run in its order, and before this member leaves."""
-        if not self._sending.done() and not self._sending.cancelling():  # otherwise the incarnation has ended
+        has_ended = self._sending.done() or compat.is_cancelling(self._sending)
+        if not has_ended:
             self._results.submit(result)
 
     # --- following the broadcast --------------------------------------------------------------------------

@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch._util.shuffle import Indices
 from anabranch.errors import SpecError
@@ -40,7 +41,8 @@ class NumpyStore:
         self.base = [theta.copy() for theta in self.theta]
 
     def delta(self, fragment: int) -> Float32:
-        return self.base[fragment] - self.theta[fragment]
+        delta: Float32 = self.base[fragment] - self.theta[fragment]
+        return delta
 
     def snapshot(self, fragment: int) -> Float32:
         return self.delta(fragment)
@@ -239,7 +241,7 @@ class SyntheticWorker:
             if incarnation.learner.boundary(self.client.vitals.loss, incarnation.outbox.submit):
                 self.client.progressed()
             with suppress(TimeoutError):
-                async with asyncio.timeout(IDLE_S if adopted else UNREADY_S):
+                async with compat.timeout(IDLE_S if adopted else UNREADY_S):
                     await self._changed.wait()
 
     def _take_data(self) -> bool:

@@ -10,6 +10,7 @@ from contextlib import AsyncExitStack, suppress
 from types import TracebackType
 from typing import Any
 
+from anabranch._util import compat
 from anabranch._util.loops import run_async
 from anabranch.merge.fragments import Layout
 from anabranch.queue.protocol.records import RunRecord
@@ -65,7 +66,7 @@ class Background:
         """Run `work` in the thread, and wait at most `within_s` for it."""
         done = self._begin(work)
         if done is not None:
-            with suppress(TimeoutError, CancelledError):  # the thread may have ended meanwhile
+            with suppress(*compat.TIMEOUTS, CancelledError):  # the thread may have ended meanwhile
                 done.result(max(0.0, within_s))
 
     def _begin(self, work: Coroutine[Any, Any, object]) -> Future[object] | None:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import TracebackType
-from typing import Self, SupportsInt, TypeVar
+from typing import SupportsInt, TypeVar
 
 import torch
 
+from anabranch._util.compat import Self
 from anabranch.errors import UsageError
 from anabranch.merge.fragments import Layout
 from anabranch.workers.common.arguments import real, whole

@@ -24,10 +24,11 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from types import TracebackType
-from typing import Literal, Self, SupportsInt, TypeVar, cast
+from typing import Literal, SupportsInt, TypeVar, cast
 
 import torch
 
+from anabranch._util.compat import Self
 from anabranch.errors import LayoutMismatch, MemberRefused, UsageError
 from anabranch.launch.hook.options import with_launch_options
 from anabranch.merge.fragments import Layout

@@ -6,11 +6,12 @@ import hashlib
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any, Protocol, Self, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 import torch
 
+from anabranch._util.compat import Self
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.data.datasets import TokenBatch as TokenBatch
 from anabranch.workers.muon import Muon

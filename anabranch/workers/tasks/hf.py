@@ -473,8 +473,11 @@ def checksum_of(folder: Path) -> str:
     """Hash the weights, config and tokenizer files. Resharding changes the hash: copy the folder, do not re-save."""
     digest = hashlib.sha256()
     for path in sorted({path for pattern in _HASHED for path in folder.glob(pattern) if path.is_file()}):
+        file_digest = hashlib.sha256()
         with path.open("rb") as file:
-            digest.update(f"{path.name}:{hashlib.file_digest(file, 'sha256').hexdigest()}\n".encode())
+            while chunk := file.read(2**20):
+                file_digest.update(chunk)
+        digest.update(f"{path.name}:{file_digest.hexdigest()}\n".encode())
     return digest.hexdigest()[:16]
 
 

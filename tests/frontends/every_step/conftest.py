@@ -6,6 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from tests.support.notes import add_note
 from tests.support.training import unchanged_loops
 from tests.support.up import up
 from tests.support.wait import wait_until_sync
@@ -57,7 +58,7 @@ class Machines:
         try:
             wait_until_sync(holds, what, LIMIT_S)
         except AssertionError as error:
-            error.add_note(self.logs())
+            add_note(error, self.logs())
             raise
 
     def ends(self, name, status=0):

@@ -21,6 +21,7 @@ import pytest
 import torch
 
 import anabranch
+from anabranch._util import compat
 from anabranch._util.faults import InjectedFault, armed
 from anabranch.errors import LayoutMismatch, MemberRefused, SpecError, UsageError
 from anabranch.frontends.task_runner import shutdown as ending_module
@@ -515,7 +516,7 @@ async def test_a_rest_of_minutes_ends_when_somebody_wants_to_leave(run_url: str,
         await wait_until(lambda: session._steps == 2, "it rests after its step")
         assert not step.done()
         session.hurry()
-        async with asyncio.timeout(PATIENCE_S):
+        async with compat.timeout(PATIENCE_S):
             await step
 
 

@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 from tests.support.network.machines import ROOT, Machines, network
+from tests.support.notes import add_note
 from tests.support.wait import wait_until_sync
 
 LONG_S = 240.0
@@ -51,7 +52,7 @@ class Command:
         try:
             wait_until_sync(holds, what, LONG_S)
         except AssertionError as error:
-            error.add_note(self.said)
+            add_note(error, self.said)
             raise
 
     def says(self, text: str, times: int = 1) -> None:
@@ -117,7 +118,7 @@ class Laptop:
         try:
             wait_until_sync(lambda: not self.machines.leftovers(), "no process is left")
         except AssertionError as error:
-            error.add_note("\n".join(one.info["line"] for one in self.machines.leftovers()))
+            add_note(error, "\n".join(one.info["line"] for one in self.machines.leftovers()))
             raise
 
 

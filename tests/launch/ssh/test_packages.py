@@ -130,7 +130,7 @@ def test_a_lock_that_is_not_installed_here_needs_the_extra_with_torch(chosen):
     with pytest.raises(UsageError, match="add --extra cpu or --extra gpu"):
         chosen(bare, {"uv.lock": LOCK, "pyproject.toml": PYPROJECT})
     found = chosen(bare, extras=["gpu"])
-    assert (found.lock_options, found.version, wanted(found)) == (["--extra=gpu"], "==3.13.*,>=3.11", [])
+    assert (found.lock_options, found.version, wanted(found)) == (["--extra=gpu"], "==3.13.*,>=3.10", [])
 
 
 def test_a_package_from_another_local_folder_stops_only_a_project_that_imports_it(chosen, tmp_path):

@@ -135,7 +135,9 @@ def test_attach_hands_a_launch_over_to_the_release_that_began_it(root, begin):
     (old / "__main__.py").write_text("import sys; print('the old release', *sys.argv[1:])")
     with tarfile.open(root / ".anabranch/1/snapshot/anabranch.tar", "w") as archive:
         archive.add(old, "anabranch")
-    said = subprocess.check_output([sys.executable, "-P", "-m", "anabranch", "attach", "--stop"], text=True)
+    said = subprocess.check_output(
+        [sys.executable, *release.module_arguments("anabranch"), "attach", "--stop"], text=True
+    )
     assert said == "the old release attach 1 --stop\n"
 
 

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from anabranch._util import compat
 from anabranch._version import VERSION
 from anabranch.checkpoints.location import open_place
 from anabranch.checkpoints.reading import newest
@@ -165,7 +166,7 @@ async def test_nobody_is_waited_for_once_all_have_said_that_they_cannot(monkeypa
     roster = rosters.Roster(SimpleNamespace(writer=SimpleNamespace(epoch=1)))
     monkeypatch.setattr(roster, "_seen_at", {"one": 0.0, "two": 0.0})
     monkeypatch.setattr(roster, "_ask", refuse)
-    async with asyncio.timeout(10):
+    async with compat.timeout(10):
         assert not await roster.ask_any(None)
 
 

@@ -20,6 +20,7 @@ import pytest
 from aiohttp import ClientResponse, ClientSession
 from yarl import URL
 
+from anabranch._util import compat
 from anabranch._version import VERSION
 from anabranch.errors import CommandRefused, ServerError
 from anabranch.orchestrator.core.rounds import eligibility
@@ -116,7 +117,7 @@ async def next_event(response: ClientResponse) -> Sent:
 
 
 async def next_of(response: ClientResponse, kind: str) -> Sent:
-    async with asyncio.timeout(PATIENCE_S):
+    async with compat.timeout(PATIENCE_S):
         while (event := await next_event(response)).kind != kind:
             pass
     return event

@@ -5,7 +5,10 @@ from __future__ import annotations
 import datetime
 import os
 import time
-from typing import Self
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 _OFF_S = float(os.environ.get("ANABRANCH_TEST_CLOCK_S", "0"))
 _time, _time_ns, _datetime = time.time, time.time_ns, datetime.datetime

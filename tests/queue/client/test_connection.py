@@ -16,6 +16,7 @@ import uvloop
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import NoPermissionError
 
+from anabranch._util import compat
 from anabranch.errors import ServerChanged, ServerError, ServerUnreachable, UnsuitableServer
 from anabranch.queue.client import connection as module
 from anabranch.queue.client.connection import OUTAGE, ServerInstance, ValueSizeLimit, connect, value_limit
@@ -312,5 +313,5 @@ def test_writing_to_a_connection_that_was_just_lost_is_an_outage(run_url, loops)
             with pytest.raises(OUTAGE):
                 await lost.send_command("PING")
 
-    with asyncio.Runner(loop_factory=loops) as runner:
+    with compat.Runner(loop_factory=loops) as runner:
         runner.run(write())

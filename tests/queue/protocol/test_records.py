@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis
 
+from anabranch._util import compat
 from anabranch.errors import MalformedMessage
 from anabranch.model import layout_for
 from anabranch.queue.payloads.blobs import make_claim
@@ -149,7 +150,7 @@ async def test_a_frozen_node_does_not_hide_the_runs_of_the_others(monkeypatch: p
     monkeypatch.setattr(records, "whole_cluster", nodes)
     monkeypatch.setattr(records, "NODE_S", 0.01)
     nobody: Any = None
-    async with asyncio.timeout(PATIENCE_S):
+    async with compat.timeout(PATIENCE_S):
         assert await records.runs_there(nobody) == ["there"]
 
 

@@ -7,7 +7,6 @@ version merges all of them. Then the final bits are those of a plain loop, howev
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import json
 import os
@@ -21,7 +20,7 @@ from typing import Any
 
 from redis.asyncio import Redis
 
-from anabranch._util import faults
+from anabranch._util import compat, faults
 from anabranch.merge.average import merge_fragment, token_weight
 from anabranch.merge.codecs import decode, encode
 from anabranch.merge.names import COARSE, Codec
@@ -152,7 +151,7 @@ async def scripted_workers(url: RunUrl, script: Script) -> AsyncIterator[dict[st
 @asynccontextmanager
 async def at_work(workers: dict[str, SyntheticWorker]) -> AsyncIterator[None]:
     """Workers in this process until the block ends; then they vanish without a word."""
-    async with asyncio.TaskGroup() as group:
+    async with compat.TaskGroup() as group:
         tasks = [group.create_task(worker.run(), name=f"worker {name}") for name, worker in workers.items()]
         try:
             yield

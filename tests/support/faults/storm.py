@@ -25,6 +25,7 @@ from typing import Any
 
 from redis.exceptions import RedisError
 
+from anabranch._util import compat
 from anabranch._util.recordings import segments
 from anabranch.errors import MemberRefused, ServerUnreachable
 from anabranch.orchestrator.core.ledger import COLUMNS
@@ -141,7 +142,7 @@ class Storm:
         """Read the tape and the state again and again, and bring back lives that were killed."""
         while self._tending:
             with suppress(RedisError, OSError, TimeoutError):
-                async with asyncio.timeout(2.0):
+                async with compat.timeout(2.0):
                     await self._look()
             if self._tending:  # not ended meanwhile: what was killed for good would come back, and lead
                 self._tend()

@@ -18,7 +18,7 @@ class Authority:
         )
 
     def _sign(self, name, key, extension):
-        now = datetime.datetime.now(datetime.UTC)
+        now = datetime.datetime.now(datetime.timezone.utc)
         day = datetime.timedelta(days=1)
         made = x509.CertificateBuilder(
             self._name, name, key.public_key(), x509.random_serial_number(), now - day, now + day

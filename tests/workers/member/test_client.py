@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from anabranch._util import compat
 from anabranch.errors import LayoutMismatch, MemberRefused, ServerUnreachable, UnsuitableServer
 from anabranch.merge.fragments import Layout
 from anabranch.model import Float32, layout_for
@@ -593,7 +594,7 @@ async def test_who_sends_parcels_goes_on_when_the_server_comes_back(server_facto
         run.add("near", QUICK)
         await run.reach(1)
         far = SyntheticWorker(run.url.limited("100kbit", "100kbit"), "far", QUICK)
-        async with asyncio.TaskGroup() as group:
+        async with compat.TaskGroup() as group:
             leaving = asyncio.Event()
             group.create_task(far.run(leaving.is_set))
 

@@ -19,6 +19,7 @@ import pytest
 import torch
 
 import anabranch
+from anabranch._util import compat
 from anabranch.errors import CommandRefused, LayoutMismatch, MemberRefused, ServerUnreachable, UsageError
 from anabranch.orchestrator.core.status.view import view
 from anabranch.queue.client.streams import send_command
@@ -636,7 +637,7 @@ async def test_who_waits_for_data_and_is_to_leave_ends_its_loop(run_url: str, ru
         waiting = asyncio.create_task(asyncio.to_thread(next, second.batches(data), None))
         await wait_until(lambda: any(member.idle for member in run.state.members.values()), "the other one waits")
         second.hurry()
-        async with asyncio.timeout(PATIENCE_S):
+        async with compat.timeout(PATIENCE_S):
             assert await waiting is None
 
 
@@ -646,7 +647,7 @@ async def test_a_loop_over_a_shared_dataset_ends_with_its_session(run_url: str, 
         batches = session.batches(data)
         await asyncio.to_thread(next, batches)
         await asyncio.to_thread(session.close)
-        async with asyncio.timeout(PATIENCE_S):
+        async with compat.timeout(PATIENCE_S):
             await asyncio.to_thread(list, batches)  # what it had been given
         assert session.stopped is None
 

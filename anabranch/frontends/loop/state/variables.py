@@ -207,10 +207,11 @@ class _Search:
                 self._objects_left -= 1
             if type(key) is str and issubclass(type(value), dict) and path != ("state",) and path[0] != "optimizer":
                 key = DictKey(key)
+            child_path = (*path, key)
             if type(child) in ATOMS:
-                self.found[*path, key] = child
+                self.found[child_path] = child
             else:
-                self._visit((*path, key), child)
+                self._visit(child_path, child)
 
     def _children(self, value: Any, *, is_declared: bool) -> Iterable[tuple[Any, Any]]:
         kind = type(value)

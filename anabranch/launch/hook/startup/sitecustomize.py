@@ -19,6 +19,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+OLDEST_PYTHON = (3, 10)  # as in `anabranch._version`, which an older Python may be unable to import
 VARIABLE = "ANABRANCH_LAUNCH"
 IN_TRAINING = "ANABRANCH_IN_TRAINING"  # is set for the processes that a training starts
 TORCH_USERS = ".torch"  # ends the name of the file that lists the processes which import torch
@@ -259,7 +260,7 @@ def _install_guards(launch: dict[str, Any], finder: Finder, files: FilesSeen) ->
     """Let `guards.py` end a script of `launch --on` that needs something which its worker was not given."""
     if not (launch.get("own_gpu") or launch.get("has_placeholders")):
         return
-    if sys.version_info[:2] < (3, 11) or not _has_anabranch():
+    if sys.version_info[:2] < OLDEST_PYTHON or not _has_anabranch():
         return
     guards = importlib.import_module("anabranch.launch.hook.guards")
     if launch["own_gpu"]:

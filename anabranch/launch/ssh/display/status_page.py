@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from importlib import import_module
 
+from anabranch._util import compat
 from anabranch.errors import AnabranchError
 from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.ssh.launch_folder import LaunchFolder
@@ -90,7 +91,7 @@ async def _announce_to(
         try:
             while await find_url() == url:
                 try:
-                    async with asyncio.timeout(REPLY_S):
+                    async with compat.timeout(REPLY_S):
                         await announcer.send(describe())
                     is_delivered = True
                 except (AnabranchError, *STALL) as error:

@@ -122,7 +122,7 @@ async def _receive(process: Process, number: int, size: int, target: Path, is_wa
                 return False
             began = time.monotonic()
             write(process, f"{number} {offset}\n".encode())
-            length = int.from_bytes(await process.stdout.readexactly(host_files.LENGTH_BYTES))
+            length = int.from_bytes(await process.stdout.readexactly(host_files.LENGTH_BYTES), "big")
             data = zlib.decompress(await process.stdout.readexactly(length))
             if len(data) != min(host_files.PIECE_BYTES, size - offset):
                 raise MachineFailed(f"{target.name} has changed on the host")

@@ -13,6 +13,7 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
+from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch.errors import AnabranchError, ConnectionLost, MachineFailed, ServerError
 from anabranch.host.run_setup.run_directory import LOOPBACK
@@ -237,7 +238,7 @@ class HostProcess:
         """Return the run's status, which is empty if the host does not answer."""
         operate = await import_operate()
         with suppress(AnabranchError, ValueError, *operate.STALL):
-            async with asyncio.timeout(ANSWER_S):
+            async with compat.timeout(ANSWER_S):
                 if self.local_url is not None:
                     return dict(await operate.status(self.local_url))
                 command = (
@@ -252,7 +253,7 @@ class HostProcess:
         operate = await import_operate()
         if self.local_url is not None:
             with suppress(AnabranchError, *operate.STALL):
-                async with asyncio.timeout(SAVE_S):
+                async with compat.timeout(SAVE_S):
                     await operate.obeyed(self.local_url, "checkpoint", lambda _: None, by="the launcher")
 
 
@@ -270,7 +271,8 @@ async def _is_refused(port: int) -> bool:
     context.check_hostname = False  # Only the handshake is sent.
     context.verify_mode = ssl.CERT_NONE
     try:
-        _, writer = await asyncio.wait_for(asyncio.open_connection(LOOPBACK, port, ssl=context), ANSWER_S)
+        async with compat.timeout(ANSWER_S):
+            _, writer = await asyncio.open_connection(LOOPBACK, port, ssl=context)
     except TimeoutError:  # The link is busy.
         return False
     except OSError:

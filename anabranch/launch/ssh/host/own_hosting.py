@@ -17,6 +17,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import Any, TypeVar
 
+from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch.errors import ConnectionLost, MachineFailed, ServerError
 from anabranch.host.run_setup.run_directory import LOOPBACK
@@ -182,8 +183,8 @@ class OwnHosting(Hosting):
             self._notify_once(f"the host's checkpoints stay on {machine.name}, in {self._host.directory}")
             return
         with suppress(MachineFailed, TimeoutError):
-            deleting = machine.shell.run(f"rm -rf {shlex.quote(self._host.directory)}")
-            await asyncio.wait_for(deleting, CLEANUP_TIMEOUT_S)
+            async with compat.timeout(CLEANUP_TIMEOUT_S):
+                await machine.shell.run(f"rm -rf {shlex.quote(self._host.directory)}")
 
     def _record_machine(self, name: str) -> None:
         """Store where the host runs. The name of the launching machine is ""."""

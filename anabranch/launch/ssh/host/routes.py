@@ -19,6 +19,7 @@ from asyncio.subprocess import Process
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 
+from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch.errors import MachineFailed
 from anabranch.host.run_setup.run_directory import LOOPBACK
@@ -136,7 +137,7 @@ async def measure_link(shell: MachineShell, enough: float) -> Link:
 
     A direction is not measured any further once it has shown `enough` bytes per second.
     """
-    async with asyncio.timeout(GIVE_UP_S), shell.start(_ECHO) as process:
+    async with compat.timeout(GIVE_UP_S), shell.start(_ECHO) as process:
         assert process.stdout is not None
         await process.stdout.readuntil(_BEGUN)
         round_trip_s = min([await _transfer(process, "ping", 0) for _ in range(_PINGS)])
@@ -184,7 +185,7 @@ async def measure_candidate(machine: Machine, others: Sequence[Machine]) -> Cand
     token = secrets.token_hex(8)
     rates: dict[str, float] = {}
     command = machine.installation.command(filler.__name__)
-    async with asyncio.timeout(GIVE_UP_S), machine.shell.start(command) as process:
+    async with compat.timeout(GIVE_UP_S), machine.shell.start(command) as process:
         write(process, json.dumps({"token": token}).encode() + b"\n")
         port = (await read_report(process, "port"))["port"]
         if not await _forwards(machine.shell, port, token):
@@ -194,7 +195,8 @@ async def measure_candidate(machine: Machine, others: Sequence[Machine]) -> Cand
         try:
             with suppress(TimeoutError):
                 for _ in others:
-                    report = await asyncio.wait_for(read_report(process, "rate"), PEERS_S + filler.MAX_S)
+                    async with compat.timeout(PEERS_S + filler.MAX_S):
+                        report = await read_report(process, "rate")
                     if report["rate"]:
                         rates[report["name"]] = report["rate"]
         finally:

@@ -18,9 +18,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from importlib import metadata
 from pathlib import Path
-from shlex import quote
+from shlex import join, quote
 from typing import Any
 
+from anabranch._version import OLDEST_PYTHON
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.launch.ssh.display.activity import MachineActivity
 from anabranch.launch.ssh.machines.login import expanded
@@ -29,7 +30,8 @@ from anabranch.launch.ssh.machines.shell import MachineShell
 from anabranch.launch.ssh.machines.subprocesses import last_line, output_of
 from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.plan.local_environment import PROBE, PythonEnvironment
-from anabranch.launch.ssh.plan.packages import OLDEST_PYTHON, Packages
+from anabranch.launch.ssh.plan.packages import USABLE_PYTHONS, Packages
+from anabranch.launch.ssh.release import module_arguments
 from anabranch.launch.ssh.remote import foreign_output, gpu_probe, install
 
 OTHER_WAYS = "--setup COMMAND can install what uv cannot, and --conda or --python names the machine's own environment"
@@ -54,7 +56,7 @@ class Installation:
             paths = f"PYTHONPATH={quote(':'.join(self.paths))}${{PYTHONPATH:+:$PYTHONPATH}} "
         else:
             paths = ""
-        return f"{paths}exec {quote(self.python)} -P -m {module}"
+        return f"{paths}exec {quote(self.python)} {join(module_arguments(module))}"
 
 
 def _digest(*parts: object) -> str:
@@ -132,7 +134,9 @@ class Installer:
             remedy = "check --python" if typed else "delete that environment"
             raise MachineFailed(f"{typed or python} is not a Python that runs there: {remedy}") from None
         if found.version < OLDEST_PYTHON:
-            raise MachineFailed("{} is Python {}.{}, and Anabranch needs 3.11".format(found.python, *found.version))
+            raise MachineFailed(
+                "{} is Python {}.{}, and Anabranch needs {}.{}".format(found.python, *found.version, *OLDEST_PYTHON)
+            )
         return found
 
     def _report_differences(self, found: PythonEnvironment, folder: str) -> tuple[tuple[str, ...], list[str]]:
@@ -197,7 +201,7 @@ class Installer:
             lines = [f"export {key}={quote(value)}" for key, value in self._variables_for_uv().items()]
             lines += [f"printf %s {quote(json.dumps({**request, 'uv': uv}))} >request.json", f"uv={quote(uv)}"]
             lines += ['mkdir tmp; export TMPDIR="$PWD/tmp"', before]  # /tmp may be too small to build a package.
-            lines += [f"PYTHONPATH={quote(self._anabranch)} {python} -P -m {install.__name__}"]
+            lines += [f"PYTHONPATH={quote(self._anabranch)} {python} {join(module_arguments(install.__name__))}"]
             lines += ["rm -rf ./*.txt request.json lock tmp build-tools"]  # They may have an index's password.
             try:
                 return await self._ensure_folder(name, "\n".join(lines))
@@ -228,7 +232,7 @@ class Installer:
         request["tolerates_failures"] = packages.follows_local or self.has_setup
         name = f"environment-{_digest(request, packages.version, self.facts.system, self.facts.driver)}"
         create = '"$uv" venv --quiet --no-project --clear env --python'
-        before = f"{create} {quote(packages.version)} || {create} '>=3.11'"
+        before = f"{create} {quote(packages.version)} || {create} {quote(USABLE_PYTHONS)}"
         if self.facts.driver:  # Triton compiles against the headers, which a system's Python often lacks.
             before += f"""
                 env/bin/python -c {quote(_HAS_HEADERS)} || {create} {quote(packages.version)} --managed-python || :"""

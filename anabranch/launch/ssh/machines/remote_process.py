@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.display.screen import LineSplitter
@@ -142,5 +143,5 @@ class RemoteProcess:
                 await asyncio.sleep(HEARTBEAT_INTERVAL_S)
             else:
                 with suppress(TimeoutError):  # A request to stop ends the pause.
-                    async with asyncio.timeout(HEARTBEAT_INTERVAL_S):
+                    async with compat.timeout(HEARTBEAT_INTERVAL_S):
                         await self._stopping.wait()

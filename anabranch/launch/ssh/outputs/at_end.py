@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterable
 from shlex import quote
 
+from anabranch._util import compat
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.launch.ssh.machines.machine import Machine
 
@@ -44,7 +45,7 @@ async def _run_on(machine: Machine, problem: str, command: str, status: int) -> 
     outcome = "has run"
     try:
         if not problem:
-            async with asyncio.timeout(TIMEOUT_S):
+            async with compat.timeout(TIMEOUT_S):
                 await machine.shell.run(script, b"")
     except ConnectionLost:
         outcome = "has begun, and the connection has ended"

@@ -19,6 +19,7 @@ from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 from pydantic import BaseModel
 
+from anabranch._version import OLDEST_PYTHON
 from anabranch.errors import UsageError
 from anabranch.launch.ssh import release
 from anabranch.launch.ssh.phrases import list_some
@@ -29,7 +30,7 @@ from anabranch.launch.ssh.plan.uv_lock import UvLock
 from anabranch.launch.ssh.remote.install import name_of
 
 INSTALLED = "installed"
-OLDEST_PYTHON = (3, 11)
+USABLE_PYTHONS = ">={}.{}".format(*OLDEST_PYTHON)
 
 # These belong to an operating system, an installer or a build of torch, whose own requirements then choose them.
 _NOT_PORTABLE = re.compile(
@@ -268,7 +269,7 @@ class _Choice:
             self._check_torch(lock, extras, groups)
             self._declare_project()
             if packages.version not in SpecifierSet(lock.requires_python):
-                packages.version = f"{lock.requires_python},>=3.11"
+                packages.version = f"{lock.requires_python},{USABLE_PYTHONS}"
         packages.lock_options += [f"--extra={name}" for name in extras] + [f"--group={name}" for name in groups]
         wanted = list(self._pins.values()) if packages.follows_local else []
         self._store("uv.lock", Requirements(wanted, options=requirements.indexes_in(table_of(self._pyproject))))

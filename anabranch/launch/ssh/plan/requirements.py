@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import tomllib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any
 
 from packaging.utils import canonicalize_name
 
+from anabranch._util.compat import tomllib
 from anabranch.errors import UsageError
 
 _INCLUDED = re.compile(r"(-r|--requirement|-c|--constraint)[ =]*(\S+)")
@@ -48,7 +48,8 @@ def table_of(file: Path) -> dict[str, Any]:
     try:
         if not file.is_file():
             return {}
-        return tomllib.loads(text_of(file))
+        document: dict[str, Any] = tomllib.loads(text_of(file))
+        return document
     except tomllib.TOMLDecodeError as error:
         raise UsageError(f"{file} is not valid TOML ({error}): correct it, or write it again") from None
 

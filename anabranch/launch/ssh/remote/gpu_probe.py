@@ -25,7 +25,8 @@ def probe() -> dict[str, str]:
 def _try_a_kernel() -> str:
     """`is_available` is also true for a GPU that is too new or too old for the build's kernels."""
     try:
-        with warnings.catch_warnings(action="ignore"):
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
             torch = importlib.import_module("torch")
             torch.ones(2, device="cuda").sum().item()
     except Exception as error:

@@ -83,7 +83,7 @@ def send(run: str) -> None:
             data = os.pread(files[number].fileno(), PIECE_BYTES, offset)
             # Weights hardly shrink, so only a piece without any is worth the time. Unused momentum is all zeros.
             piece = zlib.compress(data, 1 if data.count(0) > len(data) // 2 else 0)
-            _answer(len(piece).to_bytes(LENGTH_BYTES) + piece)
+            _answer(len(piece).to_bytes(LENGTH_BYTES, "big") + piece)
 
 
 def _answer(data: bytes) -> None:

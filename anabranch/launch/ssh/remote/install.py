@@ -13,7 +13,6 @@ import os
 import re
 import subprocess
 import sys
-import tomllib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -29,6 +28,8 @@ import importlib.metadata, json
 print(json.dumps([(one.name or "", one.version or "") for one in importlib.metadata.distributions()]))
 """
 # uv compiles all modules in parallel. With few cores, Python is sooner done with only those that the script imports.
+# Python 3.10 has no TOML parser, but uv begins each package of a lock with these lines. A local version is left out.
+_LOCKED = re.compile(r'^\[\[package\]\]\s+name = "([^"]+)"\s+version = "([^"+]+)', re.MULTILINE)
 _COMPILE = ["--compile-bytecode"] if (os.cpu_count() or 1) >= 8 else []
 _MAIN_INDEX = ("-i", "--index-url")
 
@@ -155,8 +156,7 @@ class EnvironmentBuilder:
 
     def _beyond_lock(self, pins: list[str]) -> list[str]:
         """A version that the lock has for another platform is not forced on this one."""
-        packages = tomllib.loads(self._request["files"]["uv.lock"]).get("package", [])
-        locked = {f"{package['name']}=={package.get('version', '').partition('+')[0]}" for package in packages}
+        locked = {f"{name}=={version}" for name, version in _LOCKED.findall(self._request["files"]["uv.lock"])}
         installed = _installed()
         acceptable = locked | {f"{name}=={version}" for name, version in installed.items()}
         remaining = []

@@ -28,7 +28,7 @@ import socket
 import subprocess
 import sys
 import time
-from contextlib import chdir, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -54,8 +54,12 @@ _PR_SET_PDEATHSIG = 1
 
 def end_previous(place: str) -> None:
     """Stop the command that runs in this folder, if there is one, and wait for its end."""
-    with chdir(place):  # A socket's path must be short.
+    previous_folder = os.getcwd()
+    os.chdir(place)  # A socket's path must be short.
+    try:
         connection = _connect()
+    finally:
+        os.chdir(previous_folder)
     if connection is not None:
         with connection, suppress(ConnectionError):
             connection.sendall(STOP)

@@ -6,8 +6,9 @@ import asyncio
 import re
 import signal
 from collections.abc import Awaitable, Callable
-from enum import StrEnum, auto
+from enum import auto
 
+from anabranch._util.compat import StrEnum
 from anabranch.errors import ConnectionLost, MachineFailed, ServerError
 from anabranch.launch.hook import marks
 from anabranch.launch.ssh.context import LaunchContext

@@ -13,6 +13,8 @@ from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import TypeVar
 
+from anabranch._util import compat
+from anabranch._util.compat import BaseExceptionGroup
 from anabranch._util.loops import end_tasks, leaf
 from anabranch._version import VERSION
 from anabranch.errors import MalformedMessage, PayloadError
@@ -64,7 +66,7 @@ class MergerProcess:
                 return
             log.info("merger %s joined run %s", self.name, self._url.run)
             try:
-                async with asyncio.TaskGroup() as group:  # A failed request must also stop the heartbeats.
+                async with compat.TaskGroup() as group:  # A failed request must also stop the heartbeats.
                     beating = group.create_task(self._beat(), name="send heartbeats")
                     listening = group.create_task(self._listen(group), name="listen to the leader")
                     await ending.wait()
@@ -91,14 +93,14 @@ class MergerProcess:
                 )
                 logged = True
             with suppress(TimeoutError):
-                async with asyncio.timeout(BEAT_S):
+                async with compat.timeout(BEAT_S):
                     await ending.wait()
                 return False
         return True
 
     async def _leave(self) -> None:
         with suppress(*STALL):
-            async with asyncio.timeout(SILENT_S):
+            async with compat.timeout(SILENT_S):
                 await self._send(protocol.Leaving())
                 await self._redis.unlink(self._keys.merger(self.name))
 
@@ -119,7 +121,7 @@ class MergerProcess:
         data = protocol.encode_report(self.name, VERSION, report)
         await self._redis.xadd(self._keys.mergers, {FIELD: data}, maxlen=KEPT)
 
-    async def _listen(self, group: asyncio.TaskGroup) -> None:
+    async def _listen(self, group: compat.TaskGroup) -> None:
         reader = StreamReader()
         reader.follow(self._keys.merger(self.name))
         while True:

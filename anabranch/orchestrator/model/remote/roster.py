@@ -16,6 +16,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from anabranch import errors
+from anabranch._util import compat
 from anabranch._version import VERSION
 from anabranch.orchestrator.context import Context
 from anabranch.orchestrator.core.status import findings
@@ -113,7 +114,7 @@ class Roster:
         """Ask each merger until one succeeds. After total data loss, this waits briefly for them to report again."""
         asked = set[str]()
         with suppress(TimeoutError):
-            async with asyncio.timeout(SILENT_S) as patience:
+            async with compat.timeout(SILENT_S) as patience:
                 while True:
                     self._joined.clear()
                     for name in [name for name in self._seen_at if name not in asked]:

@@ -15,6 +15,7 @@ from threading import Condition
 
 import numpy as np
 
+from anabranch._util import compat
 from anabranch._util.shuffle import Indices, item_order
 from anabranch.errors import DatasetMismatch
 from anabranch.queue.protocol import messages
@@ -300,7 +301,7 @@ class RangeRequests:
         patience_s = REPEAT_HEARTBEATS * heartbeat_s
         while True:
             try:
-                async with asyncio.timeout(patience_s):
+                async with compat.timeout(patience_s):
                     await self._wakeup.wait()
             except TimeoutError:
                 self._wake.set()

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
+from anabranch._util import compat
 from anabranch._util.faults import fail_at
 from anabranch._util.loops import off_loop
 from anabranch.errors import ServerError
@@ -74,7 +75,7 @@ class Outbox:
 
     async def run(self) -> None:
         """Send and refresh until cancelled."""
-        async with asyncio.TaskGroup() as tasks:
+        async with compat.TaskGroup() as tasks:
             tasks.create_task(self._refresh(), name="outbox: refresh payloads")
             while True:
                 item = await self._queue.get()
@@ -180,5 +181,5 @@ class Outbox:
 
     async def _discard(self, claim: messages.Claim) -> None:
         with suppress(ServerError, *STALL):  # the TTL will remove it
-            async with asyncio.timeout(REPLY_S):
+            async with compat.timeout(REPLY_S):
                 await self.payloads.delete(claim)

@@ -13,6 +13,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 
+from anabranch._util import compat
 from anabranch._util.loops import in_daemon_thread, off_loop
 from anabranch.errors import BlobMissing, PayloadError
 from anabranch.merge.codecs import Codec, codec_named, decode, encoded_bytes
@@ -47,7 +48,7 @@ class Fetcher:
     fragments: Sequence[Fragment]
     newest: Callable[[int], Awaitable[FragmentRecord | None]]  # reads a fragment's record from `state`
     deliver: Callable[[NewVersion], None]
-    tasks: asyncio.TaskGroup
+    tasks: compat.TaskGroup
     superseded_ttl_s: float
     transfers: Transfers
     differences: bool = False  # whether the run publishes them

@@ -17,10 +17,12 @@ from concurrent.futures import Future
 from contextlib import AsyncExitStack
 from functools import partial
 from threading import Thread
-from typing import Any, Self, TypeVar
+from typing import Any, TypeVar
 
 from redis.exceptions import RedisError
 
+from anabranch._util import compat
+from anabranch._util.compat import BaseExceptionGroup, Self
 from anabranch._util.loops import end_tasks, leaf, run_async
 from anabranch.errors import BlobMissing, ServerError
 from anabranch.merge.codecs import codec_named, decode, encode
@@ -131,8 +133,8 @@ class _Reader:
         """Each piece of work checks the run again, because a host may go on to its next job at any time."""
         connection = self._connection
         try:
-            async with asyncio.timeout(self._deadline - time.monotonic()) as limit:
-                async with asyncio.timeout(ANSWER_S):
+            async with compat.timeout(self._deadline - time.monotonic()) as limit:
+                async with compat.timeout(ANSWER_S):
                     record = await read_run(connection.redis, connection.keys)
                 if record is None or not record.defines_same(self._joined):
                     raise ServerError("the server no longer has this run")

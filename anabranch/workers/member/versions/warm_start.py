@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
+from anabranch._util import compat
 from anabranch.errors import MalformedMessage, PayloadError
 from anabranch.merge.fragments import Fragment
 from anabranch.queue.protocol import messages
@@ -107,7 +108,7 @@ class WarmStart:
         for _ in range(TRIES):
             await self._post(messages.StateRequest(incarnation=self._incarnation, not_from=list(self._not_from)))
             try:
-                async with asyncio.timeout(PATIENCE_S):
+                async with compat.timeout(PATIENCE_S):
                     offer = await self._offers.get()
             except TimeoutError:
                 self._note_silence()
@@ -209,7 +210,7 @@ class WarmStart:
         if isinstance(state, str):
             return state[: messages.REASON_LIMIT]
         try:
-            async with asyncio.timeout(UPLOAD_S):  # and no second try: training does not depend on it
+            async with compat.timeout(UPLOAD_S):  # and no second try: training does not depend on it
                 claims: list[messages.Claim] = []
                 while (part := await asyncio.to_thread(next, state, None)) is not None:
                     claims.append(await self._upload(part, PART_CODEC))

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from anabranch._util import compat
 from anabranch.errors import BlobMissing
 from anabranch.merge.codecs import decode
 from anabranch.merge.fragments import Fragment, TensorSpec
@@ -58,7 +59,7 @@ def fetched(server, *wanted, first=0):
 
     async def follow():
         came = []
-        async with asyncio.timeout(10), asyncio.TaskGroup() as tasks:
+        async with compat.timeout(10), compat.TaskGroup() as tasks:
             transfers = Transfers([SIZE])
             fetcher = Fetcher(server, [FRAGMENT], None, came.append, tasks, KEPT_S, transfers, differences=True)
             for versions in [[first], *wanted]:
@@ -118,7 +119,7 @@ def test_differences_of_the_timeline_before_are_not_in_the_way():
 async def versions_of(server, *steps):
     """What is delivered where `steps`, which get the fetcher, follow each other."""
     came = []
-    async with asyncio.timeout(10), asyncio.TaskGroup() as tasks:
+    async with compat.timeout(10), compat.TaskGroup() as tasks:
         fetcher = Fetcher(server, [FRAGMENT], None, came.append, tasks, KEPT_S, Transfers([SIZE]))
         for step in steps:
             step(fetcher)
