@@ -32,22 +32,28 @@ On = Annotated[
     ),
 ]
 PerGpu = Annotated[
-    bool,
+    bool | None,
     _option(
-        "--per-gpu",
+        "--per-gpu/--no-per-gpu",
         help="Start a worker on each free GPU, even for a script that would use several. Without --on, on this "
         "machine.",
     ),
 ]
 PerMachine = Annotated[
-    bool, _option("--per-machine", help="Start one worker with all free GPUs of a machine, instead of one on each.")
+    bool | None,
+    _option(
+        "--per-machine/--no-per-machine",
+        help="Start one worker with all free GPUs of a machine, instead of one on each.",
+    ),
 ]
-Python = Annotated[str, _option(help="The machines' own Python, instead of building an environment.", metavar="PATH")]
+Python = Annotated[
+    str | None, _option(help="The machines' own Python, instead of building an environment.", metavar="PATH")
+]
 Conda = Annotated[
-    str, _option(help="The machines' own conda environment, instead of building one.", metavar="NAME|PATH")
+    str | None, _option(help="The machines' own conda environment, instead of building one.", metavar="NAME|PATH")
 ]
 Packages = Annotated[
-    str,
+    str | None,
     _option(
         help="A requirements file, pyproject.toml or uv.lock for the machines, or `installed` for the versions on "
         "this one. Default: those versions, if they cover the project's uv.lock or requirements.txt, and else "
@@ -62,16 +68,21 @@ DependencyGroup = Annotated[
     list[str] | None, _option(help="Also install this dependency group of the project. Repeatable.", metavar="NAME")
 ]
 Setup = Annotated[
-    str, _option(help="A shell command that runs in each worker's folder before the script.", metavar="COMMAND")
+    str | None,
+    _option(help="A shell command that runs in each worker's folder before the script.", metavar="COMMAND"),
 ]
 AtEnd = Annotated[
-    str, _option(help="A shell command that runs on each machine once the launch is over.", metavar="COMMAND")
+    str | None, _option(help="A shell command that runs on each machine once the launch is over.", metavar="COMMAND")
 ]
 SendLogins = Annotated[
-    bool, _option("--send-logins", help="Pass on your logins for Hugging Face, W&B and other trackers.")
+    bool | None,
+    _option("--send-logins/--no-send-logins", help="Pass on your logins for Hugging Face, W&B and other trackers."),
 ]
 Fresh = Annotated[
-    bool, _option("--fresh", help="Delete what earlier scripts have downloaded into the project on the machines.")
+    bool | None,
+    _option(
+        "--fresh/--no-fresh", help="Delete what earlier scripts have downloaded into the project on the machines."
+    ),
 ]
 Env = Annotated[list[str] | None, _option(help="An environment variable to pass on. Repeatable.", metavar="NAME")]
 Send = Annotated[
@@ -79,17 +90,22 @@ Send = Annotated[
     _option(help="Also send this ignored file or folder, key, or link's target. Repeatable.", metavar="PATH"),
 ]
 RemoteDir = Annotated[
-    str, _option(help="The machines' folder for Anabranch and all caches. Default: ~/.anabranch.", metavar="PATH")
+    str | None,
+    _option(help="The machines' folder for Anabranch and all caches. Default: ~/.anabranch.", metavar="PATH"),
 ]
 HostOn = Annotated[
-    str,
+    str | None,
     _option(
         help="Run the host on this machine of --on, or here with `local`. Default: where the links are best.",
         metavar="MACHINE",
     ),
 ]
 Detach = Annotated[
-    bool, _option("--detach", help="Exit once the job trains, and leave it running. Needs --host-on or a run.")
+    bool | None,
+    _option("--detach/--no-detach", help="Exit once the job trains, and leave it running. Needs --host-on or a run."),
+]
+Trust = Annotated[
+    bool, _option("--trust", help="Approve the machines, commands and secrets that the project's file names.")
 ]
 
 
@@ -115,15 +131,18 @@ class MachineOptions:
     detach: bool = False
     at_end: str = ""
 
-    @classmethod
-    def given(cls, parameters: Mapping[str, Any]) -> MachineOptions:
-        """Take these options from all of the command's."""
-        values: dict[str, Any] = {}
-        for option in fields(cls):
-            value = parameters[option.name]
+
+def typed_options(parameters: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of `MachineOptions` that the command line has given. An empty value counts as given."""
+    typed: dict[str, Any] = {}
+    for option in fields(MachineOptions):
+        value = parameters[option.name]
+        if isinstance(value, list | tuple):
             if value:
-                values[option.name] = list(value) if isinstance(value, tuple) else value
-        return cls(**values)
+                typed[option.name] = [entry for entry in value if entry]
+        elif value is not None:
+            typed[option.name] = value
+    return typed
 
 
 #: Of each group, only one option may be given.

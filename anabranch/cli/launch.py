@@ -145,22 +145,23 @@ def launch(
     context: typer.Context,
     words: Words,
     on: fleet.On = None,
-    per_gpu: fleet.PerGpu = False,
-    per_machine: fleet.PerMachine = False,
-    python: fleet.Python = "",
-    conda: fleet.Conda = "",
-    packages: fleet.Packages = "",
+    per_gpu: fleet.PerGpu = None,
+    per_machine: fleet.PerMachine = None,
+    python: fleet.Python = None,
+    conda: fleet.Conda = None,
+    packages: fleet.Packages = None,
     extra: fleet.Extra = None,
     dependency_group: fleet.DependencyGroup = None,
-    setup: fleet.Setup = "",
+    setup: fleet.Setup = None,
     env: fleet.Env = None,
-    send_logins: fleet.SendLogins = False,
+    send_logins: fleet.SendLogins = None,
     send: fleet.Send = None,
-    fresh: fleet.Fresh = False,
-    remote_dir: fleet.RemoteDir = "",
-    host_on: fleet.HostOn = "",
-    detach: fleet.Detach = False,
-    at_end: fleet.AtEnd = "",
+    fresh: fleet.Fresh = None,
+    remote_dir: fleet.RemoteDir = None,
+    host_on: fleet.HostOn = None,
+    detach: fleet.Detach = None,
+    at_end: fleet.AtEnd = None,
+    trust: fleet.Trust = False,
     loss: Loss = "",
     name: Name = None,
     label: Label = "",
@@ -187,7 +188,8 @@ def launch(
 
     With --on, it copies the current folder to the machines, installs the packages, trains there, and brings back the
     files that the program writes. It starts its own host unless a run is given. The options for several machines may
-    also be kept in anabranch.toml, or under [tool.anabranch] in pyproject.toml.
+    also be kept in anabranch.toml, or under [tool.anabranch] in pyproject.toml. Saved machines, commands and secrets
+    need your approval, and an option on the command line replaces the saved one, also with an empty value.
     """
     worker = _WorkerOptions(
         name=name,
@@ -214,10 +216,11 @@ def launch(
     )
     where, command = _split_run_and_command(words)
     _check(worker)
-    machines = fleet.MachineOptions.given(context.params)
+    typed = fleet.typed_options(context.params)
+    machines = fleet.MachineOptions(**typed)
     is_single_worker = bool(own_folder or dry_run or name or group)
     if not is_single_worker and (machines.on or machines.per_gpu or not where):
-        machines = with_saved_options(machines, Path.cwd(), has_run=bool(where))
+        machines = with_saved_options(typed, Path.cwd(), has_run=bool(where), is_trusted=trust)
     if machines == fleet.MachineOptions():
         _launch_one_worker(where, command, worker)
     else:

@@ -4,44 +4,97 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import typer
 
 from anabranch._util.toml_files import TomlFile
+from anabranch.cli import approval
 from anabranch.cli.fleet import EXCLUSIVE, MachineOptions
 from anabranch.errors import UsageError
 
 OWN_FILE = "anabranch.toml"
 _IN_PYPROJECT = ("tool", "anabranch")
 _EXPECTED = {list: "a list of strings", str: "a string", bool: "true or false"}
-_OF_OWN_HOST = ("host_on",)
+#: These choose no machine, command, secret or file. Every other option needs an approval, so a new one does too.
+_HARMLESS = {"per_gpu", "per_machine", "extra", "dependency_group", "fresh", "detach"}
 
 
-def with_saved_options(given: MachineOptions, root: Path, *, has_run: bool) -> MachineOptions:
-    """An option on the command line replaces the saved one, and those that would contradict it."""
+def with_saved_options(
+    typed: Mapping[str, Any], root: Path, *, has_run: bool, is_trusted: bool = False
+) -> MachineOptions:
+    """Complete the options of the command line, which always win. Raises `UsageError` without a needed approval."""
+    given = MachineOptions(**typed)
     found = _find(root)
     if found is None:
         return given
     file, prefix, table = found
     saved = {_name(file, prefix, key): _value(file, prefix, key, value) for key, value in table.items()}
-    overruled = {name for name, value in vars(given).items() if value}
-    for group in EXCLUSIVE:
-        if any(getattr(given, name) for name in group[:2]):
-            overruled.update(group)
-        elif getattr(given, group[-1]):
-            overruled.update(group[:2])
-    if has_run:
-        overruled.update(_OF_OWN_HOST)
+    overruled = _overruled(typed, saved.get("host_on", ""), has_run=has_run)
     taken = {name: value for name, value in saved.items() if value and name not in overruled}
+    if given.per_gpu and not given.on:
+        taken = _for_this_machine(taken, file)
     options = dataclasses.replace(given, **taken)
     if not (options.on or options.per_gpu):
         return given
     if taken:
-        keys = ", ".join(name.replace("_", "-") for name in taken)
-        typer.echo(f"anabranch: taking {keys} from {file.name}", err=True)
+        lines = [f"  {_key(name)} = {_shown(name, value)}" for name, value in taken.items()]
+        typer.echo("\n".join([f"anabranch: taking these options from {file.name}:", *lines]), err=True)
+    guarded = {_key(name): value for name, value in taken.items() if name not in _HARMLESS}
+    approval.require(root / file.name, guarded, is_trusted=is_trusted)
     return options
+
+
+def _overruled(typed: Mapping[str, Any], saved_host: str, *, has_run: bool) -> set[str]:
+    """Return the options that the command line replaces, and those that would contradict it."""
+    overruled = set(typed)
+    for group in EXCLUSIVE:
+        if any(typed.get(name) for name in group[:2]):
+            overruled.update(group)
+        elif typed.get(group[-1]):
+            overruled.update(group[:2])
+    if has_run:
+        overruled.add("host_on")
+    elif _loses_host(typed, saved_host):
+        overruled.update(("host_on", "detach"))
+    return overruled
+
+
+def _loses_host(typed: Mapping[str, Any], saved_host: str) -> bool:
+    """Whether the command line switches the saved host off, or names machines among which it is missing."""
+    from anabranch.launch.ssh.plan.planning import machines_in
+
+    if "host_on" in typed:
+        return not typed["host_on"]
+    if "on" not in typed or saved_host in ("", "local"):
+        return False
+    machines = machines_in(typed["on"])
+    return saved_host not in (*machines, *machines.values())
+
+
+def _for_this_machine(taken: Mapping[str, Any], file: TomlFile) -> dict[str, Any]:
+    """The file's other options were written for its machines, which `--per-gpu` alone does not use."""
+    unused = [_key(name) for name in taken if name not in _HARMLESS]
+    if unused:
+        typer.echo(f"anabranch: --per-gpu without --on takes no {', '.join(unused)} from {file.name}", err=True)
+    return {name: value for name, value in taken.items() if name == "fresh"}
+
+
+def _key(name: str) -> str:
+    return name.replace("_", "-")
+
+
+def _shown(name: str, value: Any) -> str:
+    """Name the variables and logins that would travel, without their values."""
+    from anabranch.launch.ssh.plan import variables
+
+    if name == "env":
+        return approval.visible([entry.partition("=")[0] for entry in value])
+    if name == "send_logins":
+        return f"true ({', '.join(variables.service_logins()) or 'you have none at present'})"
+    return approval.visible(value)
 
 
 def _find(root: Path) -> tuple[TomlFile, tuple[str, ...], dict[str, Any]] | None:
@@ -72,14 +125,19 @@ def _read(path: Path) -> TomlFile:
 
 def _name(file: TomlFile, prefix: tuple[str, ...], key: str) -> str:
     name = key.replace("-", "_")
+    if name == "trust":
+        raise UsageError(
+            f"{file.place([*prefix, key])}: a file cannot approve itself. Delete trust, and pass --trust"
+        )
     if name not in vars(MachineOptions()):
-        known = [item.replace("_", "-") for item in vars(MachineOptions())]
+        known = [_key(item) for item in vars(MachineOptions())]
         close = difflib.get_close_matches(key, known, 1)
         if close:
             remedy = f"did you mean {close[0]}?"
         else:
             remedy = f"the options are {', '.join(known)}"
-        raise UsageError(f"{file.place([*prefix, key])}: {key} is not an option for several machines; {remedy}")
+        shown = approval.visible(key).strip('"')
+        raise UsageError(f"{file.place([*prefix, key])}: {shown} is not an option for several machines; {remedy}")
     return name
 
 

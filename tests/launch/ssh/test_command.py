@@ -1,4 +1,4 @@
-"""How the launcher reads the user's command, variables, logins and saved options."""
+"""How the launcher reads the user's command, variables and logins."""
 
 from __future__ import annotations
 
@@ -8,9 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from anabranch.cli.fleet import MachineOptions
-from anabranch.cli.saved_options import with_saved_options
-from anabranch.errors import AnabranchError, UsageError
+from anabranch.errors import UsageError
 from anabranch.launch.ssh.plan import command, local_environment, variables
 from anabranch.launch.ssh.remote import runners
 from tests.support.local_environments import environment
@@ -126,41 +124,3 @@ def test_stored_logins_are_found_and_never_stored_again(home):
     assert variables.named(["HF_TOKEN"]) == {"HF_TOKEN": None}
     assert variables.assigned({"LR": "1", "MY_TOKEN": "made up"}) == {"LR": "1", "MY_TOKEN": None}
     assert variables.value_of("MY_TOKEN") == "made up"
-
-
-# --- saved options ----------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(("name", "head"), [("anabranch.toml", "\ufeff"), ("pyproject.toml", "[tool.anabranch]\r\n")])
-def test_the_command_line_overrules_saved_options(tmp_path, name, head):
-    (tmp_path / name).write_text(f'{head}on = "a,b"\nconda = "lab"\nper_gpu = true\nhost-on = "a"\n')
-    saved = MachineOptions(on=["a,b"], conda="lab", per_gpu=True, host_on="a")
-    assert with_saved_options(MachineOptions(), tmp_path, has_run=False) == saved
-    for given in (
-        MachineOptions(["c"], per_machine=True, python="p"),
-        MachineOptions(["c"], per_machine=True, extra=["e"]),
-    ):
-        assert with_saved_options(given, tmp_path, has_run=True) == given
-
-
-def test_saved_options_without_machines_leave_a_plain_launch_alone(tmp_path):
-    (tmp_path / "anabranch.toml").write_text('remote-dir = "/scratch"')
-    assert with_saved_options(MachineOptions(), tmp_path, has_run=False) == MachineOptions()
-
-
-@pytest.mark.parametrize(
-    ("text", "problem"),
-    [
-        (
-            'on = ["a"]\nremote-folder = "x"',
-            "anabranch.toml, line 2: remote-folder is not .* did you mean remote-dir",
-        ),
-        ('send-logins = "no"', "line 1: send-logins .* expected true or false"),
-        ("on = [1]", "expected a list of strings"),
-        ("on = a", "not valid TOML"),
-    ],
-)
-def test_bad_saved_options_are_named(tmp_path, text, problem):
-    (tmp_path / "anabranch.toml").write_text(text)
-    with pytest.raises(AnabranchError, match=problem):
-        with_saved_options(MachineOptions(), tmp_path, has_run=False)

@@ -66,7 +66,7 @@ def test_a_wrapper_trains_on_the_free_gpus_with_the_saved_options_of_the_manual(
     options = ["--remote-dir", "~/.anabranch/other", "--setup", "python -c 'print(7)' >built.txt"]
     options += ["--at-end", "echo $LAUNCH_STATUS >ended", "--python", machines.python, "--env", "PACE_FILE"]
     command = ["RATE=0.1", "bash", "run.sh", f"{project}/data/rows.txt"]
-    launch = laptop.anabranch("launch", "--on", "gpu1", *options, "--", *command)
+    launch = laptop.anabranch("launch", "--on", "gpu1", "--trust", *options, "--", *command)
     laptop.joined("gpu1.gpu1", "gpu1.gpu2")
     laptop.pace.touch()
     said = launch.ends()
