@@ -69,7 +69,7 @@ DependencyGroup = Annotated[
 ]
 Setup = Annotated[
     str | None,
-    _option(help="A shell command that runs in each worker's folder before the script.", metavar="COMMAND"),
+    _option(help="A shell command that runs before each worker's script, in its folder.", metavar="COMMAND"),
 ]
 AtEnd = Annotated[
     str | None, _option(help="A shell command that runs on each machine once the launch is over.", metavar="COMMAND")
@@ -88,6 +88,13 @@ Env = Annotated[list[str] | None, _option(help="An environment variable to pass 
 Send = Annotated[
     list[str] | None,
     _option(help="Also send this ignored file or folder, key, or link's target. Repeatable.", metavar="PATH"),
+]
+ThisFolderOnly = Annotated[
+    bool | None,
+    _option(
+        "--this-folder-only/--no-this-folder-only",
+        help="Send only the current folder, not the rest of its repository.",
+    ),
 ]
 RemoteDir = Annotated[
     str | None,
@@ -125,6 +132,7 @@ class MachineOptions:
     env: list[str] = field(default_factory=list)
     send_logins: bool = False
     send: list[str] = field(default_factory=list)
+    this_folder_only: bool = False
     fresh: bool = False
     remote_dir: str = ""
     host_on: str = ""
@@ -185,10 +193,12 @@ def launch(
     plan.wait_s = float(str(for_each_worker["--wait-s"]))
     if where:
         plan.url = _checked_url(where, plan.wait_s, several=len(plan.machines) > 1 or plan.per_gpu)
+    folders = planning.locate(Path.cwd(), is_only_this_folder=options.this_folder_only)
+    plan.subfolder = folders.subfolder
     hide_outages()
     screen = Screen()
     launch_folder = planning.begin(
-        Path.cwd(),
+        folders.root,
         plan,
         screen.notify,
         sent=options.send,

@@ -156,6 +156,7 @@ def launch(
     env: fleet.Env = None,
     send_logins: fleet.SendLogins = None,
     send: fleet.Send = None,
+    this_folder_only: fleet.ThisFolderOnly = None,
     fresh: fleet.Fresh = None,
     remote_dir: fleet.RemoteDir = None,
     host_on: fleet.HostOn = None,
@@ -186,10 +187,10 @@ def launch(
 ) -> None:
     """Run an unchanged training program on several machines, or as one worker of a run.
 
-    With --on, it copies the current folder to the machines, installs the packages, trains there, and brings back the
-    files that the program writes. It starts its own host unless a run is given. The options for several machines may
-    also be kept in anabranch.toml, or under [tool.anabranch] in pyproject.toml. Saved machines, commands and secrets
-    need your approval, and an option on the command line replaces the saved one, also with an empty value.
+    With --on, it copies the current folder or its repository to the machines, installs the packages, trains there,
+    and brings back the files that the program writes. It starts its own host unless a run is given. The options for
+    several machines may also be kept in anabranch.toml, or under [tool.anabranch] in pyproject.toml. Saved machines,
+    commands and secrets need your approval. An option on the command line replaces the saved one, even if empty.
     """
     worker = _WorkerOptions(
         name=name,

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
+import os
+import shlex
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -19,15 +21,17 @@ OWN_FILE = "anabranch.toml"
 _IN_PYPROJECT = ("tool", "anabranch")
 _EXPECTED = {list: "a list of strings", str: "a string", bool: "true or false"}
 #: These choose no machine, command, secret or file. Every other option needs an approval, so a new one does too.
-_HARMLESS = {"per_gpu", "per_machine", "extra", "dependency_group", "fresh", "detach"}
+_HARMLESS = {"per_gpu", "per_machine", "extra", "dependency_group", "this_folder_only", "fresh", "detach"}
+_FOR_THIS_MACHINE = {"this_folder_only", "fresh"}
 
 
 def with_saved_options(
-    typed: Mapping[str, Any], root: Path, *, has_run: bool, is_trusted: bool = False
+    typed: Mapping[str, Any], start: Path, *, has_run: bool, is_trusted: bool = False
 ) -> MachineOptions:
     """Complete the options of the command line, which always win. Raises `UsageError` without a needed approval."""
     given = MachineOptions(**typed)
-    found = _find(root)
+    folder = start if given.this_folder_only else _nearest_with_options(start)
+    found = _find(folder, start)
     if found is None:
         return given
     file, prefix, table = found
@@ -36,14 +40,14 @@ def with_saved_options(
     taken = {name: value for name, value in saved.items() if value and name not in overruled}
     if given.per_gpu and not given.on:
         taken = _for_this_machine(taken, file)
-    options = dataclasses.replace(given, **taken)
+    options = dataclasses.replace(given, **_as_seen_from(start, folder, taken))
     if not (options.on or options.per_gpu):
         return given
     if taken:
         lines = [f"  {_key(name)} = {_shown(name, value)}" for name, value in taken.items()]
         typer.echo("\n".join([f"anabranch: taking these options from {file.name}:", *lines]), err=True)
     guarded = {_key(name): value for name, value in taken.items() if name not in _HARMLESS}
-    approval.require(root / file.name, guarded, is_trusted=is_trusted)
+    approval.require(folder / Path(file.name).name, guarded, is_trusted=is_trusted)
     return options
 
 
@@ -79,7 +83,22 @@ def _for_this_machine(taken: Mapping[str, Any], file: TomlFile) -> dict[str, Any
     unused = [_key(name) for name in taken if name not in _HARMLESS]
     if unused:
         typer.echo(f"anabranch: --per-gpu without --on takes no {', '.join(unused)} from {file.name}", err=True)
-    return {name: value for name, value in taken.items() if name == "fresh"}
+    return {name: value for name, value in taken.items() if name in _FOR_THIS_MACHINE}
+
+
+def _as_seen_from(start: Path, folder: Path, taken: Mapping[str, Any]) -> dict[str, Any]:
+    """A file's paths and its setup command belong to its own folder, wherever the user launches."""
+    moved = dict(taken)
+    if folder == start:
+        return moved
+    up = os.path.relpath(folder, start)
+    if "send" in taken:
+        moved["send"] = [os.path.join(up, path) for path in taken["send"]]
+    if taken.get("packages", "installed") != "installed":
+        moved["packages"] = os.path.join(up, taken["packages"])
+    if "setup" in taken:
+        moved["setup"] = f"cd {shlex.quote(up)}\n{taken['setup']}"
+    return moved
 
 
 def _key(name: str) -> str:
@@ -97,15 +116,31 @@ def _shown(name: str, value: Any) -> str:
     return approval.visible(value)
 
 
-def _find(root: Path) -> tuple[TomlFile, tuple[str, ...], dict[str, Any]] | None:
+def _nearest_with_options(start: Path) -> Path:
+    """Look from the current folder up to the project's top. A launch without such a file must not need git."""
+    from anabranch.launch.ssh.plan import project_folders, repository
+
+    top = repository.top_of(start) or start
+    for folder in (start, *start.parents):
+        if folder.is_relative_to(top) and ((folder / OWN_FILE).is_file() or _is_in_pyproject(folder)):
+            is_in_project = folder == start or folder in project_folders.around(start).upward
+            return folder if is_in_project else start
+    return start
+
+
+def _is_in_pyproject(folder: Path) -> bool:
+    pyproject = folder / "pyproject.toml"
+    return pyproject.is_file() and b"tool.anabranch" in pyproject.read_bytes().replace(b"\0", b"")
+
+
+def _find(folder: Path, start: Path) -> tuple[TomlFile, tuple[str, ...], dict[str, Any]] | None:
     """Return the file, the keys that lead to the table, and that table."""
     found: list[tuple[TomlFile, tuple[str, ...], Any]] = []
-    if (root / OWN_FILE).is_file():
-        file = _read(root / OWN_FILE)
+    if (folder / OWN_FILE).is_file():
+        file = _read(folder / OWN_FILE, start)
         found.append((file, (), file.data))
-    pyproject = root / "pyproject.toml"
-    if pyproject.is_file() and b"tool.anabranch" in pyproject.read_bytes().replace(b"\0", b""):
-        file = _read(pyproject)
+    if _is_in_pyproject(folder):
+        file = _read(folder / "pyproject.toml", start)
         if "anabranch" in file.data.get("tool", {}):
             found.append((file, _IN_PYPROJECT, file.data["tool"]["anabranch"]))
     if len(found) > 1:
@@ -119,8 +154,8 @@ def _find(root: Path) -> tuple[TomlFile, tuple[str, ...], dict[str, Any]] | None
     return found[0]
 
 
-def _read(path: Path) -> TomlFile:
-    return dataclasses.replace(TomlFile.read(path, "the file"), name=path.name)
+def _read(path: Path, start: Path) -> TomlFile:
+    return dataclasses.replace(TomlFile.read(path, "the file"), name=os.path.relpath(path, start))
 
 
 def _name(file: TomlFile, prefix: tuple[str, ...], key: str) -> str:

@@ -10,6 +10,7 @@ import pytest
 
 from anabranch.errors import UsageError
 from anabranch.launch.ssh.plan import command, local_environment, variables
+from anabranch.launch.ssh.plan.project_folders import ProjectFolders
 from anabranch.launch.ssh.remote import runners
 from tests.support.local_environments import environment
 
@@ -91,7 +92,7 @@ def test_the_environment_that_a_wrapper_activates_is_found(tmp_path, monkeypatch
     monkeypatch.setattr(os, "environ", {"PATH": str(tmp_path / "bin"), "HOME": str(tmp_path)})
     described = []
     monkeypatch.setattr(local_environment, "describe", lambda words, _: described.append(words) or environment())
-    local_environment.find(tmp_path, ["bash", "run.sh"], {})
+    local_environment.find(ProjectFolders(tmp_path), ["bash", "run.sh"], {})
     assert described == [asked.format(root=tmp_path).split()]
 
 

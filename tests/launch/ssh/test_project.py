@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
-from pathlib import Path
 
 import pytest
 
@@ -12,14 +10,9 @@ from anabranch.errors import UsageError
 from anabranch.launch.ssh.display import worker_output
 from anabranch.launch.ssh.outputs import results, returned
 from anabranch.launch.ssh.plan import project
+from tests.support.planned_launch import git, write
 
 PRIVATE_KEY = '{"private_key": "-----BEGIN PRIVATE KEY-----\\n' + "A" * 40 + '"}'
-
-
-def write(root: Path, *names: str, text: str = "x") -> None:
-    for name in names:
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_text(text)
 
 
 def sent(root, *arguments, send=()):
@@ -47,26 +40,52 @@ USUAL = {"train.py", "lib/keep.log"}
         (["--data=./data/a.csv"], {"data/a.csv"}),
         (["data.files=[data/b.csv,lib/x.tmp]"], {"data/b.csv", "lib/x.tmp"}),
         (["--prompt", "a" * 5000], set()),
+        (["data=public", "+data=x", "~data", "data[0]=x", "--set", "data=public", "--set=a=1,data=2"], set()),
+        (["data", "-m", "data", "data=data", "--mode", "data", "--dataset=data", "split=[data,test]"], set()),
+        (["lib"], set()),
+        (["./data"], {"data/a.csv", "data/b.csv"}),
+        (["data=data/"], {"data/a.csv", "data/b.csv"}),
+        (["paths.data_dir=data"], {"data/a.csv", "data/b.csv"}),
+        (["--resume", "data"], {"data/a.csv", "data/b.csv"}),
+        (["--train_dirs", "other", "data"], {"data/a.csv", "data/b.csv"}),
+        (["--set", "data.file=data/a.csv"], {"data/a.csv"}),
     ],
 )
 def test_an_ignored_file_is_sent_only_if_the_command_names_it(root, arguments, more):
     assert sent(root, *arguments) == USUAL | more
 
 
+def test_a_word_that_is_not_taken_as_a_path_is_named_and_a_file_may_look_like_a_setting(root):
+    write(root, "epoch=3.log")
+    found = project.choose(root, ["python", "data", "--init", "epoch=3.log"])
+    assert (found.named, found.doubtful) == (["epoch=3.log"], ["data"])
+    assert "write ./data to send it" in found.summary()[-1]
+    assert project.choose(root, ["python", "./lib"]).named == ["lib/.gitignore", "lib/other.log", "lib/x.tmp"]
+
+
+def test_a_link_does_not_send_more_of_an_ignored_folder_than_the_command_names(root):
+    (root / "rows").symlink_to("data")
+    assert sent(root, "rows/a.csv") == USUAL | {"rows/a.csv"}
+
+
+@pytest.mark.parametrize("has_repository", [False, True])
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_rules_that_windows_has_written_hold(root, encoding):
+def test_rules_that_windows_has_written_hold(root, encoding, has_repository):
+    if has_repository:
+        git(root, "init", "--quiet")
     write(root, "größe.csv")
     (root / ".gitignore").write_bytes("größe.csv\r\ndata/\r\n*.log\r\n.gitignore\r\n".encode(encoding))
-    assert sent(root) == USUAL
+    assert sent(root) | {"lib/keep.log"} == USUAL
 
 
 def test_the_rules_of_the_enclosing_repository_hold_unless_they_ignore_the_project(root):
+    git(root.parent, "init", "--quiet")
     write(root.parent, ".git/info/exclude", text="keep.log\nnotes.md\n")
     write(root, "notes.md", "patients.csv")
     write(root.parent, ".gitignore", text="/p/patients.csv\n")
     assert sent(root) == USUAL
     write(root.parent, ".gitignore", text="/p/patients.csv\n/p/\n")
-    assert sent(root) >= USUAL
+    assert sent(root) == USUAL | {"patients.csv"}
 
 
 @pytest.mark.parametrize(
@@ -96,7 +115,7 @@ def test_a_key_is_known_by_its_content_too(root):
 
 def test_environments_and_launches_are_never_sent(root):
     write(root, "env/pyvenv.cfg", "env/bin/python", ".anabranch/1/launch.json", "lib/__pycache__/a.pyc")
-    assert sent(root, "env/bin/python", send=["."]) == sent(root, "data", "lib", ".gitignore")
+    assert sent(root, "env/bin/python", send=["."]) == sent(root, "data/", "lib/", ".gitignore")
 
 
 def test_data_outside_the_project_must_be_on_the_machines_unless_its_link_is_sent(root):
@@ -189,11 +208,6 @@ def test_an_error_that_names_an_unsent_path_is_recognized(error, path):
 
 
 # --- git --------------------------------------------------------------------------------------------------
-
-
-def git(folder, *words):
-    identity = ["-c", "user.name=a", "-c", "user.email=a@example.org"]
-    return subprocess.check_output(["git", *identity, *words], cwd=folder, text=True)
 
 
 @pytest.fixture

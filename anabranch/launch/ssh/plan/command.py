@@ -5,14 +5,19 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterator, Sequence
-from itertools import pairwise
 from pathlib import Path
 
 from anabranch.errors import UsageError
 from anabranch.launch.hook.guards import starts_ranks
 
 _ASSIGNMENT = re.compile(r"([A-Za-z_]\w*)=(.*)", re.ASCII | re.DOTALL)
-_TRACKERS = re.compile(r"(report.to|log.with|logger)=\w+$")
+_KEY = re.compile(r"([-+~]*[\w.@/\[\]-]+)=(.*)", re.DOTALL)
+_TRACKERS = re.compile(r"(\w+_)?(report_to|log_with|logger)")
+#: The options and settings whose value is a path even if it is a bare word. Hydra's `paths=` chooses a group.
+_PATH_OPTION = re.compile(
+    r"\w*(dirs?|directory|folders?|path|root)|\w+_paths"
+    r"|(\w+_)?(files?|filename|resume|checkpoint|ckpt|weights|pretrained|load|from|inputs?)"
+)
 #: The last part of an option's name, as in `--output_dir`, `--save-path` or `trainer.default_root_dir=`.
 _OUTPUT_OPTION = re.compile(
     r"o|out|save|(\w+_)?(outputs?|outdir|outfile|savedir|logdir|dirpath)|(\w+_)?(out|outputs?|save)_(dir|path|folder"
@@ -49,22 +54,65 @@ def starts_its_own_ranks(command: Sequence[str]) -> bool:
 
 
 def paths_in(arguments: Sequence[str]) -> list[str]:
-    """Return the words that may be paths, also within `--data=a,b` and `data.files=[a,b]`."""
-    parts = []
-    for previous, word in pairwise(["", *arguments]):
-        if _TRACKERS.search(f"{previous}={word}"):  # `--report_to wandb` does not mean the folder of that name.
-            continue
-        parts += [word, word.partition("=")[2], *re.split(r"[=,\[\]]", word)]
-    return [part for part in dict.fromkeys(parts) if part and "\0" not in part and os.path.normpath(part) not in "./"]
+    """Return the values that may be paths, also within `--data=a,b` and `data.files=[a,b]`. A key is no value."""
+    return list(dict.fromkeys(value for _, value in _values(arguments)))
 
 
-def split_outputs(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
+def certain_paths(arguments: Sequence[str], start: Path) -> list[str]:
+    """Return the values by which the user has surely named a path, and so has asked to send it even if it is ignored.
+
+    A bare word such as `data` may be a subcommand, a module or a choice. It needs an option that takes a path.
+    """
+    found = []
+    for option, value in _values(arguments):
+        name = _plain_name(option)
+        takes_data = option.startswith("-") and name.rpartition("_")[2] == "data"  # Hydra's `data=` is a choice.
+        is_file_name = "." in value and os.path.isfile(start / value)
+        if "/" in value or is_file_name or takes_data or _PATH_OPTION.fullmatch(name):
+            found.append(value)
+    return list(dict.fromkeys(found))
+
+
+def _values(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yield each value with its option or key, which may be ""."""
+    option = ""
+    for word in arguments:
+        for key, value in _parts(option, word):
+            is_tracker = _TRACKERS.fullmatch(_plain_name(key)) and "/" not in value  # as in `--report_to wandb`
+            if not is_tracker and "\0" not in value and os.path.normpath(value) not in (".", "/"):
+                yield key, value
+        if word.startswith("-"):
+            option = "" if "=" in word else word
+        elif not option.endswith(("dirs", "folders", "paths", "files")):  # These may take several words.
+            option = ""
+
+
+def _parts(option: str, text: str) -> Iterator[tuple[str, str]]:
+    """The whole text comes first, because a file may be called `epoch=3.ckpt`."""
+    pending = [(option, text)]
+    for key, value in pending:
+        if not value.startswith("-"):
+            yield key, value
+        setting = _KEY.fullmatch(value)
+        pieces = re.split(r"[,\[\]]", value)
+        if setting:
+            pending.append((setting[1], setting[2]))
+        elif len(pieces) > 1:
+            pending += [(key, piece) for piece in pieces]
+
+
+def _plain_name(option: str) -> str:
+    return option.lstrip("-+").rpartition(".")[2].replace("-", "_").lower()
+
+
+def split_outputs(arguments: Sequence[str], subfolder: str = "") -> tuple[list[str], list[str]]:
     """Return the values of options such as `--output_dir`, and the other arguments."""
     outputs = []
     others = []
     for option, value, words in _options(arguments):
-        name = option.lstrip("-+").rpartition(".")[2].replace("-", "_").lower()
-        is_inside = not value.startswith(("/", "~", ".."))
+        name = _plain_name(option)
+        from_root = os.path.normpath(os.path.join(subfolder, value))
+        is_inside = not value.startswith("~") and not from_root.startswith(("/", ".."))
         is_output = _OUTPUT_OPTION.fullmatch(name) or option.endswith("hydra.run.dir")
         if is_output or (is_inside and _UNCERTAIN_OPTION.fullmatch(name)):
             outputs += paths_in([value])[:1]
@@ -92,8 +140,8 @@ def names_of(root: Path) -> list[str]:
     """Return the ways in which a command may write the project's folder, the longest first."""
     names = {str(root)}
     logical = os.environ.get("PWD", "")  # A shell keeps the links by which it has come.
-    if os.path.isabs(logical) and Path(logical).resolve() == root:
-        names.add(logical)
+    if os.path.isabs(logical):
+        names |= {str(folder) for folder in (Path(logical), *Path(logical).parents) if folder.resolve() == root}
     home = Path.home()
     names |= {f"~/{Path(name).relative_to(home)}" for name in names if Path(name).is_relative_to(home)}
     return sorted(names, key=len, reverse=True)

@@ -1,4 +1,4 @@
-"""Asks git which files it tracks, and writes a small repository from which a script can read its commit.
+"""Writes a small repository from which a script can read its commit.
 
 The project's own `.git` never travels. Its configuration may hold a token, and its history may hold deleted keys.
 """
@@ -10,23 +10,16 @@ import subprocess
 from pathlib import Path
 
 from anabranch.errors import UsageError
-
-FOLDER = ".git"
+from anabranch.launch.ssh.plan.repository import FOLDER, GIT
 
 
 def _git(root: Path, *words: str, data: bytes = b"", **variables: str) -> bytes | None:
     """Return None if git fails or is not installed."""
     try:
-        done = subprocess.run(["git", *words], cwd=root, input=data, capture_output=True, env=os.environ | variables)
+        done = subprocess.run([*GIT, *words], cwd=root, input=data, capture_output=True, env=os.environ | variables)
     except OSError:
         return None
     return None if done.returncode else done.stdout
-
-
-def tracked(root: Path) -> set[str]:
-    """Return the files that git tracks. Without git or a repository, there are none."""
-    listed = _git(root, "ls-files", "-z", "--recurse-submodules") or b""
-    return {os.fsdecode(name) for name in listed.split(b"\0") if name}
 
 
 def write_repository(root: Path, to: Path, *, has_history: bool) -> list[str]:

@@ -22,6 +22,7 @@ from pydantic import BaseModel
 
 from anabranch.errors import UsageError
 from anabranch.launch.hook.file_stamps import is_environment
+from anabranch.launch.ssh.plan.project_folders import ProjectFolders
 from anabranch.launch.ssh.remote import runners
 
 #: Describes an environment. It reads the names of the metadata folders, which takes a twentieth of parsing them.
@@ -93,7 +94,7 @@ class PythonEnvironment(BaseModel):
         return None
 
 
-def find(root: Path, command: Sequence[str], variables: Mapping[str, str]) -> PythonEnvironment:
+def find(folders: ProjectFolders, command: Sequence[str], variables: Mapping[str, str]) -> PythonEnvironment:
     """Describe the environment in which the command would run.
 
     `variables` are those that the command sets for itself, such as PYTHONPATH.
@@ -105,7 +106,7 @@ def find(root: Path, command: Sequence[str], variables: Mapping[str, str]) -> Py
     own_python = _python_beside(program)
     if own_python and run is None:
         return describe([own_python], variables)
-    for words in _named_by_wrapper(root, command):
+    for words in _named_by_wrapper(folders, command):
         with suppress(UsageError):
             found = describe(words, variables)
             if "torch" in found.versions():
@@ -139,7 +140,7 @@ def portable_program(program: str, python: str) -> str:
     return program
 
 
-def wrapper_text(root: Path, command: Sequence[str]) -> str:
+def wrapper_text(start: Path, command: Sequence[str]) -> str:
     """Return the command, followed by the shell scripts or the Makefile that it runs."""
     names = [word for word in command if word.endswith((".sh", ".bash", ".zsh", ".slurm"))]
     if Path(command[0]).name == "make":
@@ -148,17 +149,17 @@ def wrapper_text(root: Path, command: Sequence[str]) -> str:
         names.append(command[0])
     texts = [" ".join(command)]
     for name in dict.fromkeys(names):
-        with suppress(OSError, ValueError), (root / name).open(encoding="utf-8") as file:
+        with suppress(OSError, ValueError), (start / name).open(encoding="utf-8") as file:
             texts.append(re.sub(r"(?m)^\s*#.*", "", file.read(_WRAPPER_BYTES)))
     return "\n".join(texts)
 
 
-def environments_in(root: Path, text: str) -> list[Path]:
-    """Return the existing environments that a wrapper names. Its own variables are taken to mean the project."""
+def environments_in(start: Path, text: str) -> list[Path]:
+    """Return the existing environments that a wrapper names. Its own variables are taken to mean `start`."""
     folders = []
     for written in _SOURCES.findall(text):
         path = re.sub(r"^\$\{?\w+\}?", ".", re.sub(r"^\$\{?HOME\b\}?", "~", written))
-        folders.append(Path(os.path.normpath(root / os.path.expanduser(path))))
+        folders.append(Path(os.path.normpath(start / os.path.expanduser(path))))
     return [folder for folder in dict.fromkeys(folders) if is_environment(folder)]
 
 
@@ -187,11 +188,11 @@ def _python_of_tool(run: runners.ToolRun) -> list[str]:
     return [*run.tool, "python"]
 
 
-def _named_by_wrapper(root: Path, command: Sequence[str]) -> list[list[str]]:
+def _named_by_wrapper(folders: ProjectFolders, command: Sequence[str]) -> list[list[str]]:
     """Return commands for the interpreters that a wrapper may activate, the most likely first."""
-    text = wrapper_text(root, command)
+    text = wrapper_text(folders.start, command)
     candidates = []
-    for folder in environments_in(root, text):
+    for folder in environments_in(folders.start, text):
         candidates.append([str(folder / "bin/python")])
     for line in _RUNS.findall(text):
         run = runners.split([*line.split(), "python"])
@@ -201,6 +202,7 @@ def _named_by_wrapper(root: Path, command: Sequence[str]) -> list[list[str]]:
         for tool in filter(None, [os.environ.get("CONDA_EXE"), os.environ.get("MAMBA_EXE"), *runners.CONDAS]):
             candidates.append([tool, "run", "-p" if "/" in name else "-n", name, "python"])
     if not (os.environ.get("VIRTUAL_ENV") or os.environ.get("CONDA_PREFIX")):
-        candidates += [[str(root / name / "bin/python")] for name in _USUAL_ENVIRONMENTS if name in text]
+        for folder in folders.upward:
+            candidates += [[str(folder / name / "bin/python")] for name in _USUAL_ENVIRONMENTS if name in text]
     distinct = dict.fromkeys(tuple(words) for words in candidates)
     return [list(words) for words in distinct if shutil.which(words[0])]

@@ -7,6 +7,7 @@ what the files list, and prefer the local versions.
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -25,6 +26,7 @@ from anabranch.launch.ssh import release
 from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.plan import requirements
 from anabranch.launch.ssh.plan.local_environment import PythonEnvironment
+from anabranch.launch.ssh.plan.project_folders import ProjectFolders
 from anabranch.launch.ssh.plan.requirements import Requirements, table_of, text_of
 from anabranch.launch.ssh.plan.uv_lock import UvLock
 from anabranch.launch.ssh.remote.install import name_of
@@ -90,6 +92,7 @@ def choose(
     notify: Callable[[str], None],
     *,
     installs: bool,
+    subfolder: str = "",
 ) -> Packages:
     """Describe the local environment, and with `installs` also decide what the machines install."""
     packages = Packages(local_python=local_env.python, own=release.requirements())
@@ -98,7 +101,7 @@ def choose(
     packages.paths = _import_paths(root, local_env)
     packages.distributions = _distributions(root, local_env)
     if installs:
-        _Choice(root, local_env, package_options, packages, notify).make()
+        _Choice(ProjectFolders(root, subfolder), local_env, package_options, packages, notify).make()
     return packages
 
 
@@ -119,31 +122,33 @@ class _Choice:
 
     def __init__(
         self,
-        root: Path,
+        folders: ProjectFolders,
         local_env: PythonEnvironment,
         package_options: PackageOptions,
         packages: Packages,
         notify: Callable[[str], None],
     ) -> None:
-        self._root = root
+        self._root = folders.root
+        self._start = folders.start
+        self._folder = _folder_with_lists(folders, package_options.file)
         self._local_env = local_env
         self._options = package_options
         self._packages = packages
         self._notify = notify
         self._versions = local_env.versions()
-        self._pins, packages.local_only = _pins(root, local_env)
-        self._pyproject = root / "pyproject.toml"
+        self._pins, packages.local_only = _pins(folders.root, local_env)
+        self._pyproject = self._folder / "pyproject.toml"
 
     def make(self) -> None:
         named = self._options.file
         lock = None
-        if named in ("", "uv.lock") and (self._root / "uv.lock").is_file():
-            lock = UvLock(self._root / "uv.lock")
-        usual = self._root / "requirements.txt"
+        if Path(named).name in ("", "uv.lock") and (self._folder / "uv.lock").is_file():
+            lock = UvLock(self._folder / "uv.lock")
+        usual = self._folder / "requirements.txt"
         if lock is not None and lock.is_portable and (named or lock.has_torch):
             self._from_lock(lock)
         elif named not in ("", INSTALLED):
-            self._from_named_file(self._root / named)
+            self._from_named_file(self._start / named)
         elif self._options.extras or self._options.groups:
             self._from_list(self._of_pyproject(self._pyproject), self._pyproject.name)
         elif usual.is_file():
@@ -221,7 +226,8 @@ class _Choice:
             self._packages.distributions = [
                 Distribution(name=project["name"], version=version, entry_points=entry_points)
             ]
-            self._packages.paths.append("src" if (self._root / "src").is_dir() else ".")
+            code = self._folder / "src" if (self._folder / "src").is_dir() else self._folder
+            self._packages.paths.append(os.path.relpath(code, self._root))
 
     def _from_local(self, listed: Requirements) -> None:
         if "torch" not in self._pins:
@@ -273,7 +279,7 @@ class _Choice:
         packages.lock_options += [f"--extra={name}" for name in extras] + [f"--group={name}" for name in groups]
         wanted = list(self._pins.values()) if packages.follows_local else []
         self._store("uv.lock", Requirements(wanted, options=requirements.indexes_in(table_of(self._pyproject))))
-        packages.files |= {name: text_of(self._root / name) for name in ("uv.lock", "pyproject.toml")}
+        packages.files |= {name: text_of(self._folder / name) for name in ("uv.lock", "pyproject.toml")}
 
     def _check_torch(self, lock: UvLock, extras: list[str], groups: list[str]) -> None:
         default_groups = table_of(self._pyproject).get("tool", {}).get("uv", {}).get("default-groups", ["dev"])
@@ -296,6 +302,17 @@ class _Choice:
         self._packages.source = source
         self._packages.files = {name: "".join(f"{line}\n" for line in lines) for name, lines in lists.items()}
         self._packages.expected = {name: self._versions[name] for name in self._pins}
+
+
+def _folder_with_lists(folders: ProjectFolders, named: str) -> Path:
+    """Return the nearest folder that lists packages. A `pyproject.toml` may have only the settings of tools."""
+    if Path(named).name == "uv.lock":
+        return folders.absolute(named).parent
+    for folder in folders.upward[:-1]:
+        has_list = (folder / "uv.lock").is_file() or (folder / "requirements.txt").is_file()
+        if has_list or table_of(folder / "pyproject.toml").keys() & {"project", "dependency-groups", "build-system"}:
+            return folder
+    return folders.root
 
 
 def _pins(root: Path, local_env: PythonEnvironment) -> tuple[dict[str, str], list[str]]:

@@ -15,8 +15,19 @@ from anabranch.launch.ssh import release
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.machines.address import LOCAL, Address
 from anabranch.launch.ssh.phrases import list_some
-from anabranch.launch.ssh.plan import command, git_files, local_environment, packages, project, succession, variables
+from anabranch.launch.ssh.plan import (
+    command,
+    local_environment,
+    packages,
+    project,
+    project_folders,
+    repository,
+    succession,
+    variables,
+)
 from anabranch.launch.ssh.plan.local_environment import PythonEnvironment
+from anabranch.launch.ssh.plan.project_folders import ProjectFolders
+from anabranch.launch.ssh.plan.secret_files import WithheldSecrets
 
 
 def machines_in(texts: Iterable[str], known: Mapping[str, str] | None = None) -> dict[str, str]:
@@ -45,6 +56,16 @@ def _free_name(host: str, taken: Collection[str]) -> str:
     return name
 
 
+def locate(start: Path, *, is_only_this_folder: bool) -> ProjectFolders:
+    """Return the project of a command. A folder with an unfinished job of its own stays one, to continue that."""
+    if is_only_this_folder:
+        return ProjectFolders(start)
+    newest = LaunchFolder.all_in(start)[:1]
+    if any(launch_folder.plan().state in ("training", "collecting") for launch_folder in newest):
+        return ProjectFolders(start)
+    return project_folders.around(start)
+
+
 def begin(
     root: Path,
     plan: LaunchPlan,
@@ -58,21 +79,30 @@ def begin(
     """Complete the plan, store it in a launch's folder, and return that folder, locked.
 
     This chooses the variables, the packages and the files, and tells the user what stays behind. It contacts no
-    machine. `sent` and `ignored` are the values of --send and --ignore.
+    machine. `sent` and `ignored` are the values of --send and --ignore. Paths are relative to the plan's subfolder.
     """
+    folders = ProjectFolders(root, plan.subfolder)
+    if plan.subfolder:  # The shell may have reached it by a link, and `$PWD` then does not begin with the project.
+        names = command.names_of(folders.start)
+        plan.command = [command.mapped(word, names, str(folders.start)) for word in plan.command]
     assigned, plan.command = command.split_variables(plan.command)
     plan.variables |= variables.assigned(assigned)
     is_remote = set(plan.machines.values()) != {LOCAL}
+    secrets = None  # On this machine, the script has all of them anyway.
     if is_remote:
-        _add_services(root, plan, sends_logins=sends_logins)
-    local_env = local_environment.find(root, plan.command, assigned)
+        _add_services(folders.start, plan, sends_logins=sends_logins)
+        secrets = WithheldSecrets.of_this_machine(folders.start, assigned, _passed_values(plan))
+    local_env = local_environment.find(folders, plan.command, assigned)
     plan.command[0] = local_environment.portable_program(plan.command[0], local_env.python)
     installs = is_remote and not (plan.python or plan.conda)
+    package_options = package_options or packages.PackageOptions()
     plan.packages = packages.choose(
-        root, local_env, package_options or packages.PackageOptions(), notify, installs=installs
+        root, local_env, package_options, notify, installs=installs, subfolder=plan.subfolder
     )
-    path_variables = [f"{name}={value}" for name, value in _paths(assigned)]
-    files = project.choose(root, [*plan.command, *path_variables], sent)
+    if secrets is not None:
+        _check_lists(plan.packages, secrets)
+    path_variables = [f"--{name}={value}" for name, value in _paths(assigned)]
+    files = project.choose(root, [*plan.command, *path_variables], sent, subfolder=plan.subfolder, secrets=secrets)
     with locks.held(RunDirectory(root / project.OURS).path / "lock"):  # Two launches must not choose one place.
         launch_folder, is_new = succession.choose_folder(root, plan, files, notify)
         if is_new:
@@ -95,10 +125,25 @@ def _paths(assigned: Mapping[str, str]) -> list[tuple[str, str]]:
     return [(name, value) for name, value in assigned.items() if not re.search("PATH$|HOME$|CACHE|TMP", name)]
 
 
-def _add_services(root: Path, plan: LaunchPlan, *, sends_logins: bool) -> None:
+def _passed_values(plan: LaunchPlan) -> set[str]:
+    values = {variables.value_of(name) if stored is None else stored for name, stored in plan.variables.items()}
+    return {value for value in (*values, *plan.settings.values()) if value}
+
+
+def _check_lists(chosen: packages.Packages, secrets: WithheldSecrets) -> None:
+    """The lists of packages travel apart from the project's files, and cannot be left out."""
+    variable = secrets.in_data(os.fsencode("\n".join(chosen.files.values())))
+    if variable:
+        raise UsageError(
+            f"the list of the packages of {chosen.source} contains the secret {variable}, which would reach the "
+            f"machines. Pass it on with --env {variable}, or choose another list with --packages"
+        )
+
+
+def _add_services(start: Path, plan: LaunchPlan, *, sends_logins: bool) -> None:
     """Pass on the settings of Hugging Face and the trackers, and their logins only on request."""
     plan.settings = {
-        name: value for name, value in variables.service_settings(root).items() if name not in plan.variables
+        name: value for name, value in variables.service_settings(start).items() if name not in plan.variables
     }
     logins = [name for name in variables.service_logins() if name not in plan.variables]
     if sends_logins:
@@ -124,15 +169,16 @@ def _notes(launch_folder: LaunchFolder, plan: LaunchPlan) -> list[str]:
             f"the absolute path of the project in {list_some(naming, 3)} leads nowhere on the machines. If the "
             "script uses it, make it relative"
         )
-    wrapper = local_environment.wrapper_text(launch_folder.root, plan.command)
-    environments = local_environment.environments_in(launch_folder.root, wrapper)
+    start = launch_folder.root / plan.subfolder
+    wrapper = local_environment.wrapper_text(start, plan.command)
+    environments = local_environment.environments_in(start, wrapper)
     outside = [folder for folder in environments if not folder.is_relative_to(launch_folder.root)]
     if outside:
         notes.append(
             f"the command uses the environment {outside[0]}, which the machines may lack. There, plain `python` has "
             "its packages, so activate it only if it exists"
         )
-    configuration = variables.hub_folder() / "accelerate" / "default_config.yaml"
+    configuration = variables.hub_folder(os.environ) / "accelerate" / "default_config.yaml"
     if re.search("accelerate[ -]launch", wrapper) and "config_file" not in wrapper and configuration.exists():
         notes.append(f"{configuration} stays here. If you need it, copy it into the project, and pass --config_file")
     if files.outside_outputs:
@@ -165,7 +211,8 @@ def _fill(
             _check_variables(files.variables_read(launch_folder.snapshot, os.environ), decided)
             if not plan.setup:
                 packages.check_local_only(plan.packages, local_env, is_imported)
-        has_history = git_files.FOLDER in map(os.path.normpath, sent)
+        folders = ProjectFolders(launch_folder.root, plan.subfolder)
+        has_history = folders.root / repository.FOLDER in map(folders.absolute, sent)
         files.add_repository(launch_folder.root, launch_folder.snapshot, has_history=has_history)
         launch_folder.store(files)
     except BaseException:

@@ -6,7 +6,7 @@ import configparser
 import netrc
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -26,11 +26,18 @@ _SWITCH = re.compile(r"[01]|true|false", re.IGNORECASE)  # as in HF_HUB_DISABLE_
 #: A machine's own value wins, since it knows its network and its cache.
 MACHINES_CHOICE = ("HF_ENDPOINT", "HF_HUB_OFFLINE", "HF_DATASETS_OFFLINE", "TRANSFORMERS_OFFLINE")
 _WANDB_SETTINGS = ("mode", "entity", "project", "base_url", "disabled")
+HUB_TOKEN_FILES = ("token", "stored_tokens")
+_STORED_LOGIN = re.compile(r"^[ \t]*(?:\w*token|api_key)[ \t]*[=:][ \t]*(\S+)", re.MULTILINE)
 
 
 def is_secret(name: str, value: str) -> bool:
     """Whether a variable looks like a login, or like a URL with a password."""
-    return "@" in value or (_SECRET.search(name) is not None and _SWITCH.fullmatch(value) is None)
+    return "@" in value or has_secret_name(name, value)
+
+
+def has_secret_name(name: str, value: str) -> bool:
+    """Whether the name suggests a secret, and the value is more than a switch."""
+    return _SECRET.search(name) is not None and _SWITCH.fullmatch(value) is None
 
 
 def value_of(name: str) -> str | None:
@@ -38,9 +45,9 @@ def value_of(name: str) -> str | None:
     if name in os.environ:
         return os.environ[name]
     if name == "HF_TOKEN":
-        return _stored_hub_token()
+        return _text_of(_hub_token_file(os.environ)).strip() or None
     if name == "WANDB_API_KEY":
-        return _stored_wandb_key()
+        return _stored_wandb_key(Path(), os.environ)
     return None
 
 
@@ -75,9 +82,9 @@ def assigned(values: Mapping[str, str]) -> dict[str, str | None]:
     return stored
 
 
-def service_settings(root: Path) -> dict[str, str]:
+def service_settings(start: Path) -> dict[str, str]:
     """Return the settings of Hugging Face and the trackers that are no secrets, such as WANDB_MODE."""
-    settings = _stored_wandb_settings(root)
+    settings = _stored_wandb_settings(start)
     for name, value in _of_services().items():
         if not is_secret(name, value):
             settings[name] = value
@@ -95,36 +102,68 @@ def _of_services() -> dict[str, str]:
     return {name: value for name, value in found.items() if not _LOCAL.fullmatch(name)}
 
 
-def hub_folder() -> Path:
+def hub_folder(environment: Mapping[str, str]) -> Path:
     """Return the folder in which Hugging Face keeps its token and its settings."""
-    cache = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
-    return Path(os.environ.get("HF_HOME") or Path(cache, "huggingface")).expanduser()
+    cache = environment.get("XDG_CACHE_HOME") or Path.home() / ".cache"
+    return _expanded(environment.get("HF_HOME") or Path(cache, "huggingface"))
 
 
-def _stored_hub_token() -> str | None:
+def stored_logins(start: Path, environment: Mapping[str, str]) -> Iterator[tuple[Path, str, str]]:
+    """Yield each login that the hub or W&B has stored, also for another account, as its file, variable and value."""
+    for token_file in (start / _hub_token_file(environment), start / hub_folder(environment) / "token"):
+        token = _text_of(token_file).strip()
+        if token:
+            yield token_file, "HF_TOKEN", token
+        all_tokens = token_file.parent / "stored_tokens"
+        for token in _STORED_LOGIN.findall(_text_of(all_tokens)):
+            yield all_tokens, "HF_TOKEN", token
+    for file in _wandb_settings_files(start, environment):
+        for key in _STORED_LOGIN.findall(_text_of(file)):
+            yield file, "WANDB_API_KEY", key
+    wandb_key = _stored_wandb_key(start, environment)
+    if wandb_key:
+        yield start / _netrc_file(environment), "WANDB_API_KEY", wandb_key
+
+
+def _expanded(path: str | Path) -> Path:
+    return Path(os.path.expandvars(os.path.expanduser(path)))
+
+
+def _text_of(file: Path) -> str:
     with suppress(OSError, ValueError):
-        file = Path(os.environ.get("HF_TOKEN_PATH") or hub_folder() / "token")
-        return file.read_text(encoding="utf-8-sig").strip() or None
-    return None
+        return file.read_text(encoding="utf-8-sig")
+    return ""
 
 
-def _stored_wandb_key() -> str | None:
-    host = urlsplit(os.environ.get("WANDB_BASE_URL", "")).netloc or "api.wandb.ai"
+def _hub_token_file(environment: Mapping[str, str]) -> Path:
+    return _expanded(environment.get("HF_TOKEN_PATH") or hub_folder(environment) / "token")
+
+
+def _netrc_file(environment: Mapping[str, str]) -> Path:
+    return _expanded(environment.get("NETRC") or Path.home() / ".netrc")
+
+
+def _stored_wandb_key(start: Path, environment: Mapping[str, str]) -> str | None:
+    host = urlsplit(environment.get("WANDB_BASE_URL", "")).netloc or "api.wandb.ai"
     with suppress(OSError, ValueError, netrc.NetrcParseError):
         # The file's default entry belongs to other services.
-        entry = netrc.netrc(os.environ.get("NETRC") or Path.home() / ".netrc").hosts.get(host)
+        entry = netrc.netrc(start / _netrc_file(environment)).hosts.get(host)
         if not entry:
             return None
         return entry[2]
     return None
 
 
-def _stored_wandb_settings(root: Path) -> dict[str, str]:
+def _wandb_settings_files(start: Path, environment: Mapping[str, str]) -> list[Path]:
+    users = start / (environment.get("WANDB_CONFIG_DIR") or Path.home() / ".config" / "wandb")
+    projects = start / environment.get("WANDB_DIR", "")
+    return [users / "settings", projects / "wandb" / "settings", projects / ".wandb" / "settings"]
+
+
+def _stored_wandb_settings(start: Path) -> dict[str, str]:
     """`wandb offline` writes a file in a folder that git usually ignores."""
-    users = Path(os.environ.get("WANDB_CONFIG_DIR") or Path.home() / ".config" / "wandb")
-    projects = root / os.environ.get("WANDB_DIR", "")
     parser = configparser.RawConfigParser(strict=False)
-    for file in (users / "settings", projects / "wandb" / "settings", projects / ".wandb" / "settings"):
+    for file in _wandb_settings_files(start, os.environ):
         try:
             parser.read(file, encoding="utf-8-sig")
         except (configparser.Error, UnicodeError):

@@ -16,7 +16,17 @@ from anabranch.launch.ssh.plan import command, variables
 from anabranch.launch.ssh.remote.overlay import ENVIRONMENT
 
 #: The fields of `Project` that `remote/folder.py` needs.
-_SENT_FIELDS = {"files", "folders", "links", "required", "linked", "outputs", "outside_outputs", "unsent"}
+_SENT_FIELDS = {
+    "files",
+    "folders",
+    "links",
+    "required",
+    "linked",
+    "outputs",
+    "outside_outputs",
+    "unsent",
+    "subfolder",
+}
 
 
 class WorkerFolder:
@@ -38,7 +48,7 @@ class WorkerFolder:
 
     @property
     def project(self) -> str:
-        """The copy of the project, in which the script runs."""
+        """The copy of the project. The script starts there, or in the launch's subfolder of it."""
         return f"{self.path}/{PROJECT}"
 
     def mapped(self, text: str) -> str:
@@ -53,7 +63,8 @@ class WorkerFolder:
 
     def activation(self) -> str:
         """Return the shell code that precedes the script and the setup command."""
-        lines = [f"cd {quote(self.project)} || exit 2", f". {quote(f'{self.path}/{ENVIRONMENT}')}/bin/activate"]
+        start = f"{self.project}/{self._launch.plan.subfolder}".removesuffix("/")
+        lines = [f"cd {quote(start)} || exit 2", f". {quote(f'{self.path}/{ENVIRONMENT}')}/bin/activate"]
         for name, value in self._launch.plan.settings.items():
             if name in variables.MACHINES_CHOICE:
                 lines.append(f'[ -n "${name}" ] || export {name}={quote(value)}')

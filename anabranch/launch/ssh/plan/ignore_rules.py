@@ -1,0 +1,122 @@
+"""Decides which of a project's paths are ignored: git does within a repository, and `.gitignore` files elsewhere."""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from pathspec import GitIgnoreSpec
+
+from anabranch.errors import UsageError
+from anabranch.launch.ssh.plan import repository
+from anabranch.launch.ssh.plan.repository import Repository
+
+_RuleFiles = tuple[tuple[Path, GitIgnoreSpec], ...]  # each with the folder to which it applies
+
+
+@dataclass(frozen=True)
+class _Sources:
+    """What decides for the entries of one folder. The outermost come first."""
+
+    repositories: tuple[Repository, ...] = ()
+    files: _RuleFiles = ()
+
+
+class IgnoreRules:
+    """The rules of one project. The owner calls `close`. Raises `UsageError` where they cannot be known."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root.resolve()
+        self._repositories: list[Repository] = []
+        self._sources: dict[Path, _Sources] = {}
+        self._real_folders: dict[Path, Path] = {}
+
+    def close(self) -> None:
+        for opened in self._repositories:
+            opened.close()
+
+    def is_ignored(self, path: Path, *, is_folder: bool) -> bool:
+        """Whether the path is ignored. What a repository tracks is in every clone, so its own rules spare that.
+
+        Beyond a link, the target's place decides, and anything outside the project counts as ignored.
+        """
+        path = self._real(path)
+        if not path.parent.is_relative_to(self._root):
+            return True
+        sources = self._sources_in(path.parent)
+        if any(one.matches(path, is_folder=is_folder) and not one.tracks(path) for one in sources.repositories):
+            return True
+        return _matches(sources.files, path, is_folder=is_folder) and not self.is_tracked(path)
+
+    def is_tracked(self, path: Path) -> bool:
+        """Whether the project's own repository tracks this file, or one in this folder."""
+        path = self._real(path)
+        own = self._sources_in(self._root).repositories
+        return any(path.is_relative_to(one.top) and one.tracks(path) for one in own)
+
+    def _real(self, path: Path) -> Path:
+        if path.parent not in self._real_folders:
+            self._real_folders[path.parent] = Path(os.path.realpath(path.parent))
+        return self._real_folders[path.parent] / path.name
+
+    def _sources_in(self, folder: Path) -> _Sources:
+        if folder not in self._sources:
+            above = self._outer_sources() if folder == self._root else self._sources_in(folder.parent)
+            repositories = above.repositories
+            if repository.is_top(folder):
+                repositories += (self._open(folder),)
+            files = _read(folder, folder / ".gitignore", is_read_by_git=bool(repositories))
+            self._sources[folder] = _Sources(repositories, above.files + files)
+        return self._sources[folder]
+
+    def _open(self, top: Path) -> Repository:
+        for other in self._repositories:  # A project may contain more repositories than a process may have files.
+            if not top.is_relative_to(other.top):
+                other.close()
+        self._repositories.append(Repository(top))
+        return self._repositories[-1]
+
+    def _outer_sources(self) -> _Sources:
+        """A repository that ignores the whole project does not contain it, but its other files of rules hold."""
+        top = repository.top_of(self._root)
+        if top is None or top == self._root:
+            return _Sources()
+        outer = self._open(top)
+        is_contained = outer.tracks(self._root) or not outer.matches(self._root, is_folder=True)
+        files: _RuleFiles = ()
+        for file in outer.files_of_rules():
+            files += _read(top, file, is_read_by_git=is_contained)
+        for folder in reversed(self._root.parents):
+            if folder.is_relative_to(top):
+                files += _read(folder, folder / ".gitignore", is_read_by_git=is_contained)
+        files = tuple(file for file in files if not _matches((file,), self._root, is_folder=True))
+        return _Sources((outer,) if is_contained else (), files)
+
+
+def _read(folder: Path, file: Path, *, is_read_by_git: bool) -> _RuleFiles:
+    """Git passes over the UTF-16 that PowerShell writes, but the author of such a file has meant its rules."""
+    try:
+        data = file.read_bytes()
+    except OSError:
+        return ()
+    encoding = json.detect_encoding(data)
+    if is_read_by_git and encoding.startswith("utf-8"):
+        return ()
+    try:  # The patterns must be decoded as the names of files are, whatever the locale.
+        text = data.decode(encoding, "surrogateescape")
+        lines = os.fsdecode(text.encode(errors="surrogateescape")).splitlines()
+        return ((folder, GitIgnoreSpec.from_lines(lines)),)
+    except ValueError as error:
+        raise UsageError(f"{file}: {error}. Correct that line, since it decides which files are sent") from None
+
+
+def _matches(files: _RuleFiles, path: Path, *, is_folder: bool) -> bool:
+    """The innermost file of rules that mentions the path decides."""
+    suffix = "/" if is_folder else ""
+    for folder, spec in reversed(files):
+        verdict = spec.check_file(f"{path.relative_to(folder)}{suffix}").include
+        if verdict is not None:
+            return verdict
+    return False

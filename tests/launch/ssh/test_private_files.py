@@ -1,0 +1,123 @@
+"""What git ignores stays here, and so does a file with a secret that is not passed on."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from anabranch.errors import UsageError
+from anabranch.launch.ssh.plan import project
+from tests.support.planned_launch import commit, git, planned, write
+
+SECRET = "made-up-0123456789"
+
+
+@pytest.fixture
+def root(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "environ", {"HOME": str(tmp_path / "home"), "PATH": os.environ["PATH"]})
+    write(tmp_path, "p/train.py", "home/.gitconfig", text="")
+    return tmp_path / "p"
+
+
+def sent(root):
+    return set(project.choose(root, ["python"]).files)
+
+
+def test_git_decides_in_a_linked_worktree(root):
+    commit(root)
+    git(root, "worktree", "add", "--quiet", "../second")
+    git(root, "config", "core.excludesFile", str(root.parent / "mine"))
+    write(root.parent, "mine", text="*.csv\n")
+    write(root, ".git/info/exclude", text="private/\n\\:(odd)\\[1]*\n")
+    write(root.parent / "second", "private/rows", "rows.csv", ":(odd)[1]\nname", "new.py")
+    assert sent(root.parent / "second") == {"train.py", "new.py"}
+    assert project.is_ignored(root.parent / "second", "new/private", is_folder=True)
+
+
+@pytest.mark.parametrize("is_within_a_repository", [False, True])
+def test_a_nested_repository_has_its_own_rules(root, is_within_a_repository):
+    write(root, ".gitignore", text="*.csv\n.gitignore\n")
+    if is_within_a_repository:
+        commit(root)
+    write(root, "lib/data/tracked.py", "lib/patients.csv")
+    commit(root / "lib")
+    write(root, "lib/.git/info/exclude", text="data/\n")
+    write(root, "lib/data/private")
+    assert sent(root) == {"train.py", "lib/data/tracked.py"}
+
+
+def test_a_submodule_has_its_own_rules(root):
+    write(root.parent, "lib/table.csv")
+    commit(root.parent / "lib")
+    commit(root)
+    git(root, "-c", "protocol.file.allow=always", "submodule", "add", "--quiet", "../lib")
+    write(root, ".git/info/exclude", text="*.csv\n")
+    write(root, ".git/modules/lib/info/exclude", text="private\n")
+    write(root, "lib/private", "lib/patients.csv")
+    assert sent(root) == {"train.py", ".gitmodules", "lib/table.csv"}
+
+
+@pytest.mark.parametrize(
+    ("variables", "remedy"),
+    [({"PATH": "/nowhere"}, "Install git"), ({"GIT_TEST_ASSUME_DIFFERENT_OWNER": "1"}, "safe")],
+)
+def test_nothing_is_sent_without_an_answer_from_git(root, variables, remedy):
+    commit(root)
+    os.environ.update(variables)
+    with pytest.raises(UsageError, match=remedy):
+        sent(root)
+
+
+@pytest.mark.parametrize(
+    ("variables", "assigned"),
+    [({"HF_HOME": "cache"}, []), ({"HF_TOKEN_PATH": "cache/token"}, []), ({}, ["HF_HOME=cache"]), ({}, [])],
+)
+def test_the_hubs_tokens_stay_even_in_a_folder_that_is_sent(root, variables, assigned):
+    os.environ.update(variables)
+    write(root, "cache/token", text="hf_madeupfirst\n")
+    write(root, "cache/stored_tokens", text="[a]\nhf_token = hf_madeupfirst\n[b]\nhf_token = hf_madeupsecond\n")
+    write(root, "cache/model.json")
+    launch = planned(root, [*assigned, "python", "--cache_dir", "./cache"], sent=["cache"])
+    assert launch.files == {"train.py", "cache/model.json"}
+    assert "cache/stored_tokens (HF_TOKEN), cache/token (HF_TOKEN)" in launch.said
+    assert "hf_madeup" not in launch.said
+
+
+def test_a_login_that_is_passed_on_travels_in_files_too_but_no_other_account_does(root):
+    os.environ.update({"HF_HOME": str(root / "cache"), "NETRC": str(root / "logins")})
+    write(root, "cache/token", "first.yaml", text="hf_madeupfirst")
+    write(root, "cache/stored_tokens", "second.yaml", text="hf_token = hf_madeupsecond\n")
+    write(root, "logins", text=f"machine api.wandb.ai login user password {SECRET}\n")
+    write(root, "sweep.yaml", text=f"key: {SECRET}")
+    assert planned(root).files == {"train.py"}
+    assert planned(root, sends_logins=True).files == {"train.py", "cache/token", "first.yaml", "logins", "sweep.yaml"}
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "content"),
+    [
+        ("OPENAI_API_KEY", SECRET, f"key: {SECRET}".encode()),
+        ("OPENAI_API_KEY", SECRET, f"key: {SECRET}".encode("utf-16")),
+        ("DATABASE_URL", f"postgres://me:{SECRET}@a/b", f"password: {SECRET}".encode()),
+        ("DB_PASSWORD", "postgres", b'export DB_PASSWORD="postgres"'),
+        ("GOOGLE_APPLICATION_CREDENTIALS", "settings", b"{}"),
+    ],
+    ids=["text", "utf-16", "url", "common word", "file"],  # The test's name is in a variable too.
+)
+def test_a_tracked_file_with_a_withheld_variable_needs_to_be_sent_by_its_name(root, name, value, content):
+    write(root, "train.py", text="import postgres, settings")
+    (root / "settings").write_bytes(content)
+    commit(root)
+    os.environ[name] = value
+    assert planned(root, ["python", "./settings"], sent=["."]).files == {"train.py"}
+    assert "settings" in planned(root, sent=["settings"]).files
+    assert "settings" in planned(root, variables={name: None}).files
+    assert "settings" in planned(root, machines={"local": "local"}).files
+
+
+def test_a_list_of_packages_does_not_carry_a_withheld_secret(root):
+    os.environ["INDEX_TOKEN"] = SECRET
+    write(root, "requirements.txt", text=f"--extra-index-url https://me:{SECRET}@example.org\ntorch")
+    with pytest.raises(UsageError, match="--env INDEX_TOKEN"):
+        planned(root)
