@@ -5,11 +5,14 @@ from __future__ import annotations
 import errno
 import sys
 from importlib.util import find_spec
+from pathlib import Path
 
 from anabranch.errors import AnabranchError, UsageError
 
 #: Optional dependencies, and the extra that installs each.
 _EXTRAS = {"torch": "worker", "accelerate": "hf", "peft": "hf", "transformers": "hf", "datasets": "datasets"}
+#: A plain `pip install` would not reach the environments in which these tools leave their file.
+_TOOL_INSTALLERS = {"uv-receipt.toml": "uv tool install --force", "pipx_metadata.json": "pipx install --force"}
 
 _ELSEWHERE = "choose a writable folder"
 _REMEDIES = {
@@ -71,4 +74,11 @@ def _missing(package: str) -> str | None:
     extra = _EXTRAS.get(package)
     if extra is None:
         return None
+    for mark, installer in _TOOL_INSTALLERS.items():
+        if Path(sys.prefix, mark).exists():
+            extras = ",".join(dict.fromkeys(["worker", extra]))
+            return (
+                f"this command needs {package} in Anabranch's own environment, which is apart from your script's; "
+                f"in the Anabranch checkout, run: {installer} '.[{extras}]'"
+            )
     return f"{package} is not installed; in the Anabranch checkout, run: pip install '.[{extra}]'"

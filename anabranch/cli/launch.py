@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import secrets
 from dataclasses import dataclass
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -294,6 +295,8 @@ def _launch_one_worker(where: str, command: list[str], worker: _WorkerOptions) -
     from anabranch.workers.member.registration import Identity, default_name, name_for
     from anabranch.workers.spot import watch
 
+    if not worker.own_folder:
+        _lend_anabranch(command)
     if worker.dry_run:
         options = {"loss": worker.loss, "own_data": worker.own_data, "ignore": worker.ignore}
         local.exit_like(local.launch("", command, dry_run=True, **options))
@@ -328,6 +331,17 @@ def _launch_one_worker(where: str, command: list[str], worker: _WorkerOptions) -
             **_passed_to_program(worker),
         )
     local.exit_like(status)
+
+
+def _lend_anabranch(command: list[str]) -> None:
+    """A launcher without torch is installed apart from the script, which must import Anabranch all the same."""
+    if os.name != "posix" or find_spec("torch") is not None:
+        return
+    from anabranch.launch.ssh.machines import local_layer
+
+    paths = local_layer.paths_for(command, lambda text: typer.echo(f"anabranch: {text}", err=True))
+    if paths:
+        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [*paths, os.environ.get("PYTHONPATH")]))
 
 
 def _passed_to_program(worker: _WorkerOptions) -> dict[str, Any]:

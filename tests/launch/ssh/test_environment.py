@@ -52,6 +52,8 @@ def shared(tmp_path_factory):
     for index, releases in PUBLISHED.items():
         for name, version in (one.split("-") for one in releases.split()):
             wheel(folder / index / name, name, version)
+    wheel(folder / "main/needy", "needy", "1.0", "Requires-Dist: helper\n")
+    wheel(folder / "main/needy", "needy", "2.0", "Requires-Dist: helper>=2\n")
     built = wheel(source := folder / "kernels-2.0", "kernels", "2.0", "Requires-Dist: torch\n")
     (source / "pyproject.toml").write_text(
         '[build-system]\nrequires = []\nbuild-backend = "b"\nbackend-path = ["."]\n'
@@ -69,14 +71,15 @@ def shared(tmp_path_factory):
 
 
 class Installed:
-    def __init__(self, shared, root, here, python="", **wishes):
+    def __init__(self, shared, root, here, python="", own="helper>=2", floors=None, **wishes):
         self.said = []
         self.folder = shared / "a 'folder'"
         here = here.model_copy(update={"version": sys.version_info[:2]})
         self._packages = packages.choose(
             root, here, packages.PackageOptions(**wishes), self.said.append, installs=not python
         )
-        self._packages.own = ["helper>=2"]
+        self._packages.own = [own]
+        self._packages.floors = floors or {}
         self._root = root
         asyncio.run(self._install(shared, python))
 
@@ -187,6 +190,20 @@ def test_no_wrapper_loses_the_hook_and_a_named_environment_stays_as_it_is(shared
     assert said.split() == ["hooked"] * len(commands) + ["0.3"]
     assert found.run("python -c 'import helper; print(helper.__file__)'").startswith(str(found.folder))
     assert sorted(path for path in tmp_path.glob("env/**/*") if "__pycache__" not in path.parts) == before
+
+
+@pytest.mark.parametrize("is_in_a_base", [False, True])
+def test_the_script_keeps_each_version_that_anabranch_can_use(shared, tmp_path, is_in_a_base):
+    packages = tmp_path / f"env/lib/python{VERSION}/site-packages"
+    target = tmp_path / "base" if is_in_a_base else packages
+    for words in (["venv", "env"], ["pip", "install", "--python", "env", "--target", target, "helper==1.0"]):
+        subprocess.run([find_uv_bin(), "--quiet", *words], cwd=tmp_path, env=variables(shared), check=True)
+    (packages / "base.pth").write_text(str(target))
+    python = str(tmp_path / "env/bin/python")
+    found = Installed(shared, tmp_path, bare(), python, own="needy")
+    assert (found.versions(), found.installation.replaced) == ({"helper": "1.0", "needy": "1.0"}, ())
+    with pytest.raises(MachineFailed, match=r"has helper 1\.0, and Anabranch needs helper 2\.0 .*--python"):
+        Installed(shared, tmp_path, bare(), python, floors={"helper": (2, 0)})
 
 
 def test_pips_settings_reach_uv_unless_uv_has_an_index_of_its_own(tmp_path):

@@ -31,6 +31,7 @@ from anabranch.launch.ssh.machines.subprocesses import last_line, output_of
 from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.plan.local_environment import PROBE, PythonEnvironment
 from anabranch.launch.ssh.plan.packages import USABLE_PYTHONS, Packages
+from anabranch.launch.ssh.plan.versions import problem_of
 from anabranch.launch.ssh.release import module_arguments
 from anabranch.launch.ssh.remote import foreign_output, gpu_probe, install
 
@@ -134,9 +135,15 @@ class Installer:
             remedy = "check --python" if typed else "delete that environment"
             raise MachineFailed(f"{typed or python} is not a Python that runs there: {remedy}") from None
         if found.version < OLDEST_PYTHON:
-            raise MachineFailed(
-                "{} is Python {}.{}, and Anabranch needs {}.{}".format(found.python, *found.version, *OLDEST_PYTHON)
+            problem = "{} is Python {}.{}, and Anabranch needs {}.{}".format(
+                found.python, *found.version, *OLDEST_PYTHON
             )
+        else:
+            problem = problem_of(found, self.packages.floors)
+        if problem and typed:
+            raise MachineFailed(f"{problem}. Upgrade that environment, or name another with --python or --conda")
+        if problem:
+            raise MachineFailed(f"{problem}. Ask for that version in {self.packages.source}, to see what prevents it")
         return found
 
     def _report_differences(self, found: PythonEnvironment, folder: str) -> tuple[tuple[str, ...], list[str]]:
@@ -244,8 +251,8 @@ class Installer:
         """Install beside an environment what uv would add to it for Anabranch."""
         if not found.lacks(self.packages.own):
             return Installation(found.python, (self._anabranch,))
-        name = f"additions-{_digest(found.prefix, found.packages, self.packages.own, self.facts.system, 2)}"
-        request = {"beside": self.packages.own}
+        name = f"additions-{_digest(found.prefix, found.packages, self.packages.own, self.facts.system, 3)}"
+        request = {"beside": self.packages.own, "present": found.versions()}
         folder = await self._install_with_uv(name, "the packages that Anabranch needs", request, quote(found.python))
         listed = await self.shell.run(f"sed 's/^/@/' {quote(folder)}/replaced")  # A login may print something too.
         replaced = [entry.strip() for entry in listed.split("@")[1:]]

@@ -65,7 +65,10 @@ class PythonEnvironment(BaseModel):
 
     def versions(self) -> dict[str, str]:
         """Return the version of each package, by its normalized name."""
-        return {canonicalize_name(name): version for name, (version, _) in self.packages.items()}
+        versions: dict[str, str] = {}
+        for name, (version, _) in self.packages.items():  # Of two spellings, the first on the path is imported.
+            versions.setdefault(canonicalize_name(name), version)
+        return versions
 
     def lacks(self, requirements: list[str]) -> bool:
         """Whether any of the requirements applies here and is not met."""

@@ -69,6 +69,7 @@ class Packages(BaseModel):
     paths: list[str] = []  # the project's folders from which that Python imports
     distributions: list[Distribution] = []
     own: list[str] = []  # the requirements of Anabranch
+    floors: dict[str, tuple[int, int]] = {}  # the oldest usable releases of torch and of the script's trainer
 
     @property
     def is_exact(self) -> bool:

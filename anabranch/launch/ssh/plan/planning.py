@@ -23,7 +23,9 @@ from anabranch.launch.ssh.plan import (
     project_folders,
     repository,
     succession,
+    used_trainers,
     variables,
+    versions,
 )
 from anabranch.launch.ssh.plan.local_environment import PythonEnvironment
 from anabranch.launch.ssh.plan.project_folders import ProjectFolders
@@ -103,6 +105,8 @@ def begin(
         _check_lists(plan.packages, secrets)
     path_variables = [f"--{name}={value}" for name, value in _paths(assigned)]
     files = project.choose(root, [*plan.command, *path_variables], sent, subfolder=plan.subfolder, secrets=secrets)
+    plan.packages.floors = versions.floors_for(_trainers(folders, plan, files), plan.setup)
+    _check_versions(plan, local_env, installs=installs, is_asked_for=package_options.file == packages.INSTALLED)
     with locks.held(RunDirectory(root / project.OURS).path / "lock"):  # Two launches must not choose one place.
         launch_folder, is_new = succession.choose_folder(root, plan, files, notify)
         if is_new:
@@ -123,6 +127,26 @@ def begin(
 def _paths(assigned: Mapping[str, str]) -> list[tuple[str, str]]:
     """A variable such as DATA=rows.csv names a file as an argument does. A search path or a cache does not."""
     return [(name, value) for name, value in assigned.items() if not re.search("PATH$|HOME$|CACHE|TMP", name)]
+
+
+def _trainers(folders: ProjectFolders, plan: LaunchPlan, files: project.Project) -> set[str]:
+    if any(option.startswith("--loss=") for option in plan.options):  # The script has a loop of its own.
+        return set()
+    text = local_environment.wrapper_text(folders.start, plan.command)
+    text = command.mapped(text, files.root_names, os.path.relpath(folders.root, folders.start))
+    import_folders = [folders.root / path for path in (".", *plan.packages.paths)]
+    settings = [folders.root / name for name in files.files.keys() - files.links if name.endswith((".yaml", ".yml"))]
+    return used_trainers.find(text, folders.start, import_folders, settings)
+
+
+def _check_versions(plan: LaunchPlan, local_env: PythonEnvironment, *, installs: bool, is_asked_for: bool) -> None:
+    """A machine checks an environment that the user names. `is_asked_for` is `--packages installed`."""
+    trains_here = LOCAL in plan.machines.values()
+    if trains_here or plan.packages.follows_local:
+        allows_newer_python = is_asked_for and not trains_here
+        versions.check_environment(local_env, plan.packages.floors, allows_newer_python=allows_newer_python)
+    if installs and not plan.packages.follows_local:
+        versions.check_lists(plan.packages)
 
 
 def _passed_values(plan: LaunchPlan) -> set[str]:

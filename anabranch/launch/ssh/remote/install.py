@@ -254,14 +254,44 @@ class EnvironmentBuilder:
         return self._request["follows_local"] and self._install([nearby(line)], without=pending)
 
 
-def add_beside(uv: Uv, requirements: list[str]) -> None:
-    """Install into `site-packages` what uv would add to the environment, and list the replaced ones in `replaced`."""
-    if not uv.pip("install", requirements, "--dry-run", "--break-system-packages", shows=False):
+def add_beside(uv: Uv, requirements: list[str], present: dict[str, str]) -> None:
+    """Install into `site-packages` what the environment lacks, and list the packages that this hides in `replaced`.
+
+    `present` has the environment's versions. uv would upgrade one to suit the newest release of a missing package,
+    and does not see those of a user's or a base environment. Each is therefore held wherever a solution remains.
+    """
+    new = _additions(uv, requirements, [], present)
+    if new is None:
         raise UvFailed(uv.errors)
-    replaced, new = foreign_output.uv_changes(uv.errors)
-    Path("replaced").write_text("\n".join(replaced))
-    if not uv.pip("install", new, *_COMPILE, "--no-deps", "--target", "site-packages"):
+    held: list[str] = []
+    tried: set[str] = set()
+    while True:
+        replaced = [name for name in map(name_of, new) if name in present]
+        untried = [name for name in replaced if name not in tried and present[name]]
+        if not untried:
+            break
+        name = "numpy" if "numpy" in untried else untried[0]  # Compiled packages depend on its version.
+        tried.add(name)
+        pin = f"{name}=={present[name].partition('+')[0]}"
+        with_pin = _additions(uv, requirements, [*held, pin], present)
+        if with_pin is not None:
+            held.append(pin)
+            new = with_pin
+    Path("replaced").write_text("\n".join(f"{name}=={present[name]}" for name in replaced))
+    Path("site-packages").mkdir()
+    if new and not uv.pip("install", new, *_COMPILE, "--no-deps", "--target", "site-packages"):
         raise UvFailed(uv.errors)
+
+
+def _additions(uv: Uv, requirements: list[str], held: list[str], present: dict[str, str]) -> list[str] | None:
+    """Return what uv would install, or None if there is no solution. No old release is built for a pin's sake."""
+    options = ["--dry-run", "--break-system-packages"]
+    if held:
+        options += ["--constraint", uv.file(held), "--only-binary", ":all:"]
+    if not uv.pip("install", requirements, *options, shows=False):
+        return None
+    unchanged = {f"{name}=={version.partition('+')[0]}" for name, version in present.items()}
+    return [line for line in foreign_output.uv_changes(uv.errors)[1] if line not in unchanged]
 
 
 def main() -> None:
@@ -271,7 +301,7 @@ def main() -> None:
     uv = Uv(request["uv"])
     try:
         if "beside" in request:
-            add_beside(uv, request["beside"])
+            add_beside(uv, request["beside"], request["present"])
         else:
             EnvironmentBuilder(uv, request).build()
     except UvFailed as failure:
