@@ -118,6 +118,12 @@ def _survivors_are_frozen() -> Iterator[None]:
     gc.freeze()
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _state_is_not_the_users(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """A launch records itself and its approvals in this folder."""
+    os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("state"))
+
+
 @pytest.fixture(scope="session")
 def seed(pytestconfig: pytest.Config) -> int:
     """ANABRANCH_SEED, or a random number that the report shows."""

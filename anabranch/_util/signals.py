@@ -23,9 +23,16 @@ def call_on_signals(ask: Callable[[str], None]) -> None:
 @contextmanager
 def set_on_signals(ending: asyncio.Event) -> Iterator[None]:
     """Set `ending` in the running event loop, until the block ends."""
+    with calling_in_loop(lambda _: ending.set()):
+        yield
+
+
+@contextmanager
+def calling_in_loop(ask: Callable[[str], None]) -> Iterator[None]:
+    """Call `ask` with the signal's name in the running event loop, until the block ends."""
     loop = asyncio.get_running_loop()
     numbers = _numbers()
-    handle = _once(lambda _: ending.set())
+    handle = _once(ask)
     for number in numbers:
         loop.add_signal_handler(number, handle, number)
     try:

@@ -14,7 +14,7 @@ from anabranch.cli.fleet import hide_outages
 from anabranch.errors import UsageError
 
 if TYPE_CHECKING:
-    from anabranch.launch.ssh.launch_folder import LaunchFolder
+    from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 
 ANSWER_S = 10.0  # for a running launcher to take a request
 
@@ -26,9 +26,15 @@ def attach(
     ] = None,
     add: Annotated[str, typer.Option(help="Add these machines to the job.", metavar="A,B,…")] = "",
     stop: Annotated[bool, typer.Option("--stop", help="Stop the job. The same launch command continues it.")] = False,
+    trust: Annotated[
+        bool, typer.Option("--trust", help="Attach to a launch folder that you have copied or restored.")
+    ] = False,
 ) -> None:
-    """Return to a job of `launch --on` from its project folder: show it, and fetch its files when it ends."""
-    from anabranch.launch.ssh import controller, release
+    """Return to a job of `launch --on` from its project folder: show it, and fetch its files when it ends.
+
+    If the launch was interrupted, fetch the checkpoints that its machines still have.
+    """
+    from anabranch.launch.ssh import controller, recovery, release
     from anabranch.launch.ssh.display.screen import Screen
     from anabranch.launch.ssh.plan import planning
 
@@ -37,9 +43,15 @@ def attach(
     if add:
         planning.machines_in([add])  # A bad address is refused here, and not by the running launcher.
     launch_folder = _active_launch(number)
-    if launch_folder.plan().release != release.digest() and launch_folder.archive.exists():
+    plan = launch_folder.plan()
+    _check_owner(launch_folder, plan, is_trusted=trust)
+    if not launch_folder.is_running(plan) and not add and launch_folder.lock():
+        raise typer.Exit(compat.run(recovery.attach(launch_folder, Screen(), stops=stop)))
+    if not launch_folder.is_running(plan) and add:
+        raise UsageError(f"{launch_folder} is not running: repeat its command, with {add} among the machines")
+    if plan.release != release.digest() and launch_folder.archive.exists():
         options = ["--stop"] if stop else [f"--add={add}"]
-        release.hand_over(launch_folder.archive, ["attach", launch_folder.path.name, *options])
+        release.hand_over(launch_folder.archive, plan.release, ["attach", launch_folder.path.name, *options])
     if stop:
         request = controller.STOP
     elif add:
@@ -66,12 +78,27 @@ def _active_launch(number: int | None) -> LaunchFolder:
     """Return the launch with this number, or else the newest, among those that are not over."""
     from anabranch.launch.ssh.launch_folder import LaunchFolder
 
-    for launch_folder in LaunchFolder.all_in(Path.cwd()):
+    for launch_folder in LaunchFolder.all_around(Path.cwd()):
         is_meant = number is None or launch_folder.path.name == str(number)
         if is_meant and launch_folder.is_active(launch_folder.plan()):
             return launch_folder
     which = "no launch" if number is None else f"no launch {number}"
     raise UsageError(f"{Path.cwd()} has {which} that is running or has files to fetch: start one with `launch --on`")
+
+
+def _check_owner(launch_folder: LaunchFolder, plan: LaunchPlan, *, is_trusted: bool) -> None:
+    """A launch folder runs code here and commands on machines, so one that came with a clone must not be followed."""
+    from anabranch.launch.ssh import ownership
+
+    if is_trusted:
+        ownership.register(launch_folder, plan)
+    elif not ownership.is_own(launch_folder, plan):
+        addresses = sorted({*plan.machines.values(), *(holding.address for holding in plan.holdings)})
+        raise UsageError(
+            f"your launcher has not made {launch_folder}, so nothing in it is run. It has code, and names the "
+            f"machines {addresses!r}. If it came with a clone or a download, delete it. If it is a copy of your own "
+            "launch, add --trust"
+        )
 
 
 def _send_request(launch_folder: LaunchFolder, request: str) -> None:

@@ -57,11 +57,12 @@ def or_default(text: str) -> str:
 
 def default_folder() -> str:
     """Return the folder of the project's newest launch, or "" if there is none or `RUN_DIR` exists."""
-    if RUN_DIR.is_dir() or not Path(".anabranch").is_dir():
+    here = Path.cwd()
+    if RUN_DIR.is_dir() or not any(os.path.isdir(folder / ".anabranch") for folder in (here, *here.parents)):
         return ""
     from anabranch.launch.ssh.host.host_lookup import newest_launch
 
-    return newest_launch(Path.cwd())
+    return newest_launch(here)
 
 
 DEFAULT_RUN = f"Default: {RUN_DIR}, or else the newest `launch --on` in this folder."
@@ -168,8 +169,11 @@ def _is_launch_folder(folder: Path) -> bool:
     return folder.parent.name == ".anabranch" and (folder / "launch.json").is_file()
 
 
-def located(text: str) -> str:
-    """Replace a launch's folder with its host's run directory or URL, also in the path of an earlier job."""
+def located(text: str, *, accepts_copy: bool = False) -> str:
+    """Replace a launch's folder with its host's run directory or URL, also in the path of an earlier job.
+
+    A command that reads only checkpoints `accepts_copy` of them, which remains of a host on another machine.
+    """
     if "://" in text:
         return text
     folder = values.folder(values.unquoted(text))
@@ -179,8 +183,8 @@ def located(text: str) -> str:
     from anabranch.launch.ssh.host.host_lookup import host_of
 
     if not is_job:
-        return host_of(folder)
-    host = host_of(folder.parents[1])
+        return host_of(folder, accepts_copy=accepts_copy)
+    host = host_of(folder.parents[1], accepts_copy=accepts_copy)
     if "://" in host:
         raise UsageError(
             f"{text}: the host is on another machine, from which only the current job can be read. The files that "

@@ -182,7 +182,7 @@ def launch(
     `for_one_worker` has the options that suit only a single worker, and `for_each_worker` those that are passed on.
     """
     _check(options, where, for_one_worker, for_each_worker)
-    from anabranch.launch.ssh import controller
+    from anabranch.launch.ssh import controller, recovery
     from anabranch.launch.ssh.display.screen import Screen
     from anabranch.launch.ssh.plan import planning
     from anabranch.launch.ssh.plan.packages import PackageOptions
@@ -197,6 +197,7 @@ def launch(
     plan.subfolder = folders.subfolder
     hide_outages()
     screen = Screen()
+    compat.run(recovery.before_next_launch(Path.cwd(), screen))
     launch_folder = planning.begin(
         folders.root,
         plan,

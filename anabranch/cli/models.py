@@ -60,7 +60,7 @@ def checkpoints(
     from anabranch.admin.remote_checkpoints import list_remote
     from anabranch.checkpoints.listing import list_checkpoints
 
-    where = located(where or default_folder() or str(RUN_DIR))
+    where = located(where or default_folder() or str(RUN_DIR), accepts_copy=True)
     if _is_run_url(where):
         found = run_async(list_remote(run_url(where)))
     else:
@@ -145,7 +145,7 @@ def _checkpoint(where: str, *, best: bool, current: bool = False) -> Iterator[st
     from anabranch.commands import model_source
 
     named = where
-    where = located(named)
+    where = located(named, accepts_copy=True)
     if _is_run_url(where):
         with TemporaryDirectory(prefix="anabranch-") as scratch:
             yield run_async(model_source.download(run_url(where), Path(scratch), use_best=best))
@@ -256,7 +256,7 @@ def export(
         out = _only_argument(where)
         where = ""
     where = or_default(where) or str(RUN_DIR)
-    if _is_run_url(located(where)) and _is_taken(out):  # before a long download
+    if _is_run_url(located(where, accepts_copy=True)) and _is_taken(out):  # before a long download
         raise UsageError(f"{out} exists and is not an empty folder: choose a new one")
     with _checkpoint(where, best=best, current=True) as source, busy(f"reading {source}, checking it, writing {out}"):
         written = export_checkpoint(source, out, ExportOptions(format_, config, max_shard_mb))

@@ -20,6 +20,7 @@ TRAINED = "trained"  # It has the result of the last job that it joined.
 NOT_THE_WRITER = "not-the-writer"  # `job.is_writer` was False when the script last asked.
 DECIDES = "decides"  # Of the workers that run an unchanged loop, this one's files count.
 OWN_CHECKPOINTS = "own-checkpoints"  # The script can continue only from the files that it writes itself.
+SAVED = "saved"  # It has saved a file since it joined, by a function that `saves.py` watches.
 NEEDS_ALL_GPUS = "needs-all-gpus"
 NEEDS_OUTPUTS = "needs-outputs"  # It has tried to read a placeholder.
 #: The script cannot go on as it was started.
@@ -27,6 +28,8 @@ HALTING = frozenset({NEEDS_ALL_GPUS, NEEDS_OUTPUTS})
 
 #: This file outlasts restarts. It has the stamps of the project's files, and so separates downloads from outputs.
 FIRST_JOIN = "first-join"
+#: This file outlasts restarts too. It lists the folders in which the script has saved files.
+SAVE_FOLDERS = "save-folders.jsonl"
 #: The content of a file that stands in for an earlier output. No format accepts it.
 PLACEHOLDER = b"\0\xffAnabranch has not uploaded this output of an earlier launch. --send PATH does.\n"
 
@@ -62,15 +65,37 @@ def read(own_folder: str) -> set[str]:
 
 def add_note(own_folder: str, message: str) -> None:
     """Record that a message concerns the worker's files. The launcher repeats it if it takes the results here."""
-    with suppress(OSError), Path(own_folder, _NOTES).open("a", encoding="ascii") as file:
-        file.write(json.dumps(message) + "\n")
+    _append(Path(own_folder, _NOTES), message)
 
 
 def read_notes(own_folder: str) -> list[str]:
     """Return the messages that `add_note` has recorded since the last start."""
+    return _read_lines(Path(own_folder, _NOTES))
+
+
+def add_save_folder(own_folder: str, folder: str) -> None:
+    """Record that the script saves a file in this folder, which may lie outside the project."""
+    _append(Path(own_folder, SAVE_FOLDERS), folder)
+    add(own_folder, SAVED)
+
+
+def read_save_folders(own_folder: str) -> list[str]:
+    """Return the folders that `add_save_folder` has recorded in this launch."""
+    return _read_lines(Path(own_folder, SAVE_FOLDERS))
+
+
+def _append(path: Path, text: str) -> None:
+    with suppress(OSError), path.open("a", encoding="ascii") as file:
+        file.write(json.dumps(text) + "\n")
+
+
+def _read_lines(path: Path) -> list[str]:
+    """A full disk may have cut the last line short."""
+    texts = []
     with suppress(OSError, ValueError):
-        return [json.loads(line) for line in Path(own_folder, _NOTES).read_bytes().splitlines()]
-    return []
+        for line in path.read_bytes().splitlines():
+            texts.append(json.loads(line))
+    return texts
 
 
 def note_join(own_folder: str) -> None:

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import re
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
-from anabranch.errors import MachineFailed
+from anabranch.errors import MachineFailed, UsageError
 from anabranch.launch.ssh.display.screen import Screen
+from anabranch.launch.ssh.holdings import Holding, HoldingKind
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan, LaunchStage
 from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.plan import variables
@@ -27,16 +32,59 @@ class LaunchContext:
     project: Project
     screen: Screen
     sockets: Path  # a private folder with a short path
+    _has_warned: bool = False  # that the plan cannot be stored
 
     def store_plan(self) -> None:
-        """Write the plan, so that `anabranch attach` or the same command can continue from here."""
-        self.folder.store(self.plan)
+        """Write the plan, so that `anabranch attach` or the same command can continue from here.
+
+        A full disk must not end the job. The plan that then stays there lists more holdings, and never fewer.
+        """
+        try:
+            self.folder.store(self.plan)
+        except UsageError as error:
+            if not self._has_warned:
+                self.screen.notify(str(error))
+            self._has_warned = True
 
     def enter(self, stage: LaunchStage) -> None:
         """Record how far the launch has come."""
         if self.plan.state != stage:
             self.plan.state = stage
             self.store_plan()
+
+    def note_progress(self, status: Mapping[str, Any]) -> None:
+        """Record what the host's status says about the job, which a later launch needs if this launcher is killed."""
+        plan = self.plan
+        progress = status.get("progress")
+        job = status.get("job") or {}
+        if not (progress or job.get("step")) or plan.state not in ("starting", "training"):
+            return
+        before = (plan.state, plan.is_sliced, plan.is_trained)
+        plan.state = "training"
+        plan.is_sliced = plan.is_sliced or progress is None  # Only an unchanged loop has steps but no length.
+        plan.is_trained = (progress or 0) >= 1
+        if before != (plan.state, plan.is_sliced, plan.is_trained):
+            self.store_plan()
+
+    def hold(self, holding: Holding) -> None:
+        """Add to the record of holdings. This must precede the start of the program that creates the thing."""
+        if holding not in self.plan.holdings:
+            holdings = [*self.plan.holdings, holding]
+            try:
+                self.folder.store(self.plan.model_copy(update={"holdings": holdings}))
+            except UsageError as error:
+                raise MachineFailed(str(error)) from None
+            self.plan.holdings = holdings
+
+    def held(self, kind: HoldingKind) -> list[Holding]:
+        """Return the record's entries of one kind."""
+        return [holding for holding in self.plan.holdings if holding.kind == kind]
+
+    def settle(self, settled: Sequence[Holding], remaining: Sequence[Holding] = ()) -> None:
+        """Remove entries from the record, and in the same write add those for what is `remaining` of them."""
+        kept = [holding for holding in self.plan.holdings if holding not in settled]
+        self.plan.holdings = kept + [holding for holding in remaining if holding not in kept]
+        self.store_plan()
 
     def variables(self) -> dict[str, str]:
         """Return the variables that the machines get. Secrets are not stored, so this process must have them."""
@@ -64,3 +112,10 @@ class LaunchContext:
     def hide_secrets(self, text: str) -> str:
         """Return the text with each secret replaced by asterisks."""
         return re.sub(self.secrets(), "***", text)
+
+
+@contextmanager
+def opened(launch_folder: LaunchFolder, screen: Screen) -> Iterator[LaunchContext]:
+    """Yield the context of a stored launch. The caller holds the folder's lock."""
+    with tempfile.TemporaryDirectory(prefix="anabranch-", dir="/tmp") as sockets:  # A socket's path must be short.
+        yield LaunchContext(launch_folder, launch_folder.plan(), launch_folder.project(), screen, Path(sockets))

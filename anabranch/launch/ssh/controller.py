@@ -10,47 +10,43 @@ The controller only decides what comes next. These parts do the work, in tasks o
 | `Hosting` | runs the host, and finds each machine's route to it |
 | `WorkerPool` | checks the machines, and runs their workers |
 | `JobWatcher` | reads the job's progress from the host |
-| `outputs/` | fetches the files, and runs the command of `--at-end` |
+| `Retrieval` | fetches whatever the record of `holdings.py` lists |
+| `ending.py` | names what is left, and runs the command of `--at-end` |
 """
 
 from __future__ import annotations
 
 import asyncio
-import tempfile
 import time
-from collections.abc import Coroutine
 from enum import Enum, auto
-from pathlib import Path
 from typing import Any
 
 from anabranch._util.loops import end_tasks
-from anabranch._util.signals import set_on_signals
-from anabranch.errors import MachineFailed, ServerError, UsageError
-from anabranch.launch.ssh.context import LaunchContext
-from anabranch.launch.ssh.display.machine_states import MachineStates
+from anabranch._util.signals import calling_in_loop
+from anabranch.errors import AnabranchError, ServerError, UsageError
+from anabranch.launch.ssh import ending
+from anabranch.launch.ssh.context import LaunchContext, opened
+from anabranch.launch.ssh.display.machine_states import MachineStates, keep_showing
 from anabranch.launch.ssh.display.screen import Screen
 from anabranch.launch.ssh.display.status_page import announce
 from anabranch.launch.ssh.display.worker_output import WorkerOutput
+from anabranch.launch.ssh.ending import EXIT_ERROR, EXIT_INTERRUPTED
 from anabranch.launch.ssh.host.hosting import Hosting
 from anabranch.launch.ssh.host.own_hosting import OwnHosting
 from anabranch.launch.ssh.job_watcher import JobWatcher
 from anabranch.launch.ssh.launch_folder import LaunchFolder
 from anabranch.launch.ssh.machines.machine import Machine
-from anabranch.launch.ssh.outputs import at_end, collection
+from anabranch.launch.ssh.outputs.retrieval import Retrieval
 from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.workers.pool import WorkerPool
-from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState
+from anabranch.launch.ssh.workers.worker import WorkerState
 from anabranch.queue.protocol.host import MachineState
 
 # The requests of `anabranch attach` are `stop` and `add A,B`.
 STOP = "stop"
 ADD = "add"
 
-EXIT_ERROR = 2
-EXIT_INTERRUPTED = 130
-
 LATE_WORKERS_S = 60.0  # for the other workers that have trained, once one has finished
-DISPLAY_INTERVAL_S = 1.0
 POLL_INTERVAL_S = 0.05
 
 
@@ -59,52 +55,37 @@ async def run(launch_folder: LaunchFolder, screen: Screen, *, attaches: bool = F
 
     The caller holds the folder's lock. `request` is what `anabranch attach` asks for.
     """
-    with tempfile.TemporaryDirectory(prefix="anabranch-", dir="/tmp") as sockets:  # A socket's path must be short.
-        launch = LaunchContext(launch_folder, launch_folder.plan(), launch_folder.project(), screen, Path(sockets))
-        controller = _Controller(launch, attaches, request)
-        with set_on_signals(controller.interrupted):
-            status = EXIT_ERROR
-            try:
-                status = await controller.run()
-            except ServerError:
-                if not attaches:  # Without a host, nothing is worth leaving behind.
-                    controller.release()
-                raise
-            finally:
-                is_complete = await controller.close(status)
-            if is_complete:
-                return status
-            return status or EXIT_ERROR
+    with opened(launch_folder, screen) as launch:
+        controller = Controller(launch, attaches, request)
+        with calling_in_loop(controller.interrupt):
+            return await controller.run()
 
 
 class _Stage(Enum):
     """What this process is doing. `LaunchPlan.state`, in contrast, says how far the launch has come, and is stored.
 
     ```text
-    STARTING ──▶ SUPERVISING ──▶ CONCLUDING ──▶ COLLECTING
-                      │            ▲    │
-                      ▼            │    ▼
-                   STOPPING ───────┘  FAILING
+    STARTING ──▶ SUPERVISING ──▶ CONCLUDING ──▶ FETCHING
+                      │            ▲               ▲
+                      ▼            │               │
+                   STOPPING ───────┴───────────────┘
     ```
     """
 
     STARTING = auto()  # begins all tasks
     SUPERVISING = auto()  # waits for the workers and serves requests; a detached launch exits from here
-    STOPPING = auto()  # after Ctrl-C or `attach --stop`; exits, unless the latter has found a finished worker
-    CONCLUDING = auto()  # ends the remaining workers, and looks for one that has the results
-    COLLECTING = auto()  # fetches those results
-    FAILING = auto()  # saves what a failed script has written, and exits with its status
+    STOPPING = auto()  # ends the workers after Ctrl-C or `attach --stop`
+    CONCLUDING = auto()  # ends the remaining workers, and decides whether the job has failed
+    FETCHING = auto()  # fetches the results, or else the checkpoints
 
 
-class _Controller:
-    """Takes a launch through its stages.
+class Controller:
+    """Takes a launch through its stages, each of which is a method that returns the next one, or the exit status.
 
-    The module's `run` calls `run` once, then `release` if the host has failed, and finally `close` in any case. Each
-    stage is a method that returns the next stage, or else the exit status.
+    The owner calls `run` once, and `interrupt` for a signal.
     """
 
     def __init__(self, launch: LaunchContext, attaches: bool, request: str) -> None:
-        self.interrupted = asyncio.Event()  # is set by a signal
         self._launch = launch
         self._plan = launch.plan
         self._notify = launch.screen.notify
@@ -120,43 +101,51 @@ class _Controller:
         self._job = JobWatcher(launch, self._hosting)
         self._pool = WorkerPool(launch, self._machines, self._hosting, self._job, self._output, self._states)
         self._background: list[asyncio.Task[Any]] = []
-        self._display: asyncio.Task[None] | None = None  # runs until `close`, and so shows the fetching too
-        self._has_files_left = False  # A machine has files that could not be fetched.
+        self._display: asyncio.Task[None] | None = None  # runs until the end, and so shows the fetching too
+        self._signal = ""  # the name of one that has come, until it is handled
+        self._was_stopped = False  # by the user
+        self._status_without_results = EXIT_ERROR
+        self._error: AnabranchError | None = None  # is raised once the files are here
+
+    def interrupt(self, signal_name: str) -> None:
+        """Stop the workers, or else the fetching. A second signal ends the process, which the record survives."""
+        self._signal = signal_name
 
     async def run(self) -> int:
         """Return the launcher's exit status."""
+        try:
+            try:
+                status = await self._run_stages()
+            except AnabranchError:
+                if not self._plan.is_detached:
+                    ending.report(self._launch)
+                raise
+            finally:
+                await self._end_tasks()
+            if not self._plan.is_detached:
+                machines = self._machines.values()
+                was_stopped = self._was_stopped or bool(self._signal)
+                status = await ending.finish(self._launch, machines, status, was_stopped=was_stopped)
+        finally:
+            await asyncio.gather(*(machine.close() for machine in self._machines.values()))
+        if self._error is not None:
+            raise self._error
+        return status
+
+    async def _run_stages(self) -> int:
         methods = {
             _Stage.STARTING: self._start,
             _Stage.SUPERVISING: self._supervise,
             _Stage.STOPPING: self._stop,
             _Stage.CONCLUDING: self._conclude,
-            _Stage.COLLECTING: self._collect,
-            _Stage.FAILING: self._fail,
+            _Stage.FETCHING: self._fetch,
         }
         outcome: _Stage | int = _Stage.STARTING
         while isinstance(outcome, _Stage):
             outcome = await methods[outcome]()
         return outcome
 
-    def release(self) -> None:
-        """Record that nothing runs on the machines any more, and tell the user how to go on."""
-        self._plan.is_detached = False
-        self._launch.store_plan()
-        has_failed_after_training = any(worker.has_trained for worker in self._pool.in_state(WorkerState.FAILED))
-        if self._plan.state == "collecting":
-            self._notify("the job is finished; `anabranch attach` fetches its files")
-        elif self._pool.workers_with_checkpoints():
-            self._notify("the job is over. To continue it, resume the script from a checkpoint of its own")
-        elif has_failed_after_training:
-            self._notify(
-                "the job is finished, and the script has failed after its training. The same command gets the "
-                "trained model again without training, and `anabranch export` writes its weights"
-            )
-        elif self._plan.state == "training":
-            self._notify("the job is not finished; the same command continues it")
-
-    async def close(self, status: int) -> bool:
-        """End all tasks and connections. Return False if the user's command for the end has failed."""
+    async def _end_tasks(self) -> None:
         if self._display is not None:
             await end_tasks(self._display)
         self._launch.screen.end_progress()
@@ -164,10 +153,6 @@ class _Controller:
             await self._pool.stop_workers()
         await end_tasks(*self._background, *self._pool.tasks())
         await self._hosting.end(stops=not self._plan.is_detached)
-        try:
-            return await self._run_at_end(status)
-        finally:
-            await asyncio.gather(*(machine.close() for machine in self._machines.values()))
 
     # --- starting and supervising -------------------------------------------------------------------------
 
@@ -181,20 +166,21 @@ class _Controller:
             self._background.append(asyncio.create_task(watching, name="read the run's status"))
             announcing = announce(self._launch.folder, self._hosting.current_url, self._describe_machines)
             self._background.append(asyncio.create_task(announcing, name="announce the machines"))
-        self._display = asyncio.create_task(self._show_machines(), name="show the machines")
+        showing = keep_showing(self._launch.screen, self._describe_machines)
+        self._display = asyncio.create_task(showing, name="show the machines")
         return _Stage.SUPERVISING
 
     async def _supervise(self) -> _Stage | int:
         first_finished_at: float | None = None
         while True:
-            self._raise_errors()
-            if not self._pool.is_busy():
+            self._check_tasks()
+            if self._error is not None or not self._pool.is_busy():
                 return _Stage.CONCLUDING
             if first_finished_at is not None and not self._should_wait_for_others(first_finished_at):
                 return _Stage.CONCLUDING
             for request in self._launch.folder.requests():
                 self._serve(request)
-            if self.interrupted.is_set() or self._pool.is_stop_requested:
+            if self._signal or self._pool.is_stop_requested:
                 return _Stage.STOPPING
             if self._should_detach():
                 self._announce_detaching()
@@ -211,14 +197,17 @@ class _Controller:
         for address in request.removeprefix(ADD).split(","):
             self._pool.add_machine(address.strip())
 
-    def _raise_errors(self) -> None:
-        """Raise the error of any task. That of the host no longer matters once the job is trained."""
+    def _check_tasks(self) -> None:
+        """Raise any unexpected error, and note the host's, which no longer matters once the job is trained."""
         for task in (*self._pool.running_tasks(), *self._background):
             if task.done():
                 task.result()
         error = self._hosting.failure()
-        if error is not None and not self._job.is_trained:
+        if error is None or self._job.is_trained:
+            return
+        if self._attaches or not isinstance(error, ServerError):  # A detached job may go on without this launcher.
             raise error
+        self._error = error
 
     def _should_wait_for_others(self, first_finished_at: float) -> bool:
         """The code after the training may differ between machines, as with an upload, so they get time for it."""
@@ -244,11 +233,6 @@ class _Controller:
             self._machines.values(), self._pool.workers, self._job.live_workers, is_trained=self._job.is_trained
         )
 
-    async def _show_machines(self) -> None:
-        while True:
-            self._launch.screen.machines(self._describe_machines())
-            await asyncio.sleep(DISPLAY_INTERVAL_S)
-
     # --- the end ------------------------------------------------------------------------------------------
 
     async def _stop(self) -> _Stage | int:
@@ -257,40 +241,21 @@ class _Controller:
             self._announce_detaching()
             return EXIT_INTERRUPTED
         self._launch.screen.progress(None)
-        self._notify("stopping the workers. Another Ctrl-C does not wait for them")
+        self._notify("stopping the workers, and then fetching their files. Another Ctrl-C does not wait for that")
         if self._attaches:  # Their scripts may be running, although this launcher has not reached them yet.
             await self._pool.wait_for_machines()
-        await self._pool.stop_workers()
-        if self._pool.in_state(WorkerState.FINISHED):
-            if is_requested:
-                return _Stage.CONCLUDING
-            self._launch.enter("collecting")
+        await self._pool.stop_workers(as_ctrl_c=self._signal == "SIGINT")
+        self._signal = ""
+        if is_requested and self._pool.in_state(WorkerState.FINISHED):
+            return _Stage.CONCLUDING
+        self._was_stopped = True
         unreached = self._left_running()
         if unreached:
             self._notify(f"a worker may still run on {list_some(unreached)}: repeat `anabranch attach --stop` later")
             await self._hosting.end(stops=True)
             return EXIT_ERROR
-        if self._plan.state != "collecting" and self._pool.workers_with_checkpoints():
-            self.interrupted.clear()
-            if await self._unless_interrupted(self._fetch_checkpoints()):
-                return EXIT_INTERRUPTED
-        self.release()
-        if is_requested and self._attaches:
-            return 0
-        return EXIT_INTERRUPTED
-
-    async def _fetch_checkpoints(self) -> int:
-        """Alone, an interrupted script would leave its files in the project too. The host cannot replace them."""
-        for worker in self._pool.workers_with_checkpoints():
-            try:
-                collection.deliver(self._launch, await collection.fetch(self._launch, worker))
-            except MachineFailed as error:
-                self._notify(f"the files of {worker.name} cannot be fetched: {error}")
-                self._launch.folder.remove("results")
-                self._has_files_left = True
-            else:
-                break
-        return 0
+        self._status_without_results = 0 if is_requested and self._attaches else EXIT_INTERRUPTED
+        return _Stage.FETCHING
 
     def _left_running(self) -> list[str]:
         """Name the machines and workers that may still train. Only a detached script outlives its connection."""
@@ -300,93 +265,57 @@ class _Controller:
         self._launch.screen.progress(None)
         running = self._pool.in_state(WorkerState.RUNNING)
         late = [worker.name for worker in running if worker.name in self._job.merged_tokens]
-        if late:
+        if late and self._error is None:
             self._notify(f"no longer waiting for {list_some(late)}, since another worker has finished")
         await self._pool.stop_workers()
-        await end_tasks(*self._background)
+        unreached = self._left_running()
         if self._pool.workers_with_results():
-            return _Stage.COLLECTING
-        return _Stage.FAILING
-
-    async def _collect(self) -> _Stage | int:
-        self._launch.enter("collecting")
-        unreached = self._left_running()
-        if unreached:
-            self._notify(f"a worker may still run on {list_some(unreached)}, which cannot be reached")
-        ending_host = asyncio.create_task(self._hosting.end(stops=True), name="end the host")
-        self._background = [ending_host]
-        return await self._unless_interrupted(self._fetch_results(ending_host))
-
-    async def _fetch_results(self, ending_host: asyncio.Task[None]) -> int:
-        for worker in self._pool.workers_with_results():
-            try:
-                names = await collection.fetch(self._launch, worker)
-            except MachineFailed as error:
-                self._notify(f"the files of {worker.name} cannot be fetched: {error}")
-                self._launch.folder.remove("results")
-                continue
-            self._output.results_from(worker)
-            is_complete = collection.deliver(self._launch, names)
-            self._launch.enter("finished")
-            await ending_host
-            self._launch.folder.remove("snapshot")
-            if names:  # Otherwise the host's checkpoints are all that the job has left.
-                self._launch.folder.remove("host")
-            return 0 if is_complete else EXIT_ERROR
-        raise UsageError(
-            "the job is finished, but its files are still on the machines: `anabranch attach` fetches them"
-        )
-
-    async def _fail(self) -> _Stage | int:
-        failed = self._pool.in_state(WorkerState.FAILED)
-        failed.sort(key=lambda worker: not worker.has_trained)  # One that has trained has the more useful files.
-        if failed:
-            if failed[0].has_trained:  # A short job may have ended between two polls of its status.
-                self._launch.enter("training")
-            await self._unless_interrupted(self._rescue_files(failed[0]))
-        unreached = self._left_running()
-        if unreached:
+            if unreached:
+                self._notify(f"a worker may still run on {list_some(unreached)}, which cannot be reached")
+            self._error = None
+        elif unreached and self._error is None:
             raise UsageError(f"{list_some(unreached)} may still be training: `anabranch attach` tries again")
-        self.release()
+        else:
+            self._note_failure()
+        return _Stage.FETCHING
+
+    def _note_failure(self) -> None:
+        failed = self._pool.in_state(WorkerState.FAILED)
+        failed.sort(key=lambda worker: not worker.has_trained)
         ended = failed or self._pool.in_state(WorkerState.STOPPED)
-        if not ended:
-            raise UsageError("no machine could finish the job")
-        status = ended[0].status
-        return status if status > 0 else 128 - status  # A shell reports a signal in that way.
+        if self._error is None and ended:
+            status = ended[0].status
+            self._status_without_results = status if status > 0 else 128 - status  # as a shell reports a signal
+        elif self._error is None:
+            self._error = UsageError("no machine could finish the job")
+        self._plan.has_script_failed = bool(failed)
+        self._plan.exit_status = self._status_without_results
 
-    async def _rescue_files(self, worker: RemoteWorker) -> int:
-        """A script may have saved its model before it failed, and the next launch would delete it."""
-        try:
-            if self._plan.state == "training" and await collection.fetch(self._launch, worker):
-                self._notify(f"the files that the script wrote before it failed are in {self._launch.folder}/results")
-        except MachineFailed:
-            self._has_files_left = True
-        return 0
-
-    async def _unless_interrupted(self, transfer: Coroutine[Any, Any, int]) -> int:
-        """Return the transfer's exit status, or give it up at a signal. `close` then cancels it."""
-        task = asyncio.create_task(transfer, name="fetch")
-        self._background.append(task)
-        while True:
-            done, _ = await asyncio.wait([task], timeout=POLL_INTERVAL_S)
-            if done:
-                return task.result()
-            if self.interrupted.is_set():
-                self.release()
+    async def _fetch(self) -> _Stage | int:
+        await end_tasks(*self._background)
+        finished = self._pool.workers_with_results()
+        if finished:
+            self._plan.state = "collecting"
+            self._plan.is_trained = True
+        self._plan.is_detached = False  # From here on, nothing runs without a launcher.
+        self._launch.store_plan()
+        ending_host = asyncio.create_task(self._hosting.end(stops=True), name="end the host")
+        retrieval = Retrieval(self._launch, self._machines)
+        # Files outside the project are where the user wants them, unless their machine is about to be given up.
+        wants_outside = bool(self._plan.at_end) and not self._was_stopped
+        names = [worker.name for worker in finished]
+        fetching = asyncio.create_task(retrieval.run(names, ending_host, outside=wants_outside), name="fetch")
+        self._background = [ending_host, fetching]
+        while not fetching.done():
+            await asyncio.wait([fetching], timeout=POLL_INTERVAL_S)
+            if self._signal:
+                self._was_stopped = True
                 return EXIT_INTERRUPTED
-
-    async def _run_at_end(self, status: int) -> bool:
-        if not self._plan.at_end:
-            return True
-        if self._is_launch_over():
-            return await at_end.run(self._plan.at_end, self._machines.values(), status)
-        self._notify("the command of --at-end has not run, because the launch is not over")
-        return True
-
-    def _is_launch_over(self) -> bool:
-        """The command for the end may delete a machine, so it runs only if nothing is left to lose there."""
-        if self._plan.state == "finished":
-            return True
-        has_something_left = self._plan.is_detached or self._has_files_left or self._plan.state == "collecting"
-        was_stopped = self.interrupted.is_set() or self._pool.is_stop_requested
-        return not has_something_left and not was_stopped
+        fetching.result()
+        for worker in self._pool.workers:
+            if worker.name == retrieval.results_from:
+                self._output.results_from(worker)
+        if self._plan.state != "finished" or self._was_stopped:
+            return self._status_without_results
+        self._error = None
+        return EXIT_ERROR if retrieval.has_held_back else 0

@@ -62,6 +62,5 @@ class JobWatcher:
         has_steps = bool((status.get("job") or {}).get("step"))  # An unchanged loop has no known length.
         if progress or has_steps:
             self.is_trained = progress >= 1
-            if plan.state == "starting":
-                self._launch.enter("training")
+            self._launch.note_progress(status)
             self._launch.screen.progress(None if self.is_trained else status)

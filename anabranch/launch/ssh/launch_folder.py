@@ -1,9 +1,11 @@
 """A launch's folder, `.anabranch/N` in the project, which is private to its user.
 
-It holds `launch.json` (a `LaunchPlan`), `project.json`, `logs/`, the `host/` if that runs here, and `results/` and
-`replaced/` for files that could not stay in the project. Until the launch is finished, `snapshot/` has the code that
-it runs. A launcher holds the `lock`, keeps `host-url` current, and reads the files in `requests/` that
-`anabranch attach` leaves for it.
+It holds `launch.json` (a `LaunchPlan`), `project.json`, `logs/`, and the `host/` or a copy of its checkpoints. Until
+the launch is finished, `snapshot/` has the code that it runs. A launcher holds the `lock`, keeps `host-url` current,
+and reads the files in `requests/` that `anabranch attach` leaves for it.
+
+Fetched files arrive in `incoming/`, and `delivered.json` lists those that have gone on into the project. The others
+stay in `results/`, `others/` or `outside/`, and `replaced/` has the local files that have made way for them.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ import json
 import os
 import secrets
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Literal, TypeVar
@@ -22,6 +24,8 @@ from pydantic import BaseModel, ValidationError
 from anabranch._util import locks
 from anabranch.errors import UsageError
 from anabranch.host.run_setup.run_directory import RunDirectory
+from anabranch.launch.hook.file_stamps import stamp
+from anabranch.launch.ssh.holdings import HOST_FOLDER, Holding
 from anabranch.launch.ssh.plan.packages import Packages
 from anabranch.launch.ssh.plan.project import OURS, Project
 
@@ -29,12 +33,15 @@ M = TypeVar("M", bound=BaseModel)
 #: A launch is `collecting` from its first finished worker until the files are here.
 LaunchStage = Literal["starting", "training", "collecting", "finished"]
 DEFAULT_REMOTE_DIR = "~/.anabranch"
+MOVED_HOST = "moved"  # This file exists in `host/` once the host has moved to the launching machine.
+
+_DELIVERED = "delivered.json"
 
 
 class LaunchPlan(BaseModel):
     """What the user has asked for, and how far the launch has come. It is stored, so its fields keep their names."""
 
-    format: Literal[1, 2] = 2
+    format: Literal[1, 2, 3] = 3
     command: list[str]
     subfolder: str = ""  # of the project, in which the command starts
     options: list[str] = []  # of each worker's `anabranch launch`
@@ -69,6 +76,43 @@ class LaunchPlan(BaseModel):
     began_ns: int = 0  # by the clock of the project's file system
     state: LaunchStage = "starting"
 
+    holdings: list[Holding] = []
+    is_sliced: bool = False  # Its script is an unchanged loop, which continues only from its own checkpoints.
+    is_trained: bool = False  # The host has had the job's final model.
+    has_script_failed: bool = False
+    exit_status: int | None = None  # once it has finished or failed, and not if it was interrupted
+    keeps_host_model: bool = False  # although it is finished, because its results may lack the model
+    ended: list[str] = []  # the addresses of the machines on which `at_end` has run
+    is_given_up: bool = False  # Its command has since started anew.
+    is_passed_over: bool = False  # The user has started a later launch with --again, despite its holdings.
+    spared_launch: str = ""  # the id of the interrupted launch before it, whose host's folder stays on its machine
+
+    @property
+    def place_on_machines(self) -> str:
+        """The launch's folder on each machine, as the user would write it."""
+        return f"{self.remote_dir.rstrip('/')}/projects/{self.place}"
+
+    @property
+    def holds_its_place(self) -> bool:
+        """Whether that folder has anything on any machine that the user lacks."""
+        return any(holding.is_in_launch_place for holding in self.holdings)
+
+    @property
+    def can_continue(self) -> bool:
+        """Whether the launch's own host holds a job with which the same command can go on."""
+        return self.state == "training" and not (self.url or self.is_sliced)
+
+    def assume_holdings(self) -> None:
+        """Complete a plan of format 1 or 2, whose release kept no record. Any of its machines may hold anything."""
+        self.is_sliced = any(option.startswith("--loss") for option in self.options)
+        self.is_trained = self.state == "collecting"
+        self.holdings = []
+        for name, address in self.machines.items():
+            workers = self.workers.get(name, [name]) if name in self.started else []
+            self.holdings += [Holding(kind="files", machine=name, address=address, folder=one) for one in workers]
+            if name == self.host_on:
+                self.holdings.append(Holding(kind="host", machine=name, address=address, folder=HOST_FOLDER))
+
 
 class LaunchFolder:
     """Reads and writes the files of one launch."""
@@ -81,7 +125,9 @@ class LaunchFolder:
         self._lock: int | None = None
 
     def __str__(self) -> str:
-        return str(self.path.relative_to(self.root))
+        """Return the path from the current folder if that is in the project, and otherwise from the project."""
+        here = Path.cwd()
+        return os.path.relpath(self.path, here if here.is_relative_to(self.root) else self.root)
 
     @classmethod
     def all_in(cls, root: Path) -> list[LaunchFolder]:
@@ -89,6 +135,19 @@ class LaunchFolder:
         folders = [file.parent for file in (root / OURS).glob("*/launch.json") if file.parent.name.isdecimal()]
         folders.sort(key=lambda folder: int(folder.name), reverse=True)
         return [cls(folder) for folder in folders]
+
+    @classmethod
+    def all_around(cls, folder: Path) -> list[LaunchFolder]:
+        """Return the launches of the project that contains a folder, newest first.
+
+        A command in a subfolder of a repository has its launches at the top.
+        """
+        launches = cls.all_in(folder)
+        tops = [above for above in (folder, *folder.parents) if (above / ".git").exists()]
+        if tops and tops[0] not in (folder, Path.home()):
+            launches += cls.all_in(tops[0])
+            launches.sort(key=lambda launch: (launch.path / "launch.json").stat().st_mtime_ns, reverse=True)
+        return launches
 
     @classmethod
     def create(cls, root: Path) -> LaunchFolder:
@@ -122,13 +181,27 @@ class LaunchFolder:
         finally:
             self.unlock()
 
+    def is_running(self, plan: LaunchPlan) -> bool:
+        """Whether it has a launcher, or workers that need none."""
+        return plan.state != "finished" and (plan.is_detached or self.has_launcher())
+
     def is_active(self, plan: LaunchPlan) -> bool:
-        """Whether its folders on the machines may hold running workers, or results that nobody has fetched."""
-        return plan.state != "finished" and (plan.is_detached or plan.state == "collecting" or self.has_launcher())
+        """Whether it is running, or has left anything on the machines that nobody has fetched."""
+        return bool(plan.holdings) or self.is_running(plan)
+
+    def has_moved_host(self) -> bool:
+        """Whether its host has moved to the launching machine, where it then stays."""
+        return (self.path / "host" / MOVED_HOST).exists()
 
     def plan(self) -> LaunchPlan:
         """Read the stored plan. Raises `UsageError` if it is damaged, or of a later release."""
-        return self._read("launch.json", LaunchPlan)
+        plan = self._read("launch.json", LaunchPlan)
+        if "holdings" not in plan.model_fields_set and plan.state in ("training", "collecting"):
+            # Those releases gave the folders of any other launch to its successor.
+            is_newest = self.all_in(self.root)[0].path == self.path
+            if is_newest or plan.is_detached or plan.state == "collecting":
+                plan.assume_holdings()
+        return plan
 
     def project(self) -> Project:
         """Read the list of the project's files."""
@@ -152,7 +225,22 @@ class LaunchFolder:
             name = "launch.json"
         else:
             name = "project.json"
-        RunDirectory(self.path).write(name, json.dumps(content.model_dump(), default=sorted))
+        try:
+            RunDirectory(self.path).write(name, json.dumps(content.model_dump(), default=sorted))
+        except UsageError as error:  # Its advice is for `anabranch up`.
+            reason = getattr(error.__context__, "strerror", "")
+            raise UsageError(f"{self} cannot be written on this machine ({reason}): make room there") from None
+
+    def delivered(self) -> dict[str, list[int]]:
+        """Return the stamps of the files that this launch has put into the project."""
+        with suppress(OSError, ValueError, TypeError):
+            return dict(json.loads((self.path / _DELIVERED).read_bytes()))
+        return {}
+
+    def add_delivered(self, names: Iterable[str]) -> None:
+        """Record that these files have just arrived, so that their later versions may replace them."""
+        stamps = {name: stamp((self.root / name).lstat()) for name in names}
+        RunDirectory(self.path).write(_DELIVERED, json.dumps(self.delivered() | stamps))
 
     def log(self, name: str) -> Path:
         """Return the path of a worker's or the host's log."""

@@ -7,12 +7,16 @@ import io
 import os
 import sys
 import tarfile
-from collections.abc import Iterator, Sequence
+import tempfile
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
 from typing import NoReturn
 
 from packaging.requirements import Requirement
+
+from anabranch.errors import UsageError
 
 _LAUNCHER_ONLY = ("pathspec", "uv")  # Only the launching machine needs them.
 
@@ -37,8 +41,12 @@ def _files() -> Iterator[tuple[str, bytes]]:
 
 def digest() -> str:
     """Identify this release by the content of its files, which also tells two checkouts apart."""
+    return _digest_of(_files())
+
+
+def _digest_of(files: Iterable[tuple[str, bytes]]) -> str:
     hashed = hashlib.sha256()
-    for name, data in _files():
+    for name, data in files:
         hashed.update(b"%s %d %s" % (name.encode(), len(data), data))
     return hashed.hexdigest()[:16]
 
@@ -66,16 +74,35 @@ def module_arguments(module: str) -> list[str]:
     return ["-c", code, "-m", module]
 
 
-def hand_over(archive: Path, arguments: Sequence[str]) -> NoReturn:
-    """Replace this process by the archive's `anabranch`, which knows the programs that its launch has installed."""
-    folder = archive.with_suffix("")
-    with tarfile.open(archive) as opened:
+def _read_archive(archive: Path, expected: str) -> list[tuple[str, bytes]]:
+    """Return the archive's files. A `git pull` can replace an ignored file, so they must have the plan's digest."""
+    files = []
+    with suppress(tarfile.TarError), tarfile.open(archive) as opened:
         for entry in opened:
-            content = opened.extractfile(entry)
-            target = (folder / entry.name).resolve()
-            if content is not None and target.is_relative_to(folder.resolve()):
-                target.parent.mkdir(parents=True, exist_ok=True)
-                target.write_bytes(content.read())
+            content = opened.extractfile(entry) if entry.isfile() else None
+            if content is not None:
+                files.append((entry.name, content.read()))
+    if _digest_of(files) != expected:
+        raise UsageError(
+            f"{archive} is not the archive that its launch has made, so it is not run. Delete it, and this release "
+            "attaches instead"
+        )
+    return files
+
+
+def hand_over(archive: Path, expected: str, arguments: Sequence[str]) -> NoReturn:
+    """Replace this process by the archive's `anabranch`, which knows the programs that its launch has installed.
+
+    `expected` is the digest of that release.
+    """
+    files = _read_archive(archive, expected)
+    # Python would also import any other file that it found there.
+    folder = Path(tempfile.mkdtemp(prefix="release-", dir=archive.parent)).resolve()
+    for name, data in files:
+        target = (folder / name).resolve()
+        if target.is_relative_to(folder):
+            target.parent.mkdir(parents=True, exist_ok=True)
+            target.write_bytes(data)
     paths = os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")]))
     command = [sys.executable, *module_arguments("anabranch"), *arguments]
     os.execve(sys.executable, command, {**os.environ, "PYTHONPATH": paths})

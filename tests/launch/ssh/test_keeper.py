@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import signal
 import sys
 from types import SimpleNamespace
 
@@ -21,11 +22,21 @@ print(enclose("any words, and a secret"))
 print(enclose("12:00 ") + "join with: is no keyword" + enclose("; advice"))
 print("an error of another program")
 """
+#: It saves for longer than the time that a program gets after SIGTERM.
+SAVES_SLOWLY = """
+import time
+try:
+    print("training", flush=True)
+    time.sleep(60)
+except KeyboardInterrupt:
+    time.sleep(1.2)
+    print("saved")
+"""
 WORKER = "from anabranch.launch.hook import marks; marks.add_note('.', 'größe\\nis missing')"
 
 
-async def run(folder, code, variables):
-    """Return the program's exit, and the lines that the launcher would show."""
+async def run(folder, code, variables, **stop):
+    """Return the program's exit, and the lines that the launcher would show. With `stop`, its first line ends it."""
     launch = SimpleNamespace(
         folder=SimpleNamespace(log=lambda _: folder / "log"), plan=SimpleNamespace(id="1"), secrets=lambda: "secret"
     )
@@ -34,8 +45,23 @@ async def run(folder, code, variables):
         installation=SimpleNamespace(command=lambda module: f"exec {PYTHON} -m {module}"),
     )
     shown = []
-    start = StartRequest(f"{PYTHON} -c {shlex.quote(code)}", variables, is_detached=False, stop_s=1.0)
-    return await RemoteProcess(launch, machine, "name", shown.append).run(str(folder / "there"), start), shown
+    start = StartRequest(f"exec {PYTHON} -c {shlex.quote(code)}", variables, is_detached=False, stop_s=1.0)
+
+    def show(line):
+        shown.append(line)
+        if stop:
+            process.stop(**stop)
+
+    process = RemoteProcess(launch, machine, "name", show)
+    return await process.run(str(folder / "there"), start), shown
+
+
+async def test_ctrl_c_reaches_the_program_as_a_keyboard_interrupt_and_leaves_it_time_to_save(tmp_path):
+    ended, shown = await run(tmp_path, SAVES_SLOWLY, {}, as_ctrl_c=True)
+    assert shown == ["training", "saved"]
+    assert ended.was_stopped
+    ended, shown = await run(tmp_path, SAVES_SLOWLY, {}, as_ctrl_c=False)
+    assert (shown, ended.status) == (["training"], -signal.SIGTERM)
 
 
 async def test_the_host_decides_what_is_shown_and_both_logs_keep_everything(tmp_path):

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
-import tarfile
 
 import pytest
 from typer.testing import CliRunner
@@ -102,15 +99,6 @@ def begin(root, monkeypatch):
         record.unlock()
 
 
-def test_only_the_same_command_and_files_continue_an_interrupted_launch(root, begin):
-    assert begin(ends_as="training") == begin(ends_as="training", machines={"b": "b"}) == (1, 1)
-    assert begin(ends_as="training", again=True) == (2, 1)
-    (root / "train.py").write_text("edited")
-    assert begin(ends_as="finished") == (3, 1)
-    assert begin(ends_as="training") == (4, 1)
-    assert begin(command=["python", "train.py", "--lr=1"]) == (5, 1)
-
-
 def test_an_interrupted_launch_of_format_1_is_continued(root, begin):
     begin(ends_as="training")
     plan, files = (root / ".anabranch/1" / name for name in ("launch.json", "project.json"))
@@ -125,27 +113,6 @@ def test_an_interrupted_launch_of_format_1_is_continued(root, begin):
     )
     assert begin(chooses_host=True) == (1, 1)
     assert LaunchFolder.all_in(root)[0].plan().key == stored["key"]
-
-
-@pytest.mark.processes
-def test_attach_hands_a_launch_over_to_the_release_that_began_it(root, begin):
-    begin(ends_as="collecting")
-    (old := root / "old/anabranch").mkdir(parents=True)
-    (old / "__init__.py").touch()
-    (old / "__main__.py").write_text("import sys; print('the old release', *sys.argv[1:])")
-    with tarfile.open(root / ".anabranch/1/snapshot/anabranch.tar", "w") as archive:
-        archive.add(old, "anabranch")
-    said = subprocess.check_output(
-        [sys.executable, *release.module_arguments("anabranch"), "attach", "--stop"], text=True
-    )
-    assert said == "the old release attach 1 --stop\n"
-
-
-def test_a_launch_takes_no_folder_with_running_workers_or_unfetched_results(begin):
-    assert begin() == (1, 1)
-    assert begin(ends_as="training", is_detached=True) == (2, 2)
-    assert begin(ends_as="collecting") == (3, 3)
-    assert begin() == (4, 4)
 
 
 def test_a_variable_that_the_script_reads_needs_a_decision(root, begin, monkeypatch):
@@ -171,7 +138,7 @@ def test_a_secret_is_not_stored(monkeypatch):
     assert {name: stored[name] for name in values} == dict.fromkeys(values) | {"MAX_TOKENS": "5"}
 
 
-@pytest.mark.parametrize("text", ["", "[]", '{"command": 1}', json.dumps({"format": 3, "command": ["a"]})])
+@pytest.mark.parametrize("text", ["", "[]", '{"command": 1}', json.dumps({"format": 4, "command": ["a"]})])
 def test_a_damaged_or_later_record_is_named(root, begin, text):
     begin(ends_as="finished")
     (root / ".anabranch/1/launch.json").write_text(text)

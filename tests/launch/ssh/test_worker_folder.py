@@ -9,7 +9,7 @@ import pytest
 from anabranch.launch.hook import marks
 from anabranch.launch.ssh.outputs import returned
 from anabranch.launch.ssh.plan import project
-from anabranch.launch.ssh.remote import folder
+from anabranch.launch.ssh.remote import folder, inventory
 
 LARGE = 2 * project.MAX_COPIED_FILE_BYTES
 
@@ -62,7 +62,7 @@ def test_a_new_launch_starts_from_exactly_the_projects_files(worker):
     assert len(worker.start("1")) == 4
     worker.join()
     write(worker.project, "overwritten there", "out/model", "__pycache__/a.pyc", ".venv/pyvenv.cfg", size=2)
-    assert folder.written(worker.place) == {"overwritten there": (2, False), "out/model": (2, False)}
+    assert inventory.written(worker.place) == {"overwritten there": (2, False), "out/model": (2, False)}
     assert worker.start("1") == []
     assert "out/model" in worker.files(), "a restarted worker keeps its checkpoints"
     shutil.rmtree(worker.root / "lib")
@@ -100,7 +100,7 @@ def test_downloads_stay_until_the_user_changes_their_counterpart(worker, change,
     change(worker.root)
     worker.start("2")
     assert worker.files() == {"train.py", *kept}
-    assert folder.written(worker.place) == {}
+    assert inventory.written(worker.place) == {}
     worker.start("3", keeps_downloads=False)
     assert worker.files() == {"train.py"}
 
@@ -113,7 +113,7 @@ def test_an_earlier_output_is_a_placeholder_until_it_is_needed(worker):
     shutil.copy(worker.project / "out/weights", worker.project / "backup")
     assert worker.start("1", "--output_dir", "out", sends_outputs=True) == ["out/weights"]
     assert (worker.project / "out/weights").stat().st_size == LARGE
-    assert folder.written(worker.place) == {}
+    assert inventory.written(worker.place) == {}
 
 
 def test_an_output_folder_that_cannot_be_written_is_found(worker, monkeypatch):

@@ -270,6 +270,14 @@ def _install_guards(launch: dict[str, Any], finder: Finder, files: FilesSeen) ->
         finder.after_import["safetensors"] = functools.partial(guards.watch_safetensors, launch["own_folder"])
 
 
+def _watch_saves(launch: dict[str, Any], finder: Finder) -> None:
+    """Let `saves.py` tell `launch --on` where its script saves."""
+    if not launch.get("own_folder") or sys.version_info[:2] < OLDEST_PYTHON or not _has_anabranch():
+        return
+    saves = importlib.import_module("anabranch.launch.hook.saves")
+    finder.after_import.update(dict.fromkeys(saves.SAVERS, functools.partial(saves.watch, launch["own_folder"])))
+
+
 def _run_the_hidden_sitecustomize() -> None:
     """The environment may have a module of this name too, which this one has displaced."""
     here = os.path.dirname(os.path.realpath(__file__))
@@ -303,6 +311,7 @@ if __name__ == "sitecustomize":
         _finder.after_import["torch"](sys.modules["torch"])
     _files = FilesSeen()
     _install_guards(_launch, _finder, _files)
+    _watch_saves(_launch, _finder)
     sys.meta_path.insert(0, _finder)
     _run_the_hidden_sitecustomize()
     _files.watch()

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 
+from anabranch.launch.ssh.display.screen import Screen
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.phrases import counted
 from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState
 from anabranch.queue.protocol.host import MachineStage, MachineState
+
+DISPLAY_INTERVAL_S = 1.0
 
 
 class MachineStates:
@@ -48,6 +52,13 @@ class MachineStates:
             seconds = now - self._since[machine.name][1]
             states.append(MachineState(name=machine.name, state=stage, detail=detail, seconds=seconds))
         return states
+
+
+async def keep_showing(screen: Screen, describe: Callable[[], list[MachineState]]) -> None:
+    """Update the table of machines, until cancelled."""
+    while True:
+        screen.machines(describe())
+        await asyncio.sleep(DISPLAY_INTERVAL_S)
 
 
 def _of_workers(

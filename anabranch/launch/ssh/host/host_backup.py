@@ -22,6 +22,7 @@ from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.host.host_copy import HostCopy
 from anabranch.launch.ssh.host.host_process import HostProcess
+from anabranch.launch.ssh.launch_folder import MOVED_HOST
 from anabranch.launch.ssh.machines.remote_process import SETTLE_S
 
 STATUS_INTERVAL_S = 3.0
@@ -33,7 +34,6 @@ FORMER_WORKERS_S = 15.0  # for a restored host to notice that they are gone
 _RESTORE_POLL_INTERVAL_S = 0.2
 _MACHINE = "machine"
 _REACHED = "reached"
-_MOVED = "moved"
 
 
 class HostBackup:
@@ -66,10 +66,7 @@ class HostBackup:
 
     def record_move(self, reason: str) -> None:
         """Record that the host stays on the launching machine for the rest of the launch."""
-        RunDirectory(self.folder).write(_MOVED, reason)
-
-    def has_moved(self) -> bool:
-        return (self.folder / _MOVED).exists()
+        RunDirectory(self.folder).write(MOVED_HOST, reason)
 
     def remove_copy(self) -> None:
         self._copy.remove()
@@ -88,8 +85,7 @@ class HostBackup:
                 continue
             status = await host.status()
             # Without a forwarded port, `JobWatcher` gets no status, and so cannot notice that the training has begun.
-            if (status.get("progress") or _step(status)) and plan.state == "starting":
-                self._launch.enter("training")
+            self._launch.note_progress(status)
             if host.local_url is not None and _step(status):
                 with suppress(UsageError):  # The disk is full.
                     RunDirectory(self.folder).write(_REACHED, str(_step(status)))

@@ -1,7 +1,7 @@
 """Keeps a copy of a remote host's latest checkpoint on the launching machine, in the launch's folder `host/`.
 
-`copy` is a link to a complete folder, and one rename replaces it. A copy uses the link for half of its time, and
-is followed by a pause at least as long. Files that the previous copy has are not sent again.
+`copy` is a link to a complete folder, and one rename replaces it. During a job, a copy uses the link for half of
+its time, and is followed by a pause at least as long. Files that the previous copy has are not sent again.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ from pathlib import Path
 
 from anabranch._util.values import size_text
 from anabranch.checkpoints.location import MANIFEST
-from anabranch.errors import MachineFailed
+from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.subprocesses import read_report, write
+from anabranch.launch.ssh.outputs.room import NoRoomHere
 from anabranch.launch.ssh.remote import host_files
 
 SPARE_BYTES = 200e6  # of this machine's disk, which a copy leaves free
@@ -29,7 +30,10 @@ _COPY = "copy"
 
 
 class HostCopy:
-    """One launch's copy. `HostBackup` calls `update` repeatedly, and `restore` if the host must move."""
+    """One launch's copy. `HostBackup` calls `update` repeatedly, and `restore` if the host must move.
+
+    `Retrieval` calls `finish` when the launch has ended without results that replace the host's model.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -37,14 +41,31 @@ class HostCopy:
 
     async def update(self, machine: Machine, run: str, is_wanted: Callable[[], bool]) -> None:
         """Copy what is needed of the run directory `run`. If this fails or is given up, the previous copy stays."""
+        await self._copy(machine, {"run": run}, is_wanted)
+
+    async def finish(self, machine: Machine, host_folder: str, launch: str) -> bool:
+        """End a launch's host, and copy its checkpoints at full speed. Return whether they have its last model."""
+        request = {"run": f"{host_folder}/{host_files.run_name(launch)}", "ended_launch": launch}
+        try:
+            return await self._copy(machine, request, None)
+        except (asyncio.IncompleteReadError, zlib.error):
+            raise ConnectionLost("the connection has ended") from None
+
+    async def _copy(self, machine: Machine, request: dict[str, str], is_wanted: Callable[[], bool] | None) -> bool:
+        """Without `is_wanted`, no job needs the link, and the user waits for the copy."""
+        self._folder.mkdir(exist_ok=True)
         new = self._folder / f"{_COPY}-{secrets.token_hex(4)}"
         try:
             async with machine.shell.start(f"{machine.installation.command(host_files.__name__)} send") as process:
-                write(process, json.dumps({"run": run}).encode() + b"\n")
-                files = (await read_report(process, "files"))["files"]
+                write(process, json.dumps(request).encode() + b"\n")
+                report = await read_report(process, "files")
+                files = report["files"]
                 if not any(name.endswith(MANIFEST) for name, _, _ in files):
-                    return
-                self._check_room(files)
+                    return bool(report["is_newest"])
+                needed = sum(size for name, size, time_ns in files if not self._has(name, size, time_ns))
+                self._check_room(needed)
+                if is_wanted is None:
+                    machine.notify(f"fetching the host's checkpoint ({size_text(needed)})")
                 for number, (name, size, time_ns) in enumerate(files):
                     target = _within(new, name)
                     if self._has(name, size, time_ns):
@@ -52,8 +73,9 @@ class HostCopy:
                     elif await _receive(process, number, size, target, is_wanted):
                         os.utime(target, ns=(time_ns, time_ns))
                     else:
-                        return
+                        return False
             self._publish(new)
+            return bool(report["is_newest"])
         finally:
             self._delete_unused_copies()
 
@@ -80,11 +102,10 @@ class HostCopy:
             return False
         return (status.st_size, status.st_mtime_ns) == (size, time_ns)
 
-    def _check_room(self, files: list[tuple[str, int, int]]) -> None:
-        needed = sum(size for name, size, time_ns in files if not self._has(name, size, time_ns))
+    def _check_room(self, needed: int) -> None:
         free = shutil.disk_usage(self._folder).free
         if needed + SPARE_BYTES > free:
-            raise OSError(f"it needs {size_text(needed + SPARE_BYTES)}, and this disk has {size_text(free)} free")
+            raise NoRoomHere(needed + SPARE_BYTES, free)
 
     def _publish(self, new: Path) -> None:
         link = new.with_suffix(".link")
@@ -113,12 +134,14 @@ def _duplicate(source: str | Path, target: str | Path) -> None:
         shutil.copy2(source, target)
 
 
-async def _receive(process: Process, number: int, size: int, target: Path, is_wanted: Callable[[], bool]) -> bool:
+async def _receive(
+    process: Process, number: int, size: int, target: Path, is_wanted: Callable[[], bool] | None
+) -> bool:
     """Return False if the file is no longer wanted. One piece at a time keeps the shared connection responsive."""
     assert process.stdout is not None
     with target.open("wb") as file:
         for offset in range(0, size, host_files.PIECE_BYTES):
-            if not is_wanted():
+            if is_wanted is not None and not is_wanted():
                 return False
             began = time.monotonic()
             write(process, f"{number} {offset}\n".encode())
@@ -129,7 +152,8 @@ async def _receive(process: Process, number: int, size: int, target: Path, is_wa
             if data.count(0) < len(data):  # Zeros stay a hole, as on the host.
                 file.seek(offset)
                 file.write(data)
-            await asyncio.sleep(time.monotonic() - began)
+            if is_wanted is not None:
+                await asyncio.sleep(time.monotonic() - began)
         file.truncate(size)
         file.flush()
         await asyncio.to_thread(os.fsync, file.fileno())

@@ -14,9 +14,9 @@ _RUN_DIRECTORY = Path("host", "run")  # of a host that runs on this machine
 _COPY = Path("host", "copy")  # of a remote host's latest checkpoint (`host_copy.py`)
 
 
-def newest_launch(project: Path) -> str:
+def newest_launch(folder: Path) -> str:
     """Return the folder of the project's newest launch, or "". One whose launcher is running comes first."""
-    launches = LaunchFolder.all_in(project)
+    launches = LaunchFolder.all_around(folder)
     if not launches:
         return ""
     for launch_folder in launches:
@@ -25,9 +25,10 @@ def newest_launch(project: Path) -> str:
     return str(launches[0])
 
 
-def host_of(folder: Path) -> str:
+def host_of(folder: Path, *, accepts_copy: bool = False) -> str:
     """Return the run directory of a launch's host if that is on this machine, and otherwise its URL.
 
+    With `accepts_copy`, the result may be the last checkpoints of a host that has ended on another machine.
     Raises `UsageError` with the remedy if the host cannot be reached.
     """
     launch_folder = LaunchFolder(folder.absolute())
@@ -35,6 +36,10 @@ def host_of(folder: Path) -> str:
     announced = None
     if has_launcher:  # A launcher that was killed has left its file behind.
         announced = _url_in(folder / URL_FILE)
+    elif accepts_copy and (folder / _COPY).is_dir():
+        plan = launch_folder.plan()
+        if plan.format >= 3 and not any(holding.kind == "host" for holding in plan.holdings):
+            return str(folder / _COPY)
     local = _url_in(folder / _RUN_DIRECTORY / "url")
     # The directory may be that of an earlier attempt, before the host moved. Each host has its own certificate.
     if local is not None and (announced is None or announced.cert == local.cert):
@@ -42,7 +47,7 @@ def host_of(folder: Path) -> str:
     if announced is not None:
         return str(announced)
     plan = launch_folder.plan()
-    if plan.url and launch_folder.is_active(plan):
+    if plan.url and (plan.state == "collecting" or launch_folder.is_running(plan)):
         return plan.url
     if has_launcher:
         raise UsageError(f"the host of the launch {folder} is not running at the moment; try again shortly")
@@ -67,6 +72,8 @@ def _why_unreachable(plan: LaunchPlan, folder: Path) -> str:
     if plan.url:
         return "is not running. To reach its host, give the run's URL"
     why = "is not running, and its host was on another machine. Repeat its command to continue the job"
+    if plan.holds_its_place:
+        why += ", or fetch its model with `anabranch attach`"
     if (folder / _COPY).is_dir():
         return f"{why}, or export its last copied checkpoint: `anabranch export {folder / _COPY} weights`"
     return why

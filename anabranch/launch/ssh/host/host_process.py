@@ -19,6 +19,7 @@ from anabranch.errors import AnabranchError, ConnectionLost, MachineFailed, Serv
 from anabranch.host.run_setup.run_directory import LOOPBACK
 from anabranch.host.services import local_socket
 from anabranch.launch.ssh.context import LaunchContext
+from anabranch.launch.ssh.holdings import HOST_FOLDER
 from anabranch.launch.ssh.host.routes import free_port
 from anabranch.launch.ssh.machines.address import LOCAL
 from anabranch.launch.ssh.machines.environment import Installation
@@ -31,10 +32,10 @@ from anabranch.launch.ssh.machines.remote_process import (
     StartRequest,
 )
 from anabranch.launch.ssh.machines.shell import DISK_FULL
-from anabranch.launch.ssh.remote import log_only
+from anabranch.launch.ssh.remote import host_files, log_only
 from anabranch.queue.client.url import RunUrl
 
-NAME = "the-host"
+NAME = HOST_FOLDER
 SAVE_S = 600.0  # for a host that was asked to end, which first writes its checkpoint
 ANSWER_S = 10.0
 
@@ -68,7 +69,7 @@ class HostProcess:
 
         self._launch = launch
         self._is_here = machine is None
-        self._run_name = "run" if self._is_here else f"run-{launch.plan.id}"
+        self._run_name = "run" if self._is_here else host_files.run_name(launch.plan.id)
         # A log holds one keeper's output, and the host may move here.
         log_name = f"{NAME}.{self.machine.name}" if self.is_remote else NAME
         self._process = RemoteProcess(launch, self.machine, log_name, self._show_line)
@@ -78,6 +79,7 @@ class HostProcess:
             self._life = _Life.NEW
         else:
             self._life = _Life.EXITED
+        self._must_continue_detached = self._life is _Life.EXITED and launch.plan.is_detached
         self._has_addresses = False
         self._is_ending = False
         self._has_returned = asyncio.Event()  # `run` is not running.
@@ -150,6 +152,8 @@ class HostProcess:
         elif self._life is _Life.EXITED:
             await self._prepare_restart()
             start = self._start_request(is_restart=True)
+        if not self._is_here:
+            self._launch.hold(self.machine.holding("host", NAME))
         self._life = _Life.MAY_BE_RUNNING
         end = await self._follow(start)
         self._life = _Life.EXITED
@@ -167,13 +171,19 @@ class HostProcess:
     def _holds_the_job(self) -> bool:
         """Whether the run directory holds a job of which the launcher may have a copy."""
         plan = self._launch.plan
-        return self.is_remote and plan.state == "training" and not (plan.is_detached or self._is_ending)
+        return not self._is_here and plan.state == "training" and not (plan.is_detached or self._is_ending)
 
     async def _prepare_restart(self) -> None:
         """Remove a killed host's sign of life. A machine that was replaced would begin the job anew in silence."""
         script = f'run={shlex.quote(self.directory)}; rm -f "$run/{local_socket.NAME}"'
+        problem = ""
         if self._holds_the_job():
-            script += "; [ -e \"$run/url\" ] || { echo 'its folder there is gone' >&2; exit 1; }"
+            problem = "its folder there is gone"
+        elif self._must_continue_detached:
+            problem = "its folder there is gone. Continue the job without --detach, or start anew with --again"
+        self._must_continue_detached = False
+        if problem:
+            script += f'; [ -e "$run/url" ] || {{ echo {shlex.quote(problem)} >&2; exit 1; }}'
         await self.machine.shell.run(script)
 
     async def _follow(self, start: StartRequest | None) -> ProcessExit:
@@ -194,7 +204,9 @@ class HostProcess:
         options = "--name launch --host 0.0.0.0 --tls --payloads none"
         if is_restart:  # Its job may be finished, and it would then exit before a worker asks for the model.
             options += " --stay"
-        script = f"""for one in run-*; do [ "$one" = {self._run_name} ] || rm -rf "$one"; done
+        # No launch gets this folder while another one's model is only here.
+        kept = f"{self._run_name}|{host_files.run_name(self._launch.plan.spared_launch)}"
+        script = f"""for one in run-*; do case $one in {kept}) ;; *) rm -rf "$one" ;; esac; done
             {self.machine.installation.command("anabranch")} up --dir {self._run_name} {options}"""
         variables = {"PYTHONUNBUFFERED": "1", log_only.VARIABLE: "1"}
         for name, value in self._launch.plan.variables.items():

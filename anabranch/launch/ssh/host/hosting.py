@@ -17,7 +17,7 @@ class Hosting:
     2. The pool awaits `links_measured` before it starts a machine's workers.
     3. Each worker awaits `route` before each start of its script.
     4. Meanwhile, the controller polls `failure`, and the displays poll `current_url`.
-    5. The controller calls `end` when it begins to fetch the results, and again before it exits.
+    5. The controller calls `end` when it begins to fetch the files, and again before it exits.
     """
 
     def __init__(self, launch: LaunchContext) -> None:

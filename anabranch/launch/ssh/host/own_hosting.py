@@ -10,14 +10,12 @@ from __future__ import annotations
 import asyncio
 import json
 import math
-import shlex
 import time
 from collections.abc import Coroutine, Mapping
 from contextlib import suppress
 from enum import Enum, auto
 from typing import Any, TypeVar
 
-from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch.errors import ConnectionLost, MachineFailed, ServerError
 from anabranch.host.run_setup.run_directory import LOOPBACK
@@ -36,7 +34,6 @@ T = TypeVar("T")
 #: The time for the host's machine to come back while another is connected. It exceeds the pause between attempts.
 MAX_ABSENCE_S = 30.0
 OTHER_MACHINE_S = 20.0  # for another machine to connect, if the host's has failed
-CLEANUP_TIMEOUT_S = 5.0
 
 _POLL_INTERVAL_S = 0.02
 
@@ -61,7 +58,7 @@ class OwnHosting(Hosting):
         self._plan = launch.plan
         self._machines = machines
         self._backup = HostBackup(launch)
-        if self._backup.has_moved():  # The same command may name the lost machine with --host-on.
+        if self._launch.folder.has_moved_host():  # The same command may name the lost machine with --host-on.
             self._record_machine("")
         self._host = HostProcess(launch, machines.get(self._plan.host_on), may_be_running=attaches)
         self._stage = _Stage.PLACING
@@ -124,7 +121,6 @@ class OwnHosting(Hosting):
                 return route
 
     async def end(self, *, stops: bool) -> None:
-        is_second_call = self._is_ending
         self._is_ending = True
         if self._main_task is None:
             return
@@ -133,8 +129,6 @@ class OwnHosting(Hosting):
                 await self._host.stop()
         finally:
             await end_tasks(self._main_task, *self._background)
-        if is_second_call and self._plan.state == "finished" and self._host.is_remote:
-            await self._delete_remote_directory()
 
     def _is_up(self) -> bool:
         return self._stage is _Stage.SERVING and self._host.is_up
@@ -174,18 +168,6 @@ class OwnHosting(Hosting):
             )
         return None
 
-    async def _delete_remote_directory(self) -> None:
-        """The controller has deleted the folder `host` here, unless the checkpoints are all that the job has left."""
-        machine = self._host.machine
-        if not machine.shell.is_connected:
-            return
-        if self._backup.folder.exists():
-            self._notify_once(f"the host's checkpoints stay on {machine.name}, in {self._host.directory}")
-            return
-        with suppress(MachineFailed, TimeoutError):
-            async with compat.timeout(CLEANUP_TIMEOUT_S):
-                await machine.shell.run(f"rm -rf {shlex.quote(self._host.directory)}")
-
     def _record_machine(self, name: str) -> None:
         """Store where the host runs. The name of the launching machine is ""."""
         self._plan.host_on = name
@@ -206,7 +188,7 @@ class OwnHosting(Hosting):
             if not is_just_chosen:
                 return
         former_machine = self._backup.former_machine()
-        if former_machine and not self._host.is_remote and not self._backup.has_moved():
+        if former_machine and not self._host.is_remote and not self._launch.folder.has_moved_host():
             await self._move_here(f"this command does not put the host on {former_machine}, where it ran before")
             return
         self._stage = _Stage.SERVING
@@ -311,6 +293,7 @@ class OwnHosting(Hosting):
             await self._retiring
         has_copy = await self._backup.restore()
         self._backup.record_move(problem)
+        self._launch.settle(self._launch.held("host"))  # The job goes on without what that machine has.
         self._record_machine("")
         self._backup.remove_copy()
         if self._is_ending:

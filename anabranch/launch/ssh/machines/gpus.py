@@ -33,9 +33,12 @@ class Gpu:
         return cls(cells[0], cells[1], used, total, utilization, cells[5])
 
     @property
+    def is_filled(self) -> bool:
+        return self.used_mib > BUSY_MEMORY_SHARE * self.total_mib
+
+    @property
     def is_busy(self) -> bool:
-        is_filled = self.used_mib > BUSY_MEMORY_SHARE * self.total_mib
-        return is_filled or self.utilization_percent >= BUSY_UTILIZATION_PERCENT
+        return self.is_filled or self.utilization_percent >= BUSY_UTILIZATION_PERCENT
 
     def has_name(self, name: str) -> bool:
         """Whether an entry of CUDA_VISIBLE_DEVICES, which is an index or the start of a UUID, means this GPU."""

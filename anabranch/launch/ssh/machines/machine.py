@@ -13,6 +13,7 @@ from typing import Any
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.display.activity import MachineActivity
+from anabranch.launch.ssh.holdings import Holding, HoldingKind
 from anabranch.launch.ssh.launch_folder import DEFAULT_REMOTE_DIR
 from anabranch.launch.ssh.machines import login, probe
 from anabranch.launch.ssh.machines.environment import Installation, Installer
@@ -37,10 +38,12 @@ class Machine:
 
     def __init__(self, launch: LaunchContext, name: str, address: str) -> None:
         self.name = name
+        self.address = address
         self._launch = launch
         self.shell = MachineShell(address, launch.sockets / os.urandom(4).hex())
         self.connection_count = 0  # Each connection has its own forwarded ports.
         self.waits_for_return = True  # after a lost connection
+        self.needs_room = True  # at its first connection. Files can be fetched from a full disk.
         self.activity = MachineActivity(launch.hide_secrets)
         #: Why torch cannot use its GPU. This is "" if it can, and None until `check_gpu` has found out.
         self.gpu_problem: str | None = None
@@ -50,9 +53,13 @@ class Machine:
         self._installed_on = 0  # the `connection_count` at the last installation
         self._failure: MachineFailed | None = None  # which the other workers of the machine need not repeat
 
-    def notify(self, text: str) -> None:
-        """Show the user a message about this machine."""
-        self._launch.screen.notify(f"{self.name}: {text}")
+    def notify(self, text: str, worker: str = "") -> None:
+        """Show the user a message about this machine, or about one of its workers."""
+        self._launch.screen.notify(f"{worker or self.name}: {text}")
+
+    def holding(self, kind: HoldingKind, own_folder: str) -> Holding:
+        """Return the record's entry for a worker's or the host's own folder on this machine."""
+        return Holding(kind=kind, machine=self.name, address=self.address, folder=own_folder)
 
     def worker_path(self, worker: str) -> str:
         """Return a worker's own folder on this machine."""
@@ -73,6 +80,7 @@ class Machine:
                     may_return = self.connection_count > 0 and self.waits_for_return
                     await self._connect(self._launch.plan.wait_s if may_return else 0.0)
             except MachineFailed as error:
+                await self.close()  # It may have answered, so that `is_connected` would hold without any `facts`.
                 self._failure = MachineFailed(str(error))
                 raise self._failure from None
             if installs and self._installed_on != self.connection_count:
@@ -97,7 +105,8 @@ class Machine:
                         raise
                     await asyncio.sleep(wait_s)
                     wait_s = min(2 * wait_s, MAX_RETRY_S)
-        self.facts = probe.read(output, plan.variables.get("CUDA_VISIBLE_DEVICES"))
+        needs_room = self.needs_room and not self.connection_count
+        self.facts = probe.read(output, plan.variables.get("CUDA_VISIBLE_DEVICES"), needs_room=needs_room)
         self.shell.has_rsync = self.facts.has_rsync
         if is_remote:
             self._use_login()
@@ -157,7 +166,7 @@ class Machine:
         """End the connection."""
         await self._stack.aclose()
 
-    async def call_remote(self, action: str, **arguments: Any) -> Any:
-        """Call a function of `remote/folder.py`."""
-        command = f"{self.installation.command(folder.__name__)} {action}"
+    async def call_remote(self, action: str, module: str = folder.__name__, **arguments: Any) -> Any:
+        """Call a function of a module in `remote/`."""
+        command = f"{self.installation.command(module)} {action}"
         return json.loads(last_line(await self.shell.run(command, json.dumps(arguments).encode())))

@@ -21,11 +21,11 @@ echo "@addresses $(hostname -I 2>/dev/null)"
 command -v rsync >/dev/null && echo "@rsync yes"
 [ -e /dev/kfd ] && echo "@other yes"
 """
-_AFTER_LOGIN = f"""
-echo "@visible ${{CUDA_VISIBLE_DEVICES-all}}"
+LIST_GPUS = f"""
 PATH=$PATH:/usr/lib/wsl/lib
 nvidia-smi --query-gpu={gpus.QUERY} --format=csv,noheader,nounits 2>/dev/null | sed 's/^/@gpu /'
 """
+_AFTER_LOGIN = 'echo "@visible ${CUDA_VISIBLE_DEVICES-all}"' + LIST_GPUS
 
 
 @dataclass(frozen=True)
@@ -56,14 +56,14 @@ def script(folder: str, *, logs_in: bool = False, conda_environment: str = "") -
     return _BEFORE_LOGIN.replace("FOLDER", login.expanded(folder)) + capture + _AFTER_LOGIN
 
 
-def read(output: str, chosen_gpus: str | None = None) -> MachineFacts:
-    """Parse the output of `script`. Raises `MachineFailed` for a full disk.
+def read(output: str, chosen_gpus: str | None = None, *, needs_room: bool = True) -> MachineFacts:
+    """Parse the output of `script`. Raises `MachineFailed` for a full disk, if the caller `needs_room`.
 
     `chosen_gpus` is the user's CUDA_VISIBLE_DEVICES for all machines. Those GPUs are used even if they are busy.
     """
     pairs = re.findall(r"^@(\w+) (.*)$", output, re.MULTILINE)
     values = dict(pairs)
-    if values["free"].isdecimal():
+    if needs_room and values["free"].isdecimal():
         free_bytes = 1024 * int(values["free"])
         if free_bytes < MIN_FREE_BYTES:
             raise no_room(values["folder"], free_bytes, MIN_FREE_BYTES)

@@ -88,9 +88,11 @@ class RemoteProcess:
         self._logged_lines = LineSplitter()
         self._shown_lines = LineSplitter()
         self._stopping = asyncio.Event()
+        self._stop_sign = keeper.STOP
 
-    def stop(self) -> None:
-        """Ask the program to end. This holds until `run` has returned its exit."""
+    def stop(self, *, as_ctrl_c: bool = False) -> None:
+        """Ask the program to end, by SIGTERM or SIGINT. This holds until `run` has returned its exit."""
+        self._stop_sign = keeper.INTERRUPT if as_ctrl_c else keeper.STOP
         self._stopping.set()
 
     async def run(self, folder: str, start: StartRequest | None) -> ProcessExit:
@@ -138,7 +140,7 @@ class RemoteProcess:
         write(process, json.dumps(request).encode() + b"\n")
         while True:
             is_stopping = self._stopping.is_set()
-            write(process, keeper.STOP if is_stopping else keeper.ALIVE)
+            write(process, self._stop_sign if is_stopping else keeper.ALIVE)
             if is_stopping:
                 await asyncio.sleep(HEARTBEAT_INTERVAL_S)
             else:

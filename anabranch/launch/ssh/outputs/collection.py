@@ -1,72 +1,167 @@
-"""Fetches the files that a worker's script has written."""
+"""Lists and fetches the files that a worker's script has written, and moves them to their place."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import shutil
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
+from shlex import quote
 
 from anabranch._util.values import size_text
-from anabranch.errors import ConnectionLost, MachineFailed
+from anabranch.errors import MachineFailed, UsageError
+from anabranch.launch.hook import marks
 from anabranch.launch.ssh.context import LaunchContext
-from anabranch.launch.ssh.machines.remote_process import MAX_RESTARTS, SETTLE_S
+from anabranch.launch.ssh.machines.machine import Machine
+from anabranch.launch.ssh.machines.subprocesses import last_line
 from anabranch.launch.ssh.outputs import results, returned
+from anabranch.launch.ssh.outputs.room import NoRoomHere
 from anabranch.launch.ssh.phrases import counted, list_some
 from anabranch.launch.ssh.plan.command import paths_in
-from anabranch.launch.ssh.workers.worker import RemoteWorker
+from anabranch.launch.ssh.remote import inventory
+
+SPARE_BYTES = 1e6  # of this machine's disk, for the launch's own record
 
 
-async def fetch(launch: LaunchContext, worker: RemoteWorker) -> list[str]:
-    """Copy the files that the script has written to the launch's `results/`, and return their names."""
-    machine = worker.machine
-    folder = launch.folder.path / "results"
-    folder.mkdir(exist_ok=True)
-    for _ in range(MAX_RESTARTS):
-        try:
-            await machine.ensure_ready()
-            written = await machine.call_remote("written", place=machine.worker_path(worker.name))
-            names, downloads = results.select(written, launch.folder.root, launch.project)
-            if names:
-                await _transfer(launch, worker, names, sum(written[name][0] for name in names), folder)
-            if downloads:
-                listed = list_some([f"{name} ({size_text(size)})" for name, size in sorted(downloads.items())])
-                launch.screen.notify(
-                    f"{worker.name} keeps {listed} in {worker.folder}, which is from before the training"
-                )
-            return names
-        except ConnectionLost:
-            await asyncio.sleep(SETTLE_S)
-    raise MachineFailed("its connection keeps failing")
+@dataclass(frozen=True)
+class Inventory:
+    """What a worker's script has left. `remote/inventory.py` sends the fields under these names."""
+
+    files: Mapping[str, tuple[int, bool]]  # each one's size, and whether it is from before the training
+    outside: list[str]  # the absolute paths of the files outside the project
+    age_s: float  # of the newest file
+    has_joined: bool  # in any start of this launch
+    has_succeeded: bool  # It has exited with 0, without being stopped.
+    has_filled_disk: bool
+    marks: list[str]
+
+    @property
+    def has_results(self) -> bool:
+        """Whether the script has run to its end, and its files may stand for the job."""
+        is_unfinished = marks.JOINED in self.marks and marks.TRAINED not in self.marks
+        return self.has_succeeded and not is_unfinished and marks.NOT_THE_WRITER not in self.marks
+
+    def rank(self) -> tuple[bool, bool, bool, bool, float]:
+        """Return a key by which the worker with the most useful files comes first."""
+        return (
+            marks.NOT_THE_WRITER in self.marks,
+            marks.TRAINED not in self.marks,
+            not self.has_joined,
+            marks.DECIDES not in self.marks,
+            self.age_s,
+        )
 
 
-async def _transfer(launch: LaunchContext, worker: RemoteWorker, names: list[str], size: int, folder: Path) -> None:
-    subject = counted(len(names), "file")
-    launch.screen.notify(f"{worker.name}: fetching {subject} ({size_text(size)})")
+async def has_folder(machine: Machine, name: str) -> bool:
+    """Whether a worker's or the host's folder exists. A wiped machine can say so without installing."""
+    await machine.ensure_ready(installs=False)
+    answer = await machine.shell.run(f"echo; [ -d {quote(machine.worker_path(name))} ] && echo yes || echo no")
+    return last_line(answer) == "yes"
+
+
+async def take_inventory(launch: LaunchContext, machine: Machine, worker: str) -> Inventory | None:
+    """Return what a worker has written, or None if its folder of this launch is gone."""
+    if not await has_folder(machine, worker):
+        return None
+    await machine.ensure_ready()
+    plan = launch.plan
+    named = list(launch.project.outside_outputs)
+    if plan.at_end:  # Most of these are inputs, and searching a large dataset takes time.
+        named += outside_paths(launch)
+    answer = await machine.call_remote(
+        "take",
+        inventory.__name__,
+        place=machine.worker_path(worker),
+        launch=plan.id,
+        subfolder=plan.subfolder,
+        named_paths=named,
+    )
+    return None if answer is None else Inventory(**answer)
+
+
+def outside_paths(launch: LaunchContext) -> list[str]:
+    """Return the command's paths outside the project, apart from those of input files."""
+    root = launch.folder.root
+    start = root / launch.plan.subfolder
+    paths = []
+    for path in paths_in(launch.plan.command[1:]):
+        if not path.startswith(("/", "../", "~/")) or path.startswith("//"):
+            continue
+        here = start / os.path.expanduser(path)
+        if not here.resolve().is_relative_to(root) and not os.path.isfile(here):
+            paths.append(path)
+    return paths
+
+
+async def fetch(machine: Machine, label: str, source: str, sizes: Mapping[str, int], target: Path) -> None:
+    """Copy files from the machine's folder `source` to `target`, and return once they are on the disk.
+
+    `sizes` has the files' names, and `label` names their origin for the user. Raises `NoRoomHere` if they do not fit.
+    """
+    if not sizes:
+        return
+    size = sum(sizes.values())
+    await asyncio.to_thread(target.mkdir, parents=True, exist_ok=True)
 
     async def arrived_bytes() -> int:
-        return await asyncio.to_thread(lambda: sum(path.lstat().st_size for path in folder.rglob("*")))
+        return await asyncio.to_thread(lambda: sum(path.lstat().st_size for path in _files_below(target)))
 
-    async with worker.machine.activity.transferring("fetching", subject, size, arrived_bytes):
-        await worker.machine.shell.fetch(worker.folder, folder, names)
+    needed = size - await arrived_bytes() + SPARE_BYTES  # An interrupted transfer has left some.
+    free = shutil.disk_usage(target).free
+    if needed > free:
+        raise NoRoomHere(needed, free)
+    subject = counted(len(sizes), "file")
+    machine.notify(f"fetching {subject} ({size_text(size)})", label)
+    try:
+        async with machine.activity.transferring("fetching", subject, size, arrived_bytes):
+            await machine.shell.fetch(source, target, sorted(sizes))
+    except MachineFailed as error:
+        if error.is_disk_full:  # A fetch writes only here.
+            raise NoRoomHere(needed, shutil.disk_usage(target).free) from None
+        raise
+    await asyncio.to_thread(_write_to_disk, target)
 
 
-def deliver(launch: LaunchContext, names: list[str]) -> bool:
-    """Move fetched files into the project, and return whether all of them are there."""
+def _files_below(folder: Path) -> list[Path]:
+    return [path for path in folder.rglob("*") if path.is_file() and not path.is_symlink()]
+
+
+def _write_to_disk(folder: Path) -> None:
+    """The machine's copy may be deleted next, so this one must survive a crash of this machine."""
+    for path in _files_below(folder):
+        with path.open("rb") as file:
+            os.fsync(file.fileno())
+
+
+def deliver(launch: LaunchContext, names: list[str], fetched: Path, *, is_final: bool) -> bool:
+    """Move fetched files into the project, and return whether all of them are there.
+
+    Files that are not final may be incomplete, so every file that they replace is kept.
+    """
     launch_folder = launch.folder
     notify = launch.screen.notify
-    fetched = launch_folder.path / "results"
-    replaced_folder = launch_folder.path / "replaced"
+    root = launch_folder.root
     delivery = results.move_into_project(
-        names, fetched, launch_folder.root, launch.project, launch.plan.began_ns, replaced_folder
+        names,
+        fetched,
+        root,
+        launch.project,
+        launch.plan.began_ns,
+        launch_folder.path / "replaced",
+        delivered=launch_folder.delivered(),
+        keeps_all=not is_final,
     )
-    returned.add(launch_folder.root, set(delivery.moved) - set(delivery.unchanged))
+    arrived = set(delivery.moved) - set(delivery.unchanged)
+    with suppress(UsageError):  # The disk is full. Without these lists, a later launch is only more careful.
+        returned.add(root, arrived)
+        launch_folder.add_delivered(arrived)
     if delivery.moved:
         notify(f"the script has written {list_some(_top_folders(delivery.moved))}")
-    elif not names:
+    elif not names and is_final:
         notify("the script has written no file in the project folder")
-    outside = [path for path in paths_in(launch.plan.command[1:]) if _is_outside(launch_folder.root, path)]
-    if outside:
-        notify(f"any files that the script has written to {list_some(outside)} stay on the machines")
     if delivery.links:
         notify(f"links that lead to other places on the machine are left out: {list_some(delivery.links)}")
     if delivery.replaced:
@@ -74,20 +169,12 @@ def deliver(launch: LaunchContext, names: list[str]) -> bool:
             f"the earlier versions of {list_some(_top_folders(delivery.replaced))} are in {launch_folder}/replaced"
         )
     if delivery.held_back:
+        results.move_aside(delivery.held_back, fetched, launch_folder.path / "results")
         notify(
             f"{list_some(delivery.held_back)} changed here during the job, and stays as it is. The script's version "
             f"is in {launch_folder}/results"
         )
-    else:
-        launch_folder.remove("results")
     return not delivery.held_back
-
-
-def _is_outside(root: Path, path: str) -> bool:
-    """Whether the word is a path outside the project, and not that of an input file."""
-    if not path.startswith(("/", "../")) or path.startswith("//"):
-        return False
-    return not (root / path).resolve().is_relative_to(root) and not os.path.isfile(root / path)
 
 
 def _top_folders(names: list[str]) -> list[str]:

@@ -62,27 +62,37 @@ def _is_cache(root: Path, path: str, is_folder: bool) -> bool:
 
 
 def move_into_project(
-    names: Collection[str], fetched: Path, root: Path, project: Project, began_ns: int, replaced_folder: Path
+    names: Collection[str],
+    fetched: Path,
+    root: Path,
+    project: Project,
+    began_ns: int,
+    replaced_folder: Path,
+    *,
+    delivered: Mapping[str, list[int]] | None = None,
+    keeps_all: bool = False,
 ) -> Delivery:
     """Move the fetched files into the project, unless the user has changed their counterparts.
 
     A local file that was not sent moves to `replaced_folder` first, because the script alone might have appended to
-    it.
+    it. With `keeps_all`, so does one that was sent. `delivered` has the stamps of the files that the same launch has
+    put there earlier, which simply give way to their later versions.
     """
     delivery = Delivery(links=[name for name in sorted(names) if _leaves(fetched, name)])
     for name in sorted({*names} - {*delivery.links}):
         source = fetched / name
         target = root / name
-        if _has_changed(target, project.files.get(name), began_ns):
-            delivery.held_back.append(name)
-            continue
-        if _are_equal(source, target):
+        if _are_equal(source, target):  # as after an interrupted delivery
             delivery.moved.append(name)
             delivery.unchanged.append(name)
             continue
-        if os.path.lexists(target) and name not in project.files:
-            (replaced_folder / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.move(target, replaced_folder / name)
+        exists = os.path.lexists(target)
+        is_ours = exists and (delivered or {}).get(name) == stamp(target.lstat())
+        if not is_ours and _has_changed(target, project.files.get(name), began_ns):
+            delivery.held_back.append(name)
+            continue
+        if exists and (keeps_all or not (is_ours or name in project.files)):
+            _move(target, replaced_folder / name)
             delivery.replaced.append(name)
         target.parent.mkdir(parents=True, exist_ok=True)
         partial = target.with_name(f"{OURS}-part")
@@ -90,6 +100,19 @@ def move_into_project(
         partial.replace(target)
         delivery.moved.append(name)
     return delivery
+
+
+def move_aside(names: Collection[str], source: Path, target: Path) -> None:
+    """Move fetched files to the same names in another folder, apart from the links that lead to other places."""
+    for name in [name for name in names if not _leaves(source, name)]:
+        _move(source / name, target / name)
+
+
+def _move(source: Path, target: Path) -> None:
+    target.parent.mkdir(parents=True, exist_ok=True)
+    if target.is_symlink():  # `shutil.move` would follow one to a folder.
+        target.unlink()
+    shutil.move(source, target)
 
 
 def _are_equal(source: Path, target: Path) -> bool:

@@ -1,52 +1,204 @@
-"""Decides whether a command continues an earlier launch of its project, or gets a new folder."""
+"""Decides whether a command continues an earlier launch of its project, must stop, or gets a new folder.
+
+A new launch cleans its folders on the machines. It therefore never gets those in which the record of an earlier
+launch lists anything, unless the user has given that job up with --again.
+"""
 
 from __future__ import annotations
 
+import filecmp
 import hashlib
 import re
 import secrets
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from anabranch.errors import UsageError
 from anabranch.host.run_setup.run_directory import RunDirectory
+from anabranch.launch.ssh import holdings, ownership
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
-from anabranch.launch.ssh.plan import project
+from anabranch.launch.ssh.outputs import returned
+from anabranch.launch.ssh.phrases import list_some
+from anabranch.launch.ssh.plan import git_files, project
 
-#: An interrupted launch is continued only if these are the same.
-_DEFINING = ("command", "subfolder", "options", "python", "conda", "setup", "remote_dir")
+#: An interrupted launch is continued only if these fields are the same. The values name them for the user.
+_DEFINING = {
+    "options": "the workers' options",
+    "python": "--python",
+    "conda": "--conda",
+    "setup": "--setup",
+    "remote_dir": "--remote-dir",
+    "url": "the run",
+}
+
+_Launches = list[tuple[LaunchFolder, LaunchPlan]]
 
 
 def choose_folder(
     root: Path, plan: LaunchPlan, files: project.Project, notify: Callable[[str], None]
 ) -> tuple[LaunchFolder, bool]:
-    """Return the launch's folder, locked, and whether it is new. The plan gets its identity on the machines."""
+    """Return the launch's folder, locked, and whether it is new. The plan gets its identity on the machines.
+
+    Raises `UsageError` if starting anew would discard work, or would ignore files that are still on a machine.
+    """
     earlier = [(launch_folder, launch_folder.plan()) for launch_folder in LaunchFolder.all_in(root)]
-    if earlier and _continues(plan, files, *earlier[0]):
-        launch_folder, before = earlier[0]
-        _inherit(plan, before)
-        notify(f"continuing the interrupted launch in {launch_folder}. --again starts anew")
-        return launch_folder, False
-    return _create(root, plan, earlier), True
+    unsettled = _unsettled(earlier)
+    for launch_folder, before in unsettled:
+        if _continues(plan, files, launch_folder, before):
+            _inherit(plan, before)
+            others = [launch for launch in earlier if launch[0] is not launch_folder]
+            if plan.place in _taken_places(others):  # A later launch has got it, after this one's files were here.
+                plan.place = _free_place(root, others)
+            notify(f"continuing the interrupted launch in {launch_folder}. --again starts anew")
+            ownership.register(launch_folder, plan)
+            return launch_folder, False
+    affected = []
+    for launch_folder, before in unsettled:
+        is_overlooked = before.holds_its_place and not before.is_passed_over
+        if is_overlooked or _is_same(plan, before) or launch_folder is earlier[0][0]:
+            affected.append((launch_folder, before))
+    if not plan.again:
+        for launch_folder, before in affected:
+            _refuse_to_discard(plan, files, launch_folder, before)
+    for launch_folder, before in reversed(affected):
+        notify(_leave(plan, files, launch_folder, before))
+        if before.can_continue and not (plan.again and before.is_given_up):
+            plan.spared_launch = before.id
+    launch_folder = _create(root, plan, earlier)
+    ownership.register(launch_folder, plan)
+    return launch_folder, True
+
+
+def _unsettled(earlier: _Launches) -> _Launches:
+    """Return the user's ended launches that can be continued, or whose files are still on the machines."""
+    found = []
+    for launch_folder, before in earlier:
+        if before.is_given_up or not (before.can_continue or before.holds_its_place):
+            continue
+        if before.format < 3 and launch_folder is not earlier[0][0]:  # Those releases let a new launch replace it.
+            continue
+        if ownership.is_own(launch_folder, before) and not launch_folder.is_running(before):
+            found.append((launch_folder, before))
+    return found
+
+
+def _is_same(plan: LaunchPlan, before: LaunchPlan) -> bool:
+    return plan.command == before.command and plan.subfolder == before.subfolder
 
 
 def _continues(plan: LaunchPlan, files: project.Project, launch_folder: LaunchFolder, before: LaunchPlan) -> bool:
     """Whether the new command continues the interrupted launch, whose folder is then locked."""
-    if plan.again or plan.url or before.url or before.state != "training":
+    if plan.again or not (before.can_continue and _is_same(plan, before)):
         return False
-    if any(getattr(plan, name) != getattr(before, name) for name in _DEFINING):
-        return False
-    if not plan.chooses_host and plan.host_on != before.host_on:
-        return False
+    return not _changes(plan, files, launch_folder, before) and launch_folder.lock()
+
+
+def _changes(plan: LaunchPlan, files: project.Project, launch_folder: LaunchFolder, before: LaunchPlan) -> list[str]:
+    """Name what keeps the same command from continuing the earlier launch."""
+    changes = [shown for name, shown in _DEFINING.items() if getattr(plan, name) != getattr(before, name)]
+    if not plan.chooses_host and plan.host_on != before.host_on and not launch_folder.has_moved_host():
+        changes.append("--host-on")
     # Format 1 listed the same packages in other files. The host still compares the scripts.
     if before.format > 1 and plan.packages.files != before.packages.files:
+        changes.append("the packages")
+    now = _without_secrets(plan.variables)
+    then = _without_secrets(before.variables)
+    changes += [
+        f"the variable {name}" for name in sorted(now.keys() | then.keys()) if now.get(name) != then.get(name)
+    ]
+    return changes + _changed_files(files, launch_folder, before)
+
+
+def _changed_files(files: project.Project, launch_folder: LaunchFolder, before: LaunchPlan) -> list[str]:
+    """Name the files that are new, gone or edited. The launch's own outputs and an undone edit do not count."""
+    sent = launch_folder.project()
+    now = _defining_files(files)
+    then = _defining_files(sent)
+    fetched = returned.read(launch_folder.root)
+    changed = []
+    for name in sorted(now.keys() | then.keys()):
+        if now.get(name) == then.get(name):
+            continue
+        is_fetched = name in now and fetched.get(name) == now[name]
+        # A machine that joins later needs the earlier content, which only the snapshot has.
+        is_needed = name in then and name not in sent.copied
+        if name in sent.placeholders and not before.sends_outputs:
+            is_needed = False
+        if is_fetched and not is_needed:
+            continue
+        if not (name in now and name in sent.copied and _equals_snapshot(launch_folder, name)):
+            changed.append(name)
+    return changed
+
+
+def _defining_files(files: project.Project) -> dict[str, list[int]]:
+    """Neither a commit nor a log of the launcher's own output makes the project another one."""
+    stamps = {}
+    for name, its_stamp in files.files.items():
+        if not (name.endswith((".log", ".out")) or name.startswith(f"{git_files.FOLDER}/")):
+            stamps[name] = its_stamp
+    return stamps
+
+
+def _equals_snapshot(launch_folder: LaunchFolder, name: str) -> bool:
+    try:
+        return filecmp.cmp(launch_folder.root / name, launch_folder.snapshot / name, shallow=False)
+    except OSError:
         return False
-    if _without_secrets(plan.variables) != _without_secrets(before.variables):
-        return False
-    return (
-        files.digest() == launch_folder.project().digest()
-        and not launch_folder.is_active(before)
-        and launch_folder.lock()
-    )
+
+
+def _without_secrets(values: Mapping[str, str | None]) -> dict[str, str]:
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def _refuse_to_discard(
+    plan: LaunchPlan, files: project.Project, launch_folder: LaunchFolder, before: LaunchPlan
+) -> None:
+    """Raise `UsageError` if the new launch needs --again. A script that has failed may be corrected without it."""
+    is_worth_continuing = before.is_trained or not before.has_script_failed
+    if before.can_continue and _is_same(plan, before) and is_worth_continuing:
+        changes = list_some(_changes(plan, files, launch_folder, before))
+        if before.is_trained:
+            loss = "to train anew. `anabranch export` writes the weights that it has trained"
+        else:
+            loss = "to give up its work and start anew"
+        raise UsageError(
+            f"the interrupted launch in {launch_folder} cannot be continued, because this has changed: {changes}. "
+            f"Undo that to continue it, or add --again {loss}"
+        )
+    if before.holds_its_place:
+        raise UsageError(
+            f"the launch in {launch_folder} was interrupted, and {_held(before)}. `anabranch attach "
+            f"{launch_folder.path.name}` fetches that, and --again starts this launch without it"
+        )
+
+
+def _leave(plan: LaunchPlan, files: project.Project, launch_folder: LaunchFolder, before: LaunchPlan) -> str:
+    """Record that the new launch does not continue an earlier one, and return what the user should know about it."""
+    is_same = _is_same(plan, before)
+    is_discarded = is_same and plan.again and before.can_continue and not before.is_trained
+    if is_discarded:
+        message = f"--again gives up the interrupted job in {launch_folder}"
+        before.holdings = [holding for holding in before.holdings if not holding.is_in_launch_place]
+    elif before.holds_its_place:
+        message = (
+            f"of the interrupted launch in {launch_folder}, {_held(before)}. That stays there until `anabranch "
+            f"attach {launch_folder.path.name}` fetches it"
+        )
+    elif not is_same:
+        message = f"the command has changed, so this job starts anew. The interrupted one stays in {launch_folder}"
+    else:
+        reason = list_some(_changes(plan, files, launch_folder, before) or ["--again"])
+        message = f"this job starts anew, because of {reason}. The earlier one's checkpoint stays in {launch_folder}"
+    before.is_given_up = is_same
+    before.is_passed_over = before.holds_its_place
+    launch_folder.store(before)
+    return message
+
+
+def _held(before: LaunchPlan) -> str:
+    in_place = [holding for holding in before.holdings if holding.is_in_launch_place]
+    return holdings.summary(in_place, before.place_on_machines)
 
 
 def _inherit(plan: LaunchPlan, before: LaunchPlan) -> None:
@@ -56,25 +208,31 @@ def _inherit(plan: LaunchPlan, before: LaunchPlan) -> None:
     plan.place = before.place
     plan.state = before.state
     plan.sends_outputs = before.sends_outputs
+    plan.is_trained = before.is_trained
+    plan.holdings = before.holdings
     if plan.chooses_host:
         plan.host_on = before.host_on
 
 
-def _without_secrets(values: Mapping[str, str | None]) -> dict[str, str]:
-    return {name: value for name, value in values.items() if value is not None}
-
-
-def _create(root: Path, plan: LaunchPlan, earlier: list[tuple[LaunchFolder, LaunchPlan]]) -> LaunchFolder:
+def _create(root: Path, plan: LaunchPlan, earlier: _Launches) -> LaunchFolder:
     """Make the folder of a new launch, and choose its identity and its folder on the machines."""
+    plan.place = _free_place(root, earlier)
+    plan.id = secrets.token_hex(8)
+    plan.key = secrets.token_urlsafe(24)
+    return LaunchFolder.create(root)
+
+
+def _free_place(root: Path, earlier: _Launches) -> str:
     # A copy of the project, with this folder in it, must not get the original's folders on the machines.
     salt = RunDirectory(root / project.OURS).secret("salt")
     digest = hashlib.sha256(ascii([salt, root]).encode()).hexdigest()[:8]
     stem = f"{re.sub(r'[^A-Za-z0-9_-]+', '-', root.name)[:30]}-{digest}"
-    taken = {before.place for launch_folder, before in earlier if launch_folder.is_active(before)}
+    taken = _taken_places(earlier)
     number = 1
     while f"{stem}/{number}" in taken:
         number += 1
-    plan.place = f"{stem}/{number}"
-    plan.id = secrets.token_hex(8)
-    plan.key = secrets.token_urlsafe(24)
-    return LaunchFolder.create(root)
+    return f"{stem}/{number}"
+
+
+def _taken_places(earlier: _Launches) -> set[str]:
+    return {before.place for folder, before in earlier if before.holds_its_place or folder.is_running(before)}

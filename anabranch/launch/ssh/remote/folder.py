@@ -1,12 +1,13 @@
-"""Makes a worker's folder equal to the launcher's project, and lists what the script has written there.
+"""Makes a worker's folder equal to the launcher's project.
 
 The launcher calls `prepare`, sends the files that are `needed`, and calls `receive`. It then runs the setup command,
 if there is one, and calls `seal`. Before a later start within the launch, it calls `prepare` and `amend`. After the
-job it calls `written`. `sent.json` holds the state between these calls:
+job, `inventory.py` lists what has changed. `sent.json` holds the state between these calls:
 
 - `launch`: the launch for which the folder is complete.
 - `files`: each sent file's stamp on the launching machine, and its stamp here when it had arrived.
 - `baseline`: the stamps of all files before the script started.
+- `sealed_ns`: the time of that baseline.
 - `unsent`: the launching machine's digests of the files and folders that it has not sent.
 
 In each request, `place` is the worker's own folder.
@@ -21,6 +22,7 @@ import shutil
 import socket
 import ssl
 import sys
+import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -62,8 +64,9 @@ def overlaps(path: str, other: str) -> bool:
     return f"{path}/".startswith(f"{other}/") or other.startswith(f"{path}/")
 
 
-def _read_state(folder: Path) -> dict[str, Any]:
-    empty: dict[str, Any] = {"launch": "", "files": {}, "baseline": {}, "unsent": None}
+def read_state(folder: Path) -> dict[str, Any]:
+    """Return the content of a worker's `sent.json`, with defaults for whatever it lacks."""
+    empty: dict[str, Any] = {"launch": "", "files": {}, "baseline": {}, "sealed_ns": 0, "unsent": None}
     with suppress(OSError, ValueError):
         stored = json.loads((folder / SENT).read_bytes())
         empty["baseline"] = {name: arrived for name, (_, arrived) in stored["files"].items()}  # for release 0.12
@@ -79,7 +82,7 @@ def prepare(place: str, launch: str, project: dict[str, Any], *, keeps_downloads
     folder = Path(place)
     root = folder / PROJECT
     root.mkdir(parents=True, exist_ok=True)
-    state = _read_state(folder)
+    state = read_state(folder)
     is_new = state["launch"] != launch
     real_files = project["files"].keys() - set(project["placeholders"])
     kept: dict[str, int] = {}
@@ -123,6 +126,7 @@ def _remove_earlier_launch(
         kept_bytes[top] = sum(present[name].st_size for name in names)
     _clean(folder / PROJECT, present, project, kept_files)
     (folder / marks.FIRST_JOIN).unlink(missing_ok=True)
+    (folder / marks.SAVE_FOLDERS).unlink(missing_ok=True)
     return kept_bytes
 
 
@@ -189,7 +193,7 @@ def _copy_from_neighbors(folder: Path, needed: set[str], files: dict[str, list[i
     """Take files from the machine's other workers, so that they cross the link once."""
     copied: set[str] = set()
     for neighbor in sorted(set(folder.parent.iterdir()) - {folder}):
-        state = _read_state(neighbor)
+        state = read_state(neighbor)
         for name in sorted(needed - copied):
             if _is_intact(neighbor / PROJECT, state, name, files[name]):
                 with suppress(OSError):  # The launcher then sends it, or finds that the disk is full.
@@ -219,7 +223,7 @@ def receive(place: str, project: dict[str, Any], environment: dict[str, Any]) ->
         (root / name).write_bytes(marks.PLACEHOLDER)
     sent = project["files"] | dict.fromkeys(project["placeholders"])
     files = {name: [sent[name], stamp(status)] for name, status in files_in(root) if name in sent}
-    _store_state(folder, _read_state(folder) | {"files": files})
+    _store_state(folder, read_state(folder) | {"files": files})
     overlay.create(place, str(root), environment)
 
 
@@ -227,14 +231,14 @@ def seal(place: str, launch: str) -> None:
     """Mark the folder as complete. Whatever changes from now on counts as written by the script."""
     folder = Path(place)
     baseline = {name: stamp(status) for name, status in files_in(folder / PROJECT)}
-    _store_state(folder, _read_state(folder) | {"launch": launch, "baseline": baseline})
+    _store_state(folder, read_state(folder) | {"launch": launch, "baseline": baseline, "sealed_ns": time.time_ns()})
 
 
 def amend(place: str, files: dict[str, list[int]], environment: dict[str, Any]) -> None:
     """Record the files that have replaced their placeholders. A continued launch may have a newer Anabranch."""
     folder = Path(place)
     overlay.create(place, str(folder / PROJECT), environment)
-    state = _read_state(folder)
+    state = read_state(folder)
     for name, sent in files.items():
         state["baseline"][name] = stamp((folder / PROJECT / name).lstat())
         state["files"][name] = [sent, state["baseline"][name]]
@@ -247,19 +251,7 @@ def _store_state(folder: Path, state: dict[str, Any]) -> None:
     partial.replace(folder / SENT)
 
 
-# --- after the job ----------------------------------------------------------------------------------------
-
-
-def written(place: str) -> dict[str, tuple[int, bool]]:
-    """Return the size of each new or changed file, and whether the script wrote it before its training."""
-    folder = Path(place)
-    baseline = _read_state(folder)["baseline"]
-    early = marks.stamps_at_first_join(place) or {}
-    found = {}
-    for name, status in files_in(folder / PROJECT):
-        if baseline.get(name) != stamp(status) and not marks.is_placeholder(folder / PROJECT / name):
-            found[name] = (status.st_size, early.get(name) == stamp(status))
-    return found
+# --- the route to the host --------------------------------------------------------------------------------
 
 
 def reach(hosts: list[str], port: int, certificate: str) -> str:
@@ -286,7 +278,7 @@ def reach(hosts: list[str], port: int, certificate: str) -> str:
 
 def main() -> None:
     """Run the action that the first argument names, with the request as its keyword arguments."""
-    actions: dict[str, Any] = {action.__name__: action for action in (prepare, receive, seal, amend, written, reach)}
+    actions: dict[str, Any] = {action.__name__: action for action in (prepare, receive, seal, amend, reach)}
     answer = actions[sys.argv[1]](**json.load(sys.stdin))
     sys.stdout.write(f"\n{json.dumps(answer)}\n")
 

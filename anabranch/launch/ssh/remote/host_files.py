@@ -15,11 +15,16 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from anabranch.launch.ssh.remote.keeper import end_previous
+from anabranch.launch.ssh.remote.keeper import end_previous, last_exit
 
 PIECE_BYTES = 1 << 20
 SILENT_S = 600  # after which the launcher counts as gone
 LENGTH_BYTES = 4  # of the number before each piece
+
+
+def run_name(launch: str) -> str:
+    """Return the name of a launch's run directory within the host's own folder."""
+    return f"run-{launch}"
 
 
 def _read(file: Path) -> dict[str, Any]:
@@ -43,10 +48,11 @@ def _checkpoints(folder: Path) -> list[Path]:
     return [file for checkpoint in sorted(chosen) for file in sorted(checkpoint.glob("[!.]*"))]
 
 
-def needed(run: Path) -> list[Path]:
+def needed(run: Path, *, has_ended: bool = False) -> list[Path]:
     """Return the files with which another machine can continue the run's jobs.
 
-    There are none while the current job is ending or giving way to the next, when they may disagree.
+    There are none while the current job is ending or giving way to the next, when they may disagree, unless
+    the host `has_ended`.
     """
     jobs = sorted(
         (folder for folder in run.glob("jobs/*") if folder.name.isdecimal()), key=lambda folder: int(folder.name)
@@ -55,7 +61,8 @@ def needed(run: Path) -> list[Path]:
         current = _read(jobs[-1] / "summary.json")
     else:
         current = {"state": "training"}
-    if current.get("state") != "training" or current.get("closed") or current.get("awaits_checkpoints"):
+    is_changing = current.get("state") != "training" or current.get("closed") or current.get("awaits_checkpoints")
+    if is_changing and not has_ended:
         return []
     files = _checkpoints(run)
     for job in jobs:
@@ -63,21 +70,30 @@ def needed(run: Path) -> list[Path]:
     return [*run.glob("salt"), *files]
 
 
-def send(run: str) -> None:
-    """List the files with their sizes and times. Then answer each line `NUMBER OFFSET` with a compressed piece."""
+def send(run: str, ended_launch: str = "") -> None:
+    """List the files with their sizes and times. Then answer each line `NUMBER OFFSET` with a compressed piece.
+
+    With the id of an `ended_launch`, first end its host. The list then says whether that has saved its last model.
+    """
+    has_ended = bool(ended_launch)
+    is_newest = False
+    if has_ended:
+        end_previous(os.path.dirname(run))
+        is_newest = last_exit(os.path.dirname(run), ended_launch).get("status") == 0 or not os.path.exists(run)
     with ExitStack() as stack:
-        paths = needed(Path(run))
+        paths = needed(Path(run), has_ended=has_ended)
         try:
             files = [stack.enter_context(path.open("rb")) for path in paths]
         except FileNotFoundError:
             files = []
-        if paths != needed(Path(run)):
+        if paths != needed(Path(run), has_ended=has_ended):
             files = []
         listed = []
         for file in files:
             status = os.fstat(file.fileno())
             listed.append([os.path.relpath(file.name, run), status.st_size, status.st_mtime_ns])
-        _answer(f"\n{json.dumps({'files': listed})}\n".encode())
+        report = {"files": listed, "is_newest": is_newest}
+        _answer(f"\n{json.dumps(report)}\n".encode())
         for line in sys.stdin:
             number, offset = map(int, line.split())
             data = os.pread(files[number].fileno(), PIECE_BYTES, offset)

@@ -37,6 +37,8 @@ from anabranch.launch.ssh.remote import log_only
 
 ALIVE = b"."  # the launcher's sign of life
 STOP = b"s"
+INTERRUPT = b"i"  # like STOP, but the command gets SIGINT, as from Ctrl-C
+INTERRUPTED_S = 600.0  # from SIGINT to SIGKILL, for a script that saves a large model
 SILENT_S = 60
 ORPHAN_S = 10.0  # from SIGTERM to SIGKILL when the launcher is gone, and probably the host with it
 MIN_FREE_BYTES = 1 << 20  # A disk with less counts as full.
@@ -66,6 +68,12 @@ def end_previous(place: str) -> None:
             connection.recv(1)
 
 
+def last_exit(place: str, launch: str) -> dict[str, Any]:
+    """Return how this launch's command in the folder has ended. That is empty if its keeper was killed."""
+    state = _read_state(place)
+    return dict(state.get("end", {})) if state.get("launch") == launch else {}
+
+
 def _connect() -> socket.socket | None:
     """Return a connection to the current folder's keeper, or None if none is running."""
     connection = socket.socket(socket.AF_UNIX)
@@ -75,9 +83,9 @@ def _connect() -> socket.socket | None:
     return None
 
 
-def _read_state() -> dict[str, Any]:
+def _read_state(place: str = ".") -> dict[str, Any]:
     with suppress(OSError, ValueError):
-        return dict(json.loads(Path(_STATE).read_bytes()))
+        return dict(json.loads(Path(place, _STATE).read_bytes()))
     return {}
 
 
@@ -137,12 +145,17 @@ class _LogWriter:
 def _start_command(request: dict[str, Any], output: int) -> subprocess.Popen[bytes]:
     """Start the command such that, on Linux, it dies with the keeper."""
     prctl = ctypes.CDLL(None).prctl if sys.platform == "linux" else lambda *_: 0
+
+    def prepare() -> None:
+        prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL))
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # An SSH server that a shell has started may ignore it.
+
     return subprocess.Popen(
         ["sh", "-c", request["script"]],
         env=os.environ | request["variables"],
         stdout=output,
         stderr=output,
-        preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL)),
+        preexec_fn=prepare,
     )
 
 
@@ -168,11 +181,14 @@ def _keep(request: dict[str, Any], listener: socket.socket) -> None:
             break
         if listener in readable:
             followers.append(listener.accept()[0])
-        if _read_followers(followers, readable):
+        signs = _read_followers(followers, readable)
+        if STOP in signs:
             grace_s = request["stop_s"]
+        elif INTERRUPT in signs:
+            grace_s = INTERRUPTED_S
         if grace_s is not None and status is None:
             if kill_at == math.inf:
-                child.terminate()
+                child.send_signal(signal.SIGINT if INTERRUPT in signs else signal.SIGTERM)
             kill_at = min(kill_at, time.monotonic() + grace_s)
         if time.monotonic() > kill_at:
             child.kill()
@@ -186,20 +202,19 @@ def _keep(request: dict[str, Any], listener: socket.socket) -> None:
     _store_state({"launch": request["launch"], "end": end})
 
 
-def _read_followers(followers: list[socket.socket], readable: list[Any]) -> bool:
-    """Remove the followers that have ended, and return whether any has asked to stop the command."""
-    must_stop = False
+def _read_followers(followers: list[socket.socket], readable: list[Any]) -> bytes:
+    """Remove the followers that have ended, and return what the others have sent."""
+    signs = b""
     for follower in list(followers):
         if follower not in readable:
             continue
         data = b""
         with suppress(ConnectionError):
             data = follower.recv(4096)
-        if STOP in data:
-            must_stop = True
-        elif not data:
+        signs += data
+        if not data:
             followers.remove(follower)
-    return must_stop
+    return signs
 
 
 # --- the follower -----------------------------------------------------------------------------------------

@@ -15,11 +15,12 @@ from anabranch.launch.ssh.host.hosting import Hosting
 from anabranch.launch.ssh.job_watcher import JobWatcher
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.plan.planning import machines_in
+from anabranch.launch.ssh.remote.keeper import INTERRUPTED_S
 from anabranch.launch.ssh.workers import layout
 from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState
 from anabranch.launch.ssh.workers.worker_command import LEAVE_S, WorkerSlot
 
-STOP_TIMEOUT_S = LEAVE_S + 10  # The keeper kills a script after `LEAVE_S`, and then has to report that.
+REPORT_S = 10.0  # for a keeper to report that it has killed a script
 GPU_CHECKS_S = 60.0  # for the other machines to find out whether their GPUs work
 POLL_INTERVAL_S = 0.05
 
@@ -101,11 +102,6 @@ class WorkerPool:
             workers = self.in_state(WorkerState.UNFINISHED)
         return sorted(workers, key=self._rank_of_files)
 
-    def workers_with_checkpoints(self) -> list[RemoteWorker]:
-        """Return the ended workers whose scripts can continue only from their own files, the best first."""
-        workers = [worker for worker in self._runs if worker.has_own_checkpoints and not worker.may_be_running]
-        return sorted(workers, key=self._rank_of_files)
-
     def _rank_of_files(self, worker: RemoteWorker) -> tuple[bool, int, float]:
         """A worker writes no checkpoint of the time for which it was absent, so the steadiest one comes first."""
         return (not worker.decides, worker.restarts, -self._job.merged_tokens.get(worker.name, 0))
@@ -115,6 +111,7 @@ class WorkerPool:
     def begin(self, *, attaches: bool) -> None:
         """Start on all machines. With `attaches`, follow the workers that an earlier launcher has started."""
         for machine in self._machines.values():
+            machine.needs_room = not (attaches and machine.name in self._plan.workers)
             self._begin_machine(machine, attaches=attaches)
 
     def add_machine(self, address: str) -> None:
@@ -140,8 +137,8 @@ class WorkerPool:
         """Wait until each machine has its workers, or has dropped out."""
         await asyncio.wait(self._starts)
 
-    async def stop_workers(self) -> None:
-        """Start no more workers, and give the scripts that can be reached time to send their work."""
+    async def stop_workers(self, *, as_ctrl_c: bool = False) -> None:
+        """Start no more workers, and give the scripts that can be reached time to send their work or to save it."""
         await end_tasks(*self._starts)
         leaving = []
         others = []
@@ -150,10 +147,10 @@ class WorkerPool:
                 leaving.append(task)
             else:
                 others.append(task)
-            worker.stop()
+            worker.stop(as_ctrl_c=as_ctrl_c)
         await end_tasks(*others)
         if leaving:
-            await asyncio.wait(leaving, timeout=STOP_TIMEOUT_S)
+            await asyncio.wait(leaving, timeout=REPORT_S + (INTERRUPTED_S if as_ctrl_c else LEAVE_S))
         await end_tasks(*leaving)
 
     # --- the steps of a machine ---------------------------------------------------------------------------
@@ -205,8 +202,11 @@ class WorkerPool:
             machine.notify(layout.retry_message(group))
             self._forget(group)
             self._fill_slots(machine, layout.together(machine, group), may_be_running=False)
-        else:
-            self._output.ended(worker)
+            return
+        self._output.ended(worker)
+        if all(other.state == WorkerState.UNUSED for other in group):  # The command of --at-end must spare it.
+            self._plan.workers.pop(machine.name, None)
+            self._launch.store_plan()
 
     def _forget(self, workers: list[RemoteWorker]) -> None:
         for worker in workers:

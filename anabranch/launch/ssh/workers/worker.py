@@ -81,7 +81,6 @@ class RemoteWorker:
         self.status = 0
         self.has_trained = False  # It had its last job's result.
         self.decides = False  # Of the workers of an unchanged loop, its files count.
-        self.has_own_checkpoints = False  # Its script can continue only from the files that it has written.
         self.notes: list[str] = []  # the messages about its files that it has printed
 
         self._launch = launch
@@ -108,10 +107,10 @@ class RemoteWorker:
         """Return the end of the output."""
         return [self._localized(line) for line in self.process.recent]
 
-    def stop(self) -> None:
+    def stop(self, *, as_ctrl_c: bool = False) -> None:
         """Ask the script to leave the run, and do not start it again."""
         self._is_stopped = True
-        self.process.stop()
+        self.process.stop(as_ctrl_c=as_ctrl_c)
 
     async def run(self) -> None:
         """Run the script until the worker has reached a final state."""
@@ -160,6 +159,7 @@ class RemoteWorker:
         if self.machine.name not in plan.started:
             plan.started.append(self.machine.name)
             self._launch.store_plan()
+        self._launch.hold(self.machine.holding("files", self.name))
         self.state = WorkerState.RUNNING
         self.may_be_running = True
         end = await self.process.run(self._folder.path, start)
@@ -184,7 +184,6 @@ class RemoteWorker:
             return ""
         self.has_trained = marks.TRAINED in end.marks
         self.decides = marks.DECIDES in end.marks
-        self.has_own_checkpoints = marks.OWN_CHECKPOINTS in end.marks
         if marks.NEEDS_OUTPUTS in end.marks and not self._is_stopped:
             if marks.JOINED in end.marks:  # Its next start must get that job, even with --again.
                 self.restarts += 1

@@ -1,0 +1,54 @@
+"""Notes the folders to which a script of `launch --on` saves, which may lie outside the project.
+
+A path in a settings file or in the code is invisible to the launcher, which would otherwise switch off a machine that
+has the only copy. This module runs at the start of Python, so it needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+from contextlib import suppress
+from types import ModuleType
+from typing import Any
+
+from anabranch.launch.hook import marks
+
+#: By module, the function that saves and the name of its second parameter, which is the file.
+SAVERS = {
+    "torch.serialization": ("save", "f"),
+    "safetensors.torch": ("save_file", "filename"),
+    "lightning_fabric.utilities.cloud_io": ("_atomic_save", "filepath"),
+    "lightning.fabric.utilities.cloud_io": ("_atomic_save", "filepath"),
+}
+
+
+def watch(own_folder: str, module: ModuleType) -> None:
+    """Wrap the saving function of a module of `SAVERS`, before any other module imports it from there."""
+    name, parameter = SAVERS[module.__name__]
+    save = getattr(module, name, None)
+    if save is None:
+        return
+    noted: set[str] = set()
+
+    @functools.wraps(save)
+    def noting_save(*args: Any, **named: Any) -> Any:
+        folder = _folder_of(args[1] if len(args) > 1 else named.get(parameter))
+        # What a script saves before its training is a cache.
+        if folder and folder not in noted and marks.JOINED in marks.read(own_folder):
+            noted.add(folder)
+            marks.add_save_folder(own_folder, folder)
+        return save(*args, **named)
+
+    setattr(module, name, noting_save)
+
+
+def _folder_of(file: Any) -> str:
+    """Return the folder of a path or an open file, or "" for a buffer or a URL."""
+    if not isinstance(file, str | bytes | os.PathLike):
+        file = getattr(file, "name", None)
+    with suppress(TypeError, ValueError, OSError):
+        path = os.fsdecode(file)
+        if "://" not in path:
+            return os.path.dirname(os.path.realpath(path))
+    return ""

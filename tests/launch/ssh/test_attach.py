@@ -1,0 +1,92 @@
+"""Which launch folders `anabranch attach` follows, and whose code it runs."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+from typer.testing import CliRunner
+
+from anabranch.cli import app
+from anabranch.errors import UsageError
+from anabranch.launch.ssh import release
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
+from anabranch.launch.ssh.plan import local_environment, planning
+from tests.support.local_environments import environment
+
+OLD_RELEASE = [("anabranch/__init__.py", b""), ("anabranch/__main__.py", b"print('the old release')")]
+
+
+class HandedOver(Exception):
+    pass
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    """A project with a detached launch of another release."""
+    root = tmp_path / "project"
+    root.mkdir()
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setattr(local_environment, "find", lambda *_: environment())
+    monkeypatch.setattr(release, "_files", lambda: OLD_RELEASE)
+    plan = LaunchPlan(command=["python", "train.py"], machines={"a": "me@a"}, is_detached=True)
+    planning.begin(root, plan, lambda _: None).unlock()
+    monkeypatch.setattr(release, "_files", list)
+
+    def execve(_, command, variables):
+        raise HandedOver(command[-3:], variables["PYTHONPATH"].partition(":")[0])
+
+    monkeypatch.setattr(release.os, "execve", execve)
+    return root
+
+
+def attach(monkeypatch, folder, *words):
+    monkeypatch.chdir(folder)
+    CliRunner().invoke(app, ["attach", *words], catch_exceptions=False)
+
+
+def test_a_launch_is_handed_over_to_exactly_the_files_of_its_release(project, monkeypatch):
+    (planted := project / ".anabranch/1/snapshot/anabranch/sitecustomize.py").parent.mkdir()
+    planted.touch()
+    with pytest.raises(HandedOver) as raised:
+        attach(monkeypatch, project, "--stop")
+    arguments, folder = raised.value.args
+    assert arguments == ["attach", "1", "--stop"]
+    files = [path for path in (project / folder).rglob("*") if path.is_file()]
+    assert sorted((str(path.relative_to(folder)), path.read_bytes()) for path in files) == OLD_RELEASE
+
+
+def test_a_replaced_archive_is_not_run(project, monkeypatch):
+    release.pack(project / ".anabranch/1/snapshot/anabranch.tar")
+    with pytest.raises(UsageError, match="not the archive"):
+        attach(monkeypatch, project)
+
+
+def test_a_copied_launch_folder_needs_trust(project, monkeypatch):
+    clone = shutil.copytree(project, project.with_name("clone"))
+    plan = LaunchFolder.all_in(clone)[0].plan()
+    # The file system's clock may not have moved since the original was made.
+    LaunchFolder.all_in(clone)[0].store(plan.model_copy(update={"began_ns": plan.began_ns - 1}))
+    with pytest.raises(UsageError, match=r"has not made .*me@a.*--trust"):
+        attach(monkeypatch, clone)
+    with pytest.raises(HandedOver):
+        attach(monkeypatch, clone, "--trust")
+
+
+def test_a_launch_stays_the_users_if_its_project_is_renamed_or_its_files_are_touched(project, monkeypatch):
+    renamed = project.rename(project.with_name("renamed"))
+    with pytest.raises(HandedOver):
+        attach(monkeypatch, renamed)
+    monkeypatch.chdir(project.parent)
+    renamed.rename(project)
+    (project / ".anabranch/1/began").unlink()
+    with pytest.raises(HandedOver):
+        attach(monkeypatch, project)
+
+
+def test_a_launch_is_found_from_a_subfolder_of_its_repository(project, monkeypatch):
+    (project / ".git").mkdir()
+    (project / "trainer").mkdir()
+    with pytest.raises(HandedOver):
+        attach(monkeypatch, project / "trainer")
+    assert str(LaunchFolder.all_in(project)[0]) == "../.anabranch/1"

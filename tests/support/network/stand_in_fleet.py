@@ -1,0 +1,480 @@
+"""Runs the real launcher of `launch --on` in this process, against stand-ins for SSH, the scripts and the host.
+
+Each machine is a folder. The programs of `launch/ssh/remote/` that prepare and list a worker's folder are the real
+ones. A stand-in script saves `last.pt` after each epoch, and `model.pt` at its end. Each such file, and the host's
+checkpoint, contains only the number of its epoch.
+
+Whenever the launcher reaches one of `STAGES`, the fleet calls `on_stage`, which may inject a fault.
+"""
+
+# The stand-ins use small local files instead of a network.
+# ruff: noqa: ASYNC240
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import json
+import shutil
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+from types import SimpleNamespace
+
+from anabranch._util import compat
+from anabranch.errors import AnabranchError, ConnectionLost, MachineFailed
+from anabranch.host.run_setup.run_directory import RunDirectory
+from anabranch.launch.hook import marks
+from anabranch.launch.ssh import controller, job_watcher, recovery, release
+from anabranch.launch.ssh.context import opened
+from anabranch.launch.ssh.display.activity import MachineActivity
+from anabranch.launch.ssh.host import host_backup, host_copy, host_process, own_hosting
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
+from anabranch.launch.ssh.machines import machine as machine_module
+from anabranch.launch.ssh.machines import occupation, probe
+from anabranch.launch.ssh.machines.address import LOCAL
+from anabranch.launch.ssh.machines.environment import Installation
+from anabranch.launch.ssh.machines.remote_process import ProcessExit, RemoteProcess
+from anabranch.launch.ssh.outputs import collection, results, retrieval
+from anabranch.launch.ssh.plan import local_environment, planning
+from anabranch.launch.ssh.remote import folder, host_files, inventory, keeper
+from anabranch.launch.ssh.workers import pool, worker
+from anabranch.queue.client.url import RunUrl
+from tests.support.local_environments import environment
+
+STAGES = ("connect", "send", "start", "epoch", "trained", "exit", "inventory", "fetch", "deliver", "host copy")
+EPOCHS = 4
+AT_END = "give the machine back"
+KILLED = -9
+
+_TICK_S = 0.002
+_URL = RunUrl.parse("redis://127.0.0.1:1/0?run=launch")
+
+
+def newest_epoch(root: Path, *patterns: str) -> int:
+    """Return the latest epoch of which a complete checkpoint lies below a folder, or 0."""
+    texts = [path.read_text() for pattern in patterns or ("*.pt",) for path in root.rglob(pattern)]
+    return max((int(text) for text in texts if text.isdecimal()), default=0)
+
+
+class Box:
+    """A machine."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.is_up = True
+        self.is_full = False
+        self.has_other_launch = False
+        path.mkdir(exist_ok=True)
+
+    def wipe(self) -> None:
+        shutil.rmtree(self.path)
+        self.path.mkdir()
+
+
+class Screen:
+    def __init__(self) -> None:
+        self.lines = []
+        self.notify = self.lines.append
+        self.output = self.lines.append
+
+    def progress(self, *_):
+        pass
+
+    machines = end_progress = progress
+
+
+class Fleet:
+    """A project, its machines, and the commands that a user types."""
+
+    def __init__(self, tmp_path: Path, monkeypatch, names=("gpu1", "gpu2")) -> None:
+        self.project = tmp_path / "project"
+        self.project.mkdir()
+        (self.project / "train.py").write_text("pass")
+        self.boxes = {name: Box(tmp_path / name) for name in names}
+        self.is_sliced = False  # The script is an unchanged loop, which resumes from `last.pt`.
+        self.fails_after_training = False
+        self.fails_now = False
+        self.outside = None  # a folder of the machines to which the script also saves
+        self.is_laptop_full = False
+        self.on_stage = lambda stage: None
+        self.before_deleting = lambda path: None  # gets each folder of a machine that is about to lose its files
+        self.stages = Counter()
+        self.ended = []  # the machines on which the command of --at-end has run
+        self.first_epochs = []  # of each script that has started
+        self.said = ""
+
+        self._laptop = Box(tmp_path / "laptop")
+        self._is_dead = False
+        self._controller = None
+        self._host_run = None
+        monkeypatch.chdir(self.project)
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+        self._replace_the_outside_world(monkeypatch)
+        self._watch_this_disk(monkeypatch)
+        self._hurry(monkeypatch)
+
+    # --- the user's commands ------------------------------------------------------------------------------
+
+    def launch(self, *arguments: str, on=None, **options) -> int:
+        def run(screen):
+            compat.run(recovery.before_next_launch(self.project, screen))
+            machines = {name: name for name in on or self.boxes}
+            plan = LaunchPlan(command=["python", "train.py", *arguments], machines=machines, **options)
+            plan.python = "python"
+            plan.wait_s = 0.0
+            plan.remote_dir = "~"
+            launch_folder = planning.begin(self.project, plan, screen.notify)
+            with opened(launch_folder, screen) as launch:
+                self._controller = controller.Controller(launch, attaches=False, request="")
+                return compat.run(self._controller.run())
+
+        return self._command(run)
+
+    def attach(self) -> int | None:
+        """Return None if no launch has left anything."""
+        active = [one for one in LaunchFolder.all_in(self.project) if one.is_active(one.plan())]
+        if not active:
+            return None
+        assert active[0].lock()
+        return self._command(lambda screen: compat.run(recovery.attach(active[0], screen, stops=False)))
+
+    def _command(self, run) -> int:
+        screen = Screen()
+        try:
+            return run(screen)
+        except asyncio.CancelledError:
+            assert self._is_dead
+            return KILLED
+        except AnabranchError as error:
+            screen.notify(str(error))
+            return 2
+        finally:
+            self.said = "\n".join(screen.lines)
+            self._is_dead = False
+            self._controller = None
+            for launch_folder in self._locked:
+                launch_folder.unlock()
+
+    # --- faults -------------------------------------------------------------------------------------------
+
+    def kill_launcher(self) -> None:
+        self._is_dead = True
+        for task in asyncio.all_tasks():
+            task.cancel()
+        raise asyncio.CancelledError
+
+    def press_ctrl_c(self) -> None:
+        if self._controller is not None:
+            self._controller.interrupt("SIGINT")
+
+    def _reach(self, stage: str) -> None:
+        self._check_alive()
+        self.stages[stage] += 1
+        self.on_stage(stage)
+
+    def _check_alive(self) -> None:
+        """The `finally` blocks of a killed launcher still run here, but must have no effect."""
+        if self._is_dead:
+            raise asyncio.CancelledError
+
+    def _box(self, address: str) -> Box:
+        self._check_alive()
+        box = self._laptop if address == LOCAL else self.boxes[address]
+        if not box.is_up:
+            raise ConnectionLost("it is unreachable")
+        return box
+
+    # --- stand-ins ----------------------------------------------------------------------------------------
+
+    def _replace_the_outside_world(self, monkeypatch) -> None:
+        fleet = self
+
+        class Shell:
+            def __init__(self, address, socket):
+                self.name = address
+                self.is_local = address == LOCAL
+                self.has_connected = self.is_local
+
+            @property
+            def is_connected(self):
+                return self.has_connected and (self.is_local or fleet.boxes[self.name].is_up)
+
+            async def run(self, script, data=None, on_error_line=None):
+                return fleet._run_script(self.name, script, data)
+
+            async def send(self, source, target, names, follows_links):
+                await fleet._copy(self.name, "send", source, Path(target), names)
+
+            async def fetch(self, source, target, names):
+                await fleet._copy(self.name, "fetch", Path(source), target, names)
+
+        async def connect(machine, patience_s):
+            self._reach("connect")
+            await asyncio.sleep(0)
+            try:
+                box = self._box(machine.address)
+            finally:
+                machine.shell.has_connected = False
+            said = f"@folder {box.path}\n@system L\n@connection \n@addresses \n@visible all\n@gpu 0, 580\n"
+            needs_room = machine.needs_room and not machine.connection_count
+            machine.facts = probe.read(f"{said}@free {0 if box.is_full else 10**9}\n", needs_room=needs_room)
+            machine.shell.has_connected = True
+            machine.connection_count += 1
+
+        async def install(machine):
+            machine.installation = Installation("python")
+
+        async def check_gpu(machine):
+            machine.gpu_problem = ""
+
+        async def has_folder(machine, name):
+            await machine.ensure_ready(installs=False)
+            self._box(machine.address)
+            return Path(machine.worker_path(name)).is_dir()
+
+        async def read_occupation(machine, paths):
+            box = self._box(machine.address)
+            expanded = {path: Path(path.replace("~", str(box.path), 1)) for path in paths}
+            existing = [path for path, full in expanded.items() if full.is_relative_to(box.path) and full.exists()]
+            return occupation.Occupation(existing, box.has_other_launch, busy_gpus=[])
+
+        async def run_process(process, place, start):
+            run = self._run_host if Path(place).name in ("host", "the-host") else self._run_worker
+            process.running.set()
+            try:
+                return await run(process, Path(place), start)
+            finally:
+                process.running.clear()
+
+        async def find_addresses(host):
+            await host._process.running.wait()
+            host.own_url = host.local_url = _URL
+            host._has_addresses = True
+
+        async def direct_url(hosting, machine, url):
+            return url
+
+        async def import_operate():
+            return SimpleNamespace(status=self._status, obeyed=nothing, STALL=(OSError,))
+
+        async def nothing(*_, **__):
+            pass
+
+        def pack(archive):
+            archive.touch()
+            return "release"
+
+        monkeypatch.setattr(machine_module, "MachineShell", Shell)
+        monkeypatch.setattr(machine_module.Machine, "_connect", connect)
+        monkeypatch.setattr(machine_module.Machine, "_install", install)
+        monkeypatch.setattr(machine_module.Machine, "check_gpu", check_gpu)
+        monkeypatch.setattr(Installation, "command", lambda _, module: module)
+        monkeypatch.setattr(MachineActivity, "transferring", lambda *_: _NoDisplay())
+        monkeypatch.setattr(collection, "has_folder", has_folder)
+        monkeypatch.setattr(occupation, "read", read_occupation)
+        monkeypatch.setattr(RemoteProcess, "run", run_process)
+        monkeypatch.setattr(host_process.HostProcess, "_find_addresses", find_addresses)
+        monkeypatch.setattr(own_hosting.OwnHosting, "_direct_url", direct_url)
+        monkeypatch.setattr(host_copy.HostCopy, "_copy", lambda *arguments: self._copy_host(*arguments))
+        monkeypatch.setattr(host_process, "import_operate", import_operate)
+        monkeypatch.setattr(job_watcher, "import_operate", import_operate)
+        monkeypatch.setattr(controller, "announce", nothing)
+        monkeypatch.setattr(folder.overlay, "create", lambda *_: None)
+        monkeypatch.setattr(folder, "end_previous", lambda _: None)
+        monkeypatch.setattr(keeper, "end_previous", lambda _: None)
+        monkeypatch.setattr(local_environment, "find", lambda *_: environment())
+        monkeypatch.setattr(release, "pack", pack)
+        monkeypatch.setattr(release, "digest", lambda: "release")
+
+    def _watch_this_disk(self, monkeypatch) -> None:
+        self._locked = []
+        write_bytes = RunDirectory.write_bytes
+        remove = LaunchFolder.remove
+        lock = LaunchFolder.lock
+        are_equal = results._are_equal
+        clean = folder._clean
+
+        def write_unless_dead(directory, name, data):
+            self._check_alive()
+            if self.is_laptop_full and directory.path.is_relative_to(self.project):
+                raise directory._unusable(OSError(errno.ENOSPC, "No space left on device"))
+            write_bytes(directory, name, data)
+
+        def remove_unless_dead(launch_folder, *names):
+            self._check_alive()
+            remove(launch_folder, *names)
+
+        def note_lock(launch_folder):
+            self._locked.append(launch_folder)
+            return lock(launch_folder)
+
+        def deliver_one(source, target):
+            self._reach("deliver")
+            return are_equal(source, target)
+
+        def note_cleaning(root, *arguments):
+            self.before_deleting(root)
+            clean(root, *arguments)
+
+        monkeypatch.setattr(RunDirectory, "write_bytes", write_unless_dead)
+        monkeypatch.setattr(LaunchFolder, "remove", remove_unless_dead)
+        monkeypatch.setattr(LaunchFolder, "lock", note_lock)
+        monkeypatch.setattr(results, "_are_equal", deliver_one)
+        monkeypatch.setattr(folder, "_clean", note_cleaning)
+        monkeypatch.setattr("os.fsync", lambda _: None)
+
+    def _hurry(self, monkeypatch) -> None:
+        for module in (controller, pool, job_watcher):
+            monkeypatch.setattr(module, "POLL_INTERVAL_S", _TICK_S / 2)
+        for module in (worker, retrieval, host_process, own_hosting, host_backup):
+            monkeypatch.setattr(module, "SETTLE_S", _TICK_S)
+        monkeypatch.setattr(own_hosting, "_POLL_INTERVAL_S", _TICK_S / 2)
+        monkeypatch.setattr(own_hosting, "OTHER_MACHINE_S", 10 * _TICK_S)
+        monkeypatch.setattr(host_backup, "_RESTORE_POLL_INTERVAL_S", _TICK_S)
+        monkeypatch.setattr(host_backup, "EARLY_PAUSES_S", (_TICK_S,))
+
+    def _run_script(self, address: str, script: str, data: bytes | None) -> str:
+        box = self._box(address)
+        module, _, action = script.partition(" ")
+        if module in (folder.__name__, inventory.__name__):
+            if action == "take":
+                self._reach("inventory")
+                self._box(address)
+            elif box.is_full and module == folder.__name__:
+                raise MachineFailed("its disk is full", is_disk_full=True)
+            program = folder if module == folder.__name__ else inventory
+            return json.dumps(getattr(program, action)(**json.loads(data)))
+        if AT_END in script:
+            self.before_deleting(box.path)
+            self.ended.append(address)
+            box.wipe()
+        elif script.startswith("rm -rf"):
+            shutil.rmtree(script.split()[-1], ignore_errors=True)
+        elif "its folder there is gone" in script and not Path(script.partition(";")[0][4:]).exists():
+            raise MachineFailed("its folder there is gone")
+        return ""
+
+    async def _copy(self, address: str, stage: str, source: Path, target: Path, names) -> None:
+        for name in names:
+            (target / name).parent.mkdir(parents=True, exist_ok=True)
+            (target / name).write_text("half")
+            self._reach(stage)
+            await asyncio.sleep(_TICK_S)
+            box = self._box(address)
+            if box.is_full if stage == "send" else self.is_laptop_full:
+                raise MachineFailed("its disk is full", is_disk_full=True)
+            try:
+                shutil.copy2(source / name, target / name)
+            except FileNotFoundError:
+                raise MachineFailed(f"{name} is missing") from None
+
+    async def _copy_host(self, copy, machine, request, is_wanted) -> bool:
+        run = Path(request["run"])
+        if is_wanted is None:
+            self._reach("host copy")
+        await asyncio.sleep(_TICK_S)
+        self._box(machine.address)
+        if self.is_laptop_full:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        if run.exists():
+            shutil.copytree(run, copy._folder / "copy-1", dirs_exist_ok=True)
+            copy._publish(copy._folder / "copy-1")
+        return True
+
+    async def _status(self, url):
+        epoch = newest_epoch(self._host_run, "*.host")
+        progress = None if self.is_sliced and epoch < EPOCHS else epoch / EPOCHS
+        return {"progress": progress, "job": {"step": epoch}, "tokens": epoch, "live": 0}
+
+    async def _run_host(self, process, place: Path, start) -> ProcessExit:
+        plan = process._launch.plan
+        self._box(process._machine.address)
+        self._host_run = place / ("run" if place.name == "host" else host_files.run_name(plan.id))
+        for other in place.glob("run-*"):
+            if other.name not in start.script:
+                self.before_deleting(other)
+                shutil.rmtree(other)
+        self._host_run.mkdir(parents=True, exist_ok=True)
+        while not process._stopping.is_set():
+            await asyncio.sleep(_TICK_S)
+            self._box(process._machine.address)
+        process._stopping.clear()
+        return ProcessExit(0, was_stopped=True)
+
+    async def _run_worker(self, process, place: Path, start) -> ProcessExit:
+        """A script that loses its launcher ends where it is, and its keeper stores that."""
+        box = self._box(process._machine.address)
+        launch = process._launch.plan.id
+        if start is None:
+            end = keeper.last_exit(str(place), launch) or {"status": None}
+            return ProcessExit(**end)
+        end = {"status": -15, "was_stopped": True}
+        try:
+            marks.clear(str(place))
+            self._reach("start")
+            end = await self._train(process, place, box)
+        finally:
+            end |= {"is_full": box.is_full, "marks": sorted(marks.read(str(place)))}
+            with suppress(FileNotFoundError):
+                (place / "state.json").write_text(json.dumps({"launch": launch, "end": end}))
+        self._reach("exit")
+        self._box(process._machine.address)
+        process._stopping.clear()
+        return ProcessExit(**end)
+
+    async def _train(self, process, place: Path, box: Box) -> dict:
+        project = place / folder.PROJECT
+        marks.note_join(str(place))
+        if self.is_sliced:
+            marks.add(str(place), marks.OWN_CHECKPOINTS)
+            first = newest_epoch(project, "last.pt")
+        else:
+            first = newest_epoch(self._host_run, "*.host")
+        self.first_epochs.append(first)
+        for epoch in range(first + 1, EPOCHS + 1):
+            await asyncio.sleep(_TICK_S)
+            await self._let_launcher_catch_up(process)
+            self._box(process._machine.address)
+            if process._stopping.is_set():
+                return {"status": -2, "was_stopped": True}
+            if box.is_full or self.fails_now:
+                return {"status": 1}
+            (project / "last.pt").write_text(str(epoch))
+            self._merge(epoch)
+            self._reach("epoch")
+        marks.add(str(place), marks.TRAINED)
+        self._reach("trained")
+        self._box(process._machine.address)
+        if self.fails_after_training or box.is_full:
+            return {"status": 1}
+        saved = project if self.outside is None else box.path / self.outside
+        saved.mkdir(exist_ok=True)
+        (saved / "model.pt").write_text(str(EPOCHS))
+        marks.add_save_folder(str(place), str(saved))
+        return {"status": 0}
+
+    async def _let_launcher_catch_up(self, process) -> None:
+        """A real epoch is long enough for the launcher to see the job's progress, and to pass on a Ctrl-C."""
+        while not process._stopping.is_set():
+            self._box(process._machine.address)
+            is_served = all(box.is_up for box in self.boxes.values())
+            is_unseen = (
+                is_served and newest_epoch(self._host_run, "*.host") and process._launch.plan.state == "starting"
+            )
+            if not (is_unseen or self._controller._signal):
+                return
+            await asyncio.sleep(_TICK_S)
+
+    def _merge(self, epoch: int) -> None:
+        is_away = any(self._host_run.is_relative_to(box.path) and not box.is_up for box in self.boxes.values())
+        if not is_away and self._host_run.exists() and epoch > newest_epoch(self._host_run, "*.host"):
+            (self._host_run / "model.host").write_text(str(epoch))
+
+
+class _NoDisplay:
+    async def __aenter__(self):
+        pass
+
+    async def __aexit__(self, *_):
+        pass
