@@ -125,9 +125,12 @@ class LaunchFolder:
         self._lock: int | None = None
 
     def __str__(self) -> str:
-        """Return the path from the current folder if that is in the project, and otherwise from the project."""
+        return str(self.shown(self.path))
+
+    def shown(self, path: Path) -> Path:
+        """Return a path as seen from the current folder if that is in the project, and otherwise from the project."""
         here = Path.cwd()
-        return os.path.relpath(self.path, here if here.is_relative_to(self.root) else self.root)
+        return Path(os.path.relpath(path, here if here.is_relative_to(self.root) else self.root))
 
     @classmethod
     def all_in(cls, root: Path) -> list[LaunchFolder]:

@@ -231,10 +231,10 @@ def test_tracked_files_are_sent_but_not_tracked_keys(repository):
 @pytest.mark.parametrize("has_history", [False, True])
 def test_a_script_can_read_its_commit_and_gets_history_only_on_request(repository, tmp_path, has_history):
     found = project.choose(repository, ["python"])
-    before = found.digest()
+    before = found.defining_files()
     found.take_snapshot(repository, copy := tmp_path / "copy")
     found.add_repository(repository, copy, has_history=has_history)
-    assert found.digest() == before
+    assert found.defining_files() == before
     for question in (["rev-parse", "--short", "HEAD"], ["branch", "--show-current"], ["log", "-1", "--format=%s"]):
         assert git(copy, *question) == git(repository, *question)
     assert git(copy, "status", "--short", "--untracked-files=no") == " D .env\n"

@@ -68,7 +68,7 @@ class WorkerOutput:
                 self._print(line)
         is_first = not self._error_lines
         self._error_lines.update(error)
-        log = worker.process.log.relative_to(self._launch.folder.root)
+        log = self._launch.folder.shown(worker.process.log)
         self._screen.notify(f"{worker.name}: the script has failed with exit status {worker.status}; see {log}")
         if is_first:
             for hint in self._hints(worker, error):

@@ -160,7 +160,7 @@ class Machine:
         """Keep the output of a failed command in the launch's folder, and return the path to show."""
         log = self._launch.folder.log(f"{self.name}.{kind}")
         log.write_text(self._launch.hide_secrets(text))
-        return log.relative_to(self._launch.folder.root)
+        return self._launch.folder.shown(log)
 
     async def close(self) -> None:
         """End the connection."""

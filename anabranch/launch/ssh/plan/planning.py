@@ -205,7 +205,7 @@ def _notes(launch_folder: LaunchFolder, plan: LaunchPlan) -> list[str]:
     configuration = variables.hub_folder(os.environ) / "accelerate" / "default_config.yaml"
     if re.search("accelerate[ -]launch", wrapper) and "config_file" not in wrapper and configuration.exists():
         notes.append(f"{configuration} stays here. If you need it, copy it into the project, and pass --config_file")
-    if files.outside_outputs:
+    if files.outside_outputs and not plan.at_end:  # That option brings a copy of them back.
         notes.append(
             f"what the script writes to {list_some(files.outside_outputs)} stays on the machines. Only files in "
             "the project come back"

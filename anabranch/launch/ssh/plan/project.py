@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import re
 import shutil
@@ -63,14 +62,13 @@ class Project(BaseModel):
     placeholders: list[str] = []  # large outputs of earlier runs, which are sent only once the script reads one
     unsent: dict[str, str] = {}  # see `returned.unsent_digests`
 
-    def digest(self) -> str:
-        """Identify the files' state.
+    def defining_files(self) -> dict[str, list[int]]:
+        """Return the stamps of the files whose change makes the project another one.
 
-        Neither a commit nor a log of the launcher's own output makes the project another one.
+        Neither a commit nor a log of the launcher's own output does.
         """
         names = (name for name in self.files if not name.endswith((".log", ".out")) and not _belongs_to_git(name))
-        stamps = sorted((name, self.files[name]) for name in names)
-        return hashlib.sha256(ascii(stamps).encode()).hexdigest()
+        return {name: self.files[name] for name in names}
 
     def size(self, names: Collection[str]) -> int:
         """Return the total bytes of the named files."""

@@ -19,7 +19,7 @@ from anabranch.launch.ssh import holdings, ownership
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.outputs import returned
 from anabranch.launch.ssh.phrases import list_some
-from anabranch.launch.ssh.plan import git_files, project
+from anabranch.launch.ssh.plan import project
 
 #: An interrupted launch is continued only if these fields are the same. The values name them for the user.
 _DEFINING = {
@@ -112,8 +112,8 @@ def _changes(plan: LaunchPlan, files: project.Project, launch_folder: LaunchFold
 def _changed_files(files: project.Project, launch_folder: LaunchFolder, before: LaunchPlan) -> list[str]:
     """Name the files that are new, gone or edited. The launch's own outputs and an undone edit do not count."""
     sent = launch_folder.project()
-    now = _defining_files(files)
-    then = _defining_files(sent)
+    now = files.defining_files()
+    then = sent.defining_files()
     fetched = returned.read(launch_folder.root)
     changed = []
     for name in sorted(now.keys() | then.keys()):
@@ -129,15 +129,6 @@ def _changed_files(files: project.Project, launch_folder: LaunchFolder, before: 
         if not (name in now and name in sent.copied and _equals_snapshot(launch_folder, name)):
             changed.append(name)
     return changed
-
-
-def _defining_files(files: project.Project) -> dict[str, list[int]]:
-    """Neither a commit nor a log of the launcher's own output makes the project another one."""
-    stamps = {}
-    for name, its_stamp in files.files.items():
-        if not (name.endswith((".log", ".out")) or name.startswith(f"{git_files.FOLDER}/")):
-            stamps[name] = its_stamp
-    return stamps
 
 
 def _equals_snapshot(launch_folder: LaunchFolder, name: str) -> bool:
