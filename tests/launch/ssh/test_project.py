@@ -69,12 +69,12 @@ def test_a_link_does_not_send_more_of_an_ignored_folder_than_the_command_names(r
 
 
 @pytest.mark.parametrize("has_repository", [False, True])
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_rules_that_windows_has_written_hold(root, encoding, has_repository):
+@pytest.mark.parametrize(("encoding", "ending"), [("utf-8-sig", "\r\n"), ("utf-16", "\r\n"), ("utf-8", "\r")])
+def test_rules_that_other_systems_have_written_hold(root, encoding, ending, has_repository):
     if has_repository:
         git(root, "init", "--quiet")
     write(root, "größe.csv")
-    (root / ".gitignore").write_bytes("größe.csv\r\ndata/\r\n*.log\r\n.gitignore\r\n".encode(encoding))
+    (root / ".gitignore").write_bytes(ending.join(["größe.csv", "data/", "*.log", ".gitignore"]).encode(encoding))
     assert sent(root) | {"lib/keep.log"} == USUAL
 
 

@@ -11,7 +11,7 @@ from anabranch.errors import UsageError
 from anabranch.launch.hook.guards import starts_ranks
 
 _ASSIGNMENT = re.compile(r"([A-Za-z_]\w*)=(.*)", re.ASCII | re.DOTALL)
-_KEY = re.compile(r"([-+~]*[\w.@/\[\]-]+)=(.*)", re.DOTALL)
+_KEY = re.compile(r"([^=,]+)=(.*)", re.DOTALL)
 _TRACKERS = re.compile(r"(\w+_)?(report_to|log_with|logger)")
 #: The options and settings whose value is a path even if it is a bare word. Hydra's `paths=` chooses a group.
 _PATH_OPTION = re.compile(

@@ -96,13 +96,14 @@ class IgnoreRules:
 
 
 def _read(folder: Path, file: Path, *, is_read_by_git: bool) -> _RuleFiles:
-    """Git passes over the UTF-16 that PowerShell writes, but the author of such a file has meant its rules."""
+    """Git does not understand PowerShell's UTF-16 or lines that end in CR alone, but their rules were meant."""
     try:
         data = file.read_bytes()
     except OSError:
         return ()
     encoding = json.detect_encoding(data)
-    if is_read_by_git and encoding.startswith("utf-8"):
+    has_bare_returns = b"\r" in data.replace(b"\r\n", b"")
+    if is_read_by_git and encoding.startswith("utf-8") and not has_bare_returns:
         return ()
     try:  # The patterns must be decoded as the names of files are, whatever the locale.
         text = data.decode(encoding, "surrogateescape")

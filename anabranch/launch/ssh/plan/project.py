@@ -8,6 +8,7 @@ import shutil
 import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
+from itertools import pairwise
 from pathlib import Path
 
 from pydantic import BaseModel
@@ -210,7 +211,8 @@ def choose(
     with closing(IgnoreRules(root)) as rules:
         walk = _Walk(project, folders, rules, secrets, _named(folders, [*certain, *outputs]), sent_paths)
         walk.visit(root, is_ignored=False, is_named=False, is_sent=root in sent_paths)
-    words = [word for word in inputs if word not in certain and word != command[0]]
+    programs = [command[0], *(word for previous, word in pairwise(command) if previous == "-m")]
+    words = [word for word in inputs if word not in certain and word not in programs]
     project.doubtful = [word for word in words if _has_ignored(project, word)]
     earlier = returned.read(root)
     project.placeholders = _placeholders(root, project, earlier, _named(folders, inputs) | sent_paths)

@@ -7,6 +7,7 @@ git cannot read is an error.
 from __future__ import annotations
 
 import os
+import shlex
 import subprocess
 from contextlib import suppress
 from functools import cached_property
@@ -121,5 +122,6 @@ class Repository:
     def _refusal(self, reason: str) -> UsageError:
         return UsageError(
             f"git cannot say which files of {self.top} are ignored and must stay here ({reason}). Make `git status` "
-            "work there. If another user owns the folder and you trust it, add it to git's safe.directory"
+            "work there. If another user owns the folder and you trust it, run "
+            f"`git config --global --add safe.directory {shlex.quote(str(self.top))}`"
         )

@@ -27,7 +27,7 @@ _SWITCH = re.compile(r"[01]|true|false", re.IGNORECASE)  # as in HF_HUB_DISABLE_
 MACHINES_CHOICE = ("HF_ENDPOINT", "HF_HUB_OFFLINE", "HF_DATASETS_OFFLINE", "TRANSFORMERS_OFFLINE")
 _WANDB_SETTINGS = ("mode", "entity", "project", "base_url", "disabled")
 HUB_TOKEN_FILES = ("token", "stored_tokens")
-_STORED_LOGIN = re.compile(r"^[ \t]*(?:\w*token|api_key)[ \t]*[=:][ \t]*(\S+)", re.MULTILINE)
+_STORED_LOGIN = re.compile(r"""(?:token|api_key)\s*[=:][^\S\n]*["']?([^\s"']+)""", re.IGNORECASE)
 
 
 def is_secret(name: str, value: str) -> bool:
