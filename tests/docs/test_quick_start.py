@@ -14,6 +14,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
+from uv import find_uv_bin
 
 from tests.support import rare_collections
 from tests.support.documents import lines_of
@@ -108,3 +109,25 @@ def test_the_quick_start_trains_two_experiments_from_an_installed_wheel(tmp_path
         assert np.array_equal(terminals.weights("first-weights"), first)
         host.send_signal(signal.SIGINT)
         assert host.wait(LONG_S) == 0
+
+
+@pytest.mark.release
+@pytest.mark.processes
+@pytest.mark.timeout(900)
+def test_the_quick_start_trains_with_a_launcher_that_has_no_torch(tmp_path):
+    install, venv, _, path, _, _, locally = lines_of(ROOT / "docs/quick-start.md")
+    subprocess.run(["git", "clone", "--quiet", ROOT, clone := tmp_path / "clone"], check=True)
+    with ExitStack() as stack:
+        terminals = Terminals(clone, stack)
+        terminals.run(
+            f"UV_PYTHON={sysconfig.get_config_var('BINDIR')}/python3 {install.replace('uv', find_uv_bin())}"
+        )
+        terminals.run(venv.replace("python3", sysconfig.get_config_var("BINDIR") + "/python3"))
+        [packages] = clone.glob(".venv/lib/*/site-packages")
+        (packages / "dependencies.pth").write_text(f"{sysconfig.get_path('purelib')}\n{rare_collections.START_UP}")
+        (clone / "anabranch").rename(tmp_path / "source")
+        before = sorted(packages.iterdir())
+        terminals.setup = f"{path}; export PATH=$HOME/.local/bin:$PATH"
+        assert "uv tool install --force" in terminals.run("sh -c '! anabranch demo'")
+        assert "the script has written runs/sorter/" in terminals.run(locally)
+        assert sorted(packages.iterdir()) == before
