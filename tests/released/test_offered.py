@@ -3,8 +3,8 @@
 `offered_N.json` belongs to the release that wrote format N. It has the commands with their options, the documented
 imports with their parameters, the page's routes and the settings. An entry that an earlier file has is not repeated.
 
-| format | 1       | 2       | 4       | 5       | 7       | 8       | 11      |
-| commit | a6aec53 | 2068a87 | 4597efd | 6a51937 | 82296c0 | 706191b | 183aa5a |
+| format | 1       | 2       | 4       | 5       | 7       | 8       | 11      | 12      |
+| commit | a6aec53 | 2068a87 | 4597efd | 6a51937 | 82296c0 | 706191b | 183aa5a | 5c1c81e |
 """
 
 import inspect
@@ -23,7 +23,7 @@ from anabranch.cli import app
 from anabranch.orchestrator.web import app as page
 from anabranch.spec import RunSpec
 
-FORMATS = [1, 2, 4, 5, 7, 8, 11]
+FORMATS = [1, 2, 4, 5, 7, 8, 11, 12]
 
 
 def commands_below(command, path):

@@ -1,8 +1,8 @@
 """A host's folder of an earlier release, in which a plain loop has done one job and a half, serves both jobs.
 
-`format_7.tar.xz` was written by commit 82296c0 with `programs/half_loop.py`. `format_8.tar.xz` and `format_11.tar.xz`
-were written by 706191b and 183aa5a with `programs/half_loop_8.py`. A job is known by its script's code, so each
-folder needs its script unchanged.
+`format_7.tar.xz` was written by commit 82296c0 with `programs/half_loop.py`. The archives of formats 8, 11 and 12
+were written by 706191b, 183aa5a and 5c1c81e with `programs/half_loop_8.py`. A job is known by its script's code, so
+each folder needs its script unchanged.
 """
 
 import json
@@ -29,8 +29,9 @@ HERE = Path(__file__).parent
         pytest.param("format_8.tar.xz", "half_loop_8.py", 0.2248, False, marks=pytest.mark.release),
         ("format_8.tar.xz", "half_loop_8.py", 0.2248, True),
         ("format_11.tar.xz", "half_loop_8.py", 0.2279, False),
+        ("format_12.tar.xz", "half_loop_8.py", 0.2273, False),
     ],
-    ids=["format_7", "format_8", "format_8_scrubbed", "format_11"],
+    ids=["format_7", "format_8", "format_8_scrubbed", "format_11", "format_12"],
 )
 @pytest.mark.processes  # Under `warm`, the zygote's modules would count as code that the stored job lacks.
 def test_each_script_gets_its_job(tmp_path, archive, script, loss, is_scrubbed):

@@ -43,6 +43,7 @@ RELEASES = [
     Release("183aa5a", "0.12.0", 10),
     Release("c7d57375", "0.13.0", 10),
     Release("8b590b81", "0.13.1", 10),
+    Release("5c1c81e", "0.14.0", 11),
 ]
 OLDEST, *BETWEEN, ADJACENT = RELEASES
 
