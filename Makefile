@@ -12,6 +12,10 @@ KINDS  ?= order,shuffled,one-core,busy,stalls
 INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt
 TOOLS  := $(VENV)/tools# a separate environment for uv and pip-audit
 OLDEST := $(VENV)/oldest
+OLDEST_PYTHON := 3.10
+INSTALL_OLDEST := $(TOOLS)/bin/uv pip install --quiet --python $(OLDEST)
+# torch 2.4 warns about its own calls.
+PYTEST_OLDEST = $(OLDEST)/bin/python -m pytest $(PYTEST) -W 'ignore:You are using `torch.load`' -W 'ignore:`torch.cpu.amp.autocast'
 STAMP  := $(VENV)/.installed
 DEMO   := $(VENV)/.installed-demo # without linters, tests' tools and transformers
 
@@ -28,7 +32,7 @@ help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-15s %s\n", $$1, $$2}'
 
 $(BIN)/python:
-	$(PYTHON) -c 'import sys; sys.exit("Anabranch needs Python >= 3.11, this is " + sys.version if sys.version_info < (3, 11) else 0)'
+	$(PYTHON) -c 'import sys; sys.exit("The versions in constraints.txt need Python >= 3.11, this is " + sys.version if sys.version_info < (3, 11) else 0)'
 	$(PYTHON) -m venv $(VENV)
 
 $(STAMP): pyproject.toml constraints.txt | $(BIN)/python
@@ -66,18 +70,18 @@ test-changed: $(STAMP)  ## the slow and release tests that concern the files cha
 
 test-all: test test-slow test-release  ## quick, slow and release tests
 
-# The two ignored files need transformers and a browser.
-test-oldest: $(TOOLS)/bin/uv  ## core tests with the oldest dependencies that pyproject.toml allows
-	rm -f $(OLDEST).txt  # uv would keep its versions
-	$(TOOLS)/bin/uv pip compile --quiet --no-header --resolution lowest-direct --extra worker -o $(OLDEST).txt pyproject.toml
-	$(PYTHON) -m venv --clear $(OLDEST)
-	$(TOOLS)/bin/uv pip install --quiet --python $(OLDEST)/bin/python -r $(OLDEST).txt \
-	  $$(grep -E '^(PyYAML|jsonschema|psutil|hypothesis|pytest.*)==' constraints.txt)
-	$(OLDEST)/bin/python -m tests.support.tools --install
-	PYTHONPATH=$(CURDIR) $(OLDEST)/bin/python -m pytest $(PYTEST) -m 'not soak' \
-	  tests/queue tests/merge tests/orchestrator tests/fundamentals tests/security tests/cli/test_cli.py tests/test_spec.py \
-	  tests/workers/distributed tests/workers/model tests/workers/session/test_session.py tests/frontends/task_runner/test_fit.py \
-	  --ignore tests/workers/model/test_hidden_matrices.py --ignore tests/orchestrator/web/test_page.py
+# The trainers come second, because they need newer versions of a few of our dependencies, such as safetensors.
+# uv downloads Python unless it finds one. PYENV_VERSION lets it find one of pyenv.
+test-oldest: export TORCHINDUCTOR_COMPILE_THREADS := 1
+test-oldest: $(TOOLS)/bin/uv  ## the core and every front end with the oldest Python and dependencies that pyproject.toml allows
+	rm -rf $(OLDEST) $(OLDEST).txt  # uv would keep its versions
+	PYENV_VERSION=$(OLDEST_PYTHON) $(TOOLS)/bin/uv venv --quiet --no-project --python $(OLDEST_PYTHON) $(OLDEST)
+	$(TOOLS)/bin/uv pip compile --quiet --python $(OLDEST) --no-header --resolution lowest-direct --extra worker \
+	  -o $(OLDEST).txt pyproject.toml
+	$(INSTALL_OLDEST) -r $(OLDEST).txt -r tests/oldest/tools.txt -e .
+	$(PYTEST_OLDEST) -m 'not slow and not soak' @tests/oldest/core.txt
+	$(INSTALL_OLDEST) -r tests/oldest/trainers.txt $$(grep -E '^(numpy|torch)==' $(OLDEST).txt)
+	$(PYTEST_OLDEST) @tests/oldest/front_ends.txt
 
 cases: $(STAMP)  ## run the scripts in the folders CASES, two at a time, and list the wrong ones
 	$(BIN)/python -m scripts.cases $(CASES)

@@ -126,7 +126,7 @@ def read_tensors(source: ByteSource, layout: Layout) -> list[Float32]:
         for tensor, start, stop in fragment.segments
     }
     at = 0
-    for name, row in _read_header(source):
+    for name, row in read_header(source):
         if name not in slots:
             raise CheckpointError(f"holds the tensor {name!r}, which its layout does not have")
         shape, slot = slots.pop(name)
@@ -154,8 +154,8 @@ def drain(source: ByteSource) -> None:
         pass
 
 
-def _read_header(source: ByteSource) -> list[tuple[str, Any]]:
-    """(name, row) in the order of their bytes."""
+def read_header(source: ByteSource) -> list[tuple[str, Any]]:
+    """Return each tensor's name and description, in the order of their bytes. The source is then at the first."""
     length = int.from_bytes(read_all(source, 8), "little")
     if length > _HEADER_LIMIT_BYTES:
         raise CheckpointError(f"is not a safetensors file: its header would have {length} bytes")

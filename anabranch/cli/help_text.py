@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from typer.core import TyperCommand, TyperOption
+from typer.core import TyperCommand
 
 #: The top-level commands by purpose. Aliases are not listed.
 COMMANDS = {
@@ -22,11 +22,13 @@ COMMANDS = {
 class GroupedCommand(TyperCommand):
     """Lists ungrouped options first, then one section for each `rich_help_panel`."""
 
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        super(TyperCommand, self).format_help(ctx, formatter)  # Older releases of typer would draw their own panels.
+
     def format_options(self, ctx: Any, formatter: Any) -> None:
         groups: dict[str, list[tuple[str, str]]] = {"Arguments": [], "Options": []}
         for parameter in self.get_params(ctx):
-            option = isinstance(parameter, TyperOption)
-            if option:
+            if parameter.param_type_name == "option":
                 group = getattr(parameter, "rich_help_panel", None) or "Options"
             else:
                 group = "Arguments"

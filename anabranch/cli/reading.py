@@ -6,9 +6,11 @@ import inspect
 import platform
 from collections.abc import Callable
 from copy import copy
+from enum import Enum
 from functools import wraps
 from pathlib import Path
-from typing import Annotated, Any, get_args, get_origin
+from types import NoneType
+from typing import Annotated, Any, Literal, Optional, get_args, get_origin
 
 import typer
 from typer.core import TyperGroup
@@ -28,6 +30,9 @@ _Complaint: Any = typer.BadParameter.__base__  # from click, or from typer's ven
 
 class Group(TyperGroup):
     """Lists the commands by purpose. Redacts passwords in usage errors, since an unexpected argument may be a URL."""
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        super(TyperGroup, self).format_help(ctx, formatter)  # Older releases of typer would draw their own panels.
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         for title, names in COMMANDS.items():
@@ -55,26 +60,58 @@ class Commands(typer.Typer):
 
         return decorate
 
+    def callback(self, **more: Any) -> Callable[[CommandFunctionType], CommandFunctionType]:
+        register = super().callback(**more)
+
+        def decorate(function: CommandFunctionType) -> CommandFunctionType:
+            register(_reading(function))
+            return function
+
+        return decorate
+
 
 def _reading(function: Command) -> Command:
+    signature = inspect.signature(function, eval_str=True)
+
     @wraps(function)
     def typed(**arguments: Any) -> Any:
         if function.__name__ in HOSTING and platform.system() == "Windows":
             raise UsageError(
                 "Windows can join a run but cannot host one: run this command in WSL (`wsl --install`) or on Linux"
             )
-        return function(**{name: _path(value) for name, value in arguments.items()})
+        for name, parameter in signature.parameters.items():
+            if parameter.default is None and arguments.get(name) in ([], ()):  # Older typer has no None for a list.
+                arguments[name] = None
+        return function(**{name: _plain(value) for name, value in arguments.items()})
 
-    signature = inspect.signature(function, eval_str=True)
-    parameters = [p.replace(annotation=_with_unit(p.name, p.annotation)) for p in signature.parameters.values()]
+    parameters = [
+        parameter.replace(annotation=_for_old_typer(_with_unit(parameter.name, parameter.annotation)))
+        for parameter in signature.parameters.values()
+    ]
     typed.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
     typed.__annotations__ = {p.name: p.annotation for p in parameters}
     return typed
 
 
-def _path(value: object) -> object:
+def _for_old_typer(annotation: Any) -> Any:
+    """Rewrite `X | None` as `Optional[X]` for typer below 0.12.4, and `Literal` as an enum for typer below 0.19."""
+    arguments = get_args(annotation)
+    if get_origin(annotation) is Annotated:
+        kind, info = arguments
+        return Annotated[_for_old_typer(kind), copy(info)]  # Without a copy, `typing` would reuse the equal original.
+    if get_origin(annotation) is Literal:
+        return Enum("Choice", {choice: choice for choice in arguments}, type=str)
+    if NoneType in arguments:
+        [kind] = [argument for argument in arguments if argument is not NoneType]
+        return Optional[_for_old_typer(kind)]  # noqa: UP045
+    return annotation
+
+
+def _plain(value: object) -> object:
     if isinstance(value, list | tuple):
-        return [_path(item) for item in value]
+        return [_plain(item) for item in value]
+    if isinstance(value, Enum):
+        return value.value
     if isinstance(value, Path):
         return folder(value)
     return value

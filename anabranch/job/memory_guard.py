@@ -16,6 +16,7 @@ from torch.utils.data import DistributedSampler, RandomSampler, SubsetRandomSamp
 
 from anabranch.identity.script import Script
 from anabranch.job.refusal import refuse
+from anabranch.workers.common.torch_versions import without_compilation
 from anabranch.workers.model.comparison import allowed
 from anabranch.workers.model.dataflow import Dataflow
 from anabranch.workers.model.kept_tensors import Kept, Versions, kept_tensors
@@ -127,7 +128,7 @@ class MemoryGuard:
         tensors = [leaf for leaf in leaves(batches) if isinstance(leaf, torch.Tensor)]
         self._dataflow = Dataflow(kept, changed, tensors).__enter__()  # type: ignore[no-untyped-call]
         # A compiled graph would hide its operations, and would be compiled again for the mode.
-        self._eager.enter_context(torch.compiler.set_stance("force_eager"))
+        self._eager.enter_context(without_compilation())
 
 
 def _is_traced(step: int) -> bool:

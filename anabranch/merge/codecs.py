@@ -10,9 +10,8 @@ from collections.abc import Callable
 from functools import partial
 from operator import mul
 from types import ModuleType
-from typing import Any, NamedTuple, get_args
+from typing import NamedTuple, get_args
 
-import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
@@ -24,6 +23,9 @@ from anabranch.merge.names import Codec as Codec
 
 SHARING = 64
 """Elements with one scale: it costs a quarter of a bit each."""
+
+_BF16_SIGN = 0x8000
+_BF16_NAN = 0x7FC0
 
 
 def linear_bytes(size: int, bits: int) -> int:
@@ -134,9 +136,10 @@ def scaled(codec: Codec, payload: memoryview, size: int, exact: int, factor: flo
         flat[: size - exact] *= np.float32(factor)
         return encode(codec, flat, exact)
     raw = np.frombuffer(payload, np.uint8).copy()
-    scales = raw[: 2 * -(-(size - exact) // SHARING)].view(ml_dtypes.bfloat16)
+    scales = raw[: 2 * -(-(size - exact) // SHARING)].view("<u2")
     with np.errstate(all="ignore"):  # A subnormal scale would make decoding the zeros of its group slow.
-        scales[:] = np.maximum(scales.astype(np.float64) * factor, np.finfo(np.float32).tiny)
+        smaller = np.maximum(widened(scales).astype(np.float64) * factor, np.finfo(np.float32).tiny)
+    scales[:] = np.frombuffer(_encode_bf16(smaller.astype(np.float32)), "<u2")
     return memoryview(raw)
 
 
@@ -149,12 +152,26 @@ def _decode_fp32(raw: memoryview, size: int, room: int) -> Float32:
     return np.frombuffer(raw, dtype="<f4").astype(np.float32, copy=False)
 
 
-def _encode_half(kind: type[Any], flat: Float32) -> memoryview:
-    rounded: NDArray[Any] = np.empty(flat.size, kind)
+def _encode_bf16(flat: Float32) -> memoryview:
+    """Round to the nearest bfloat16, with ties to even, as torch does."""
+    halves = np.empty(flat.size, "<u2")
+    for low, high in spans(0, flat.size):
+        block = flat[low:high].astype(np.float32, copy=False)
+        bits = block.view(np.uint32)
+        rounded = np.right_shift(bits, np.uint32(16), out=scratch(np.uint32, block.size, "bf16"))
+        rounded &= np.uint32(1)
+        rounded += np.uint32(0x7FFF)
+        rounded += bits
+        np.right_shift(rounded, np.uint32(16), out=halves[low:high], casting="unsafe")
+        is_nan = np.isnan(block)
+        if is_nan.any():  # Rounding their bits could give an infinity or a zero.
+            halves[low:high][is_nan] = (bits[is_nan] >> 16) & _BF16_SIGN | _BF16_NAN
+    return halves.view(np.uint8).data
+
+
+def _encode_fp16(flat: Float32) -> memoryview:
     with np.errstate(all="ignore"):
-        for low, high in spans(0, flat.size):
-            rounded[low:high] = flat[low:high]
-    return rounded.view(np.uint16).astype("<u2", copy=False).view(np.uint8).data
+        return flat.astype("<f2").view(np.uint8).data
 
 
 def _decode_bf16(raw: memoryview, size: int, room: int) -> Float32:
@@ -174,8 +191,8 @@ def _decode_fp16(raw: memoryview, size: int, room: int) -> Float32:
 
 _CODECS: dict[Codec, _Implementation] = {
     "fp32": _Implementation(partial(mul, 4), _encode_fp32, _decode_fp32),
-    "bf16": _Implementation(partial(mul, 2), partial(_encode_half, ml_dtypes.bfloat16), _decode_bf16),
-    "fp16": _Implementation(partial(mul, 2), partial(_encode_half, np.float16), _decode_fp16),
+    "bf16": _Implementation(partial(mul, 2), _encode_bf16, _decode_bf16),
+    "fp16": _Implementation(partial(mul, 2), _encode_fp16, _decode_fp16),
     "int8": _Implementation(
         partial(linear_bytes, bits=8), partial(encode_linear, bits=8), partial(decode_linear, bits=8)
     ),

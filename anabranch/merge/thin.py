@@ -53,8 +53,8 @@ def lift_stack(
     trained = _trained_rows(stack, None if theta is None else [theta[span].reshape(shape) for span in spans])
     if is_tall and not trained.all():
         stack[~trained] = 0
-    wide = stack.mT if is_tall else stack
-    gram = wide @ wide.mT
+    wide = stack.swapaxes(-1, -2) if is_tall else stack
+    gram = wide @ wide.swapaxes(-1, -2)
     total = np.trace(gram, axis1=1, axis2=2)
     needed_rows = min(shape) + 1 if is_tall else min(shape)
     usable = (trained.sum(axis=1) >= needed_rows) & (total > _MIN_SQUARES) & (total < _MAX_SQUARES)
@@ -65,7 +65,7 @@ def lift_stack(
     if matrices[0].coefficients:
         kept = _consensus(stack, vectors[:, :, -CHECKED:], matrices, spans, deltas) ** 4
         gains[:, -CHECKED:] = kept * gains[:, -CHECKED:] + (1 - kept) * CONTESTED * to_rms[:, -CHECKED:]
-    changes = (vectors * gains[:, None, :]) @ vectors.mT
+    changes = (vectors * gains[:, None, :]) @ vectors.swapaxes(-1, -2)
     for number in np.flatnonzero(usable):
         target = merged[spans[number]].reshape(shape)
         untrained = np.flatnonzero(~trained[number])
@@ -86,8 +86,11 @@ def _trained_rows(stack: Float32, theta: Sequence[Float32] | None) -> NDArray[np
 
 
 def _row_products(first: Float32, second: Float32) -> Float32:
-    is_long = first.shape[-1] > THIN  # BLAS is faster, except for short rows.
-    products: Float32 = np.vecdot(first, second) if is_long else np.einsum("...j,...j->...", first, second)
+    products: Float32
+    if first.shape[-1] > THIN:  # BLAS is faster, except for short rows. This is `np.vecdot` of NumPy 2.
+        products = np.matmul(first[..., None, :], second[..., :, None])[..., 0, 0]
+    else:
+        products = np.einsum("...j,...j->...", first, second)
     return products
 
 
@@ -96,9 +99,11 @@ def _consensus(
 ) -> Float64:
     """As in `spectrum.py`. `strongest` [matrices, thin side, CHECKED] has the singular vectors of the thin side."""
     shape = stack.shape[1:]
-    thin = strongest.mT.copy()
+    thin = strongest.swapaxes(-1, -2).copy()
     is_tall = shape[0] > shape[1]
-    long = (stack @ strongest.copy()).mT.copy() if is_tall else thin @ stack  # [matrices, CHECKED, long side]
+    long = (
+        (stack @ strongest.copy()).swapaxes(-1, -2).copy() if is_tall else thin @ stack
+    )  # [matrices, CHECKED, long side]
     projected = np.empty((len(deltas), *thin.shape), np.float32)
     for number, span in enumerate(spans):
         for worker, delta in enumerate(deltas):

@@ -66,11 +66,16 @@ def reseed_globals(data_seed: int) -> None:
     torch.manual_seed(torch.initial_seed())  # This passes the seed on to the accelerators.
 
 
+def numpy_bit_generator() -> Any:
+    """Return the source of `np.random`'s functions. NumPy 1.23 has no `get_bit_generator`."""
+    return np.random.mtrand._rand._bit_generator
+
+
 def _reseed_host(data_seed: int) -> None:
     # Calling `seed` would make these two count as seeded by the script.
     random.setstate(random.Random(derive_seed(random.random(), data_seed)).getstate())
     numpy_seed = derive_seed(np.random.random(), data_seed)
-    if isinstance(np.random.get_bit_generator(), np.random.MT19937):  # type: ignore[attr-defined]
+    if isinstance(numpy_bit_generator(), np.random.MT19937):
         np.random.set_state(np.random.RandomState(numpy_seed).get_state())
     else:
         np.random.seed(numpy_seed)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "anabranch"
-COMMON = {"errors", "_version", "_util", "compat", "locks", "values", "toml_files"}
+COMMON = {"errors", "_version", "_util", "adapters", "compat", "locks", "values", "toml_files"}
 ENTRY_POINTS = {"cli", "commands", "chaos", "report", "__main__", "__init__"}
 FORWARDING = "anabranch.workers.integrations"
 

@@ -24,6 +24,7 @@ from anabranch.commands.gpu_check.runs import meet_the_others, save_result
 from anabranch.errors import UsageError
 from anabranch.frontends.task_runner.fit import choose_device, describe, make_current
 from anabranch.queue.client.url import URL_VARIABLE
+from anabranch.workers.common.torch_versions import FSDP2_TORCH, require_torch
 from anabranch.workers.model.devices import memory_of
 
 BATCH = 32
@@ -82,6 +83,7 @@ def with_trainer(model: Any, optimizer: Any, data: Any, device: torch.device) ->
 
 def as_island(kind: str, size: str, steps: int) -> None:
     """One rank of a worker whose model FSDP2 shards over GPUs, or over processes on the CPU."""
+    require_torch("a sharded model (FSDP2)", FSDP2_TORCH)
     from torch.distributed.fsdp import fully_shard
 
     warnings.filterwarnings("ignore", ".*returned a view tensor")  # The model changes no output in place.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import torch
 from torch.autograd.grad_mode import _unsafe_preserve_version_counter
@@ -17,6 +17,7 @@ from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from anabranch.errors import AnabranchError
 from anabranch.frontends.every_step.link import RunLink
 from anabranch.job.host_client import RESULT_TIMEOUT_S
+from anabranch.workers.common.torch_versions import has_torch
 from anabranch.workers.session.controls import Controls
 
 log = logging.getLogger("anabranch.worker")
@@ -28,7 +29,12 @@ _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # b
 @contextmanager
 def writing_weights(parameters: Iterable[torch.Tensor]) -> Iterator[None]:
     """The script may be in inference mode, or hold a graph whose backward pass would notice the new weights."""
-    with torch.inference_mode(False), _unsafe_preserve_version_counter(tuple(parameters)):
+    with torch.inference_mode(False), ExitStack() as stack:
+        if has_torch((2, 7)):
+            stack.enter_context(_unsafe_preserve_version_counter(tuple(parameters)))
+        else:
+            for parameter in parameters:
+                stack.enter_context(_unsafe_preserve_version_counter(parameter))
         yield
 
 

@@ -27,6 +27,7 @@ from anabranch.identity.trials.probe import HasOutput, can_probe, without_trace
 from anabranch.identity.trials.recurrent_memory import MemoryTrial
 from anabranch.identity.trials.snapshot import StateSnapshot
 from anabranch.identity.trials.state_restore import has_other_threads
+from anabranch.workers.common.torch_versions import without_compilation
 from anabranch.workers.sampling.generators import seeded
 
 TOLERANCE = 1e-4  # relative, for float32 on a CPU
@@ -161,7 +162,7 @@ class LossComparison:
         memories: list[str] = []
         try:
             with (
-                torch.compiler.set_stance("force_eager"),  # Each shape would compile.
+                without_compilation(),  # Each shape would compile.
                 training_without_dropout(trial.model),
                 without_trace(self._captured, seed, undoes=self._is_undone),
                 FixedNoise(QUANTILES[seed]) if self.has_noise else nullcontext(),

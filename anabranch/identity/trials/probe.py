@@ -20,6 +20,7 @@ import torch
 from anabranch.identity.captured_values import CapturedValues
 from anabranch.identity.source_code import is_project
 from anabranch.identity.trials.state_restore import can_be_undone, same_draws, undone, writes_undone
+from anabranch.workers.common.torch_versions import without_compilation
 from anabranch.workers.model.tensors import is_sharded
 
 log = logging.getLogger("anabranch.worker")
@@ -94,7 +95,7 @@ def probed_loss(
             return float(loss(batch()))
 
     try:
-        with torch.compiler.set_stance("force_eager"):
+        with without_compilation():
             first = measure()
             second = measure()
     except (Exception, HasOutput) as error:  # The loss may also need gradients, a full batch or a later hook.

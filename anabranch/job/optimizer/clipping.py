@@ -14,6 +14,7 @@ import torch
 from torch.nn.utils import clip_grad
 
 from anabranch.errors import UsageError
+from anabranch.workers.common.torch_versions import has_torch
 
 _limits: list[ClippingLimit] = []  # of the optimizers of running jobs
 
@@ -44,6 +45,9 @@ class ClippingLimit:
 @cache
 def _wrap_torch() -> None:
     """Wrap the function that `clip_grad_norm_` ends in, since a script may have imported that one by name already."""
+    if not has_torch((2, 6)):
+        _wrap_old_torch()
+        return
     original = getattr(clip_grad, "_clip_grads_with_norm_", None)
     if original is None:
         raise UsageError(
@@ -58,11 +62,8 @@ def _wrap_torch() -> None:
         *args: Any,
         **named: Any,
     ) -> Any:
-        if isinstance(parameters, torch.Tensor):
-            listed = [parameters]
-        else:
-            listed = list(parameters)
-        limits = [limit for limit in _limits if any(id(parameter) in limit.parameters for parameter in listed)]
+        listed = _listed(parameters)
+        limits = _limits_of(listed)
         if limits and torch.compiler.is_compiling():
             factors = [limit.tensor.to(total_norm.device, total_norm.dtype) for limit in limits]
             total_norm = total_norm / torch.stack(factors).min()
@@ -72,3 +73,28 @@ def _wrap_torch() -> None:
 
     vars(clip_grad)["_clip_grads_with_norm_"] = clip
     vars(torch.nn.utils)["clip_grads_with_norm_"] = clip
+
+
+def _wrap_old_torch() -> None:
+    """Before torch 2.6, `clip_grad_norm_` is one function inside a decorator. Replace it within that decorator."""
+    decorated: Any = clip_grad.clip_grad_norm_
+    [cell] = decorated.__closure__
+    original = cell.cell_contents
+
+    def clip(parameters: torch.Tensor | Iterable[torch.Tensor], max_norm: float, *args: Any, **named: Any) -> Any:
+        listed = _listed(parameters)
+        factor = min((limit.factor for limit in _limits_of(listed)), default=1.0)
+        return original(listed, max_norm * factor, *args, **named)
+
+    # The original takes no tensor as its limit, so each new factor would compile it again.
+    cell.cell_contents = torch.compiler.disable(clip)  # type: ignore[no-untyped-call]
+
+
+def _listed(parameters: torch.Tensor | Iterable[torch.Tensor]) -> list[torch.Tensor]:
+    if isinstance(parameters, torch.Tensor):
+        return [parameters]
+    return list(parameters)
+
+
+def _limits_of(parameters: list[torch.Tensor]) -> list[ClippingLimit]:
+    return [limit for limit in _limits if any(id(parameter) in limit.parameters for parameter in parameters)]

@@ -46,7 +46,7 @@ REVISION = 11
 ASSUMED_STEPS = 1000  # at least, of a job whose length is unknown
 
 Closed = Literal["all arrived", "grace expired"]
-Huge = Annotated[int, PlainSerializer(str)]  # may pass msgpack's 64 bits
+Huge = Annotated[int, PlainSerializer(lambda number: str(number))]  # may pass msgpack's 64 bits
 
 T = TypeVar("T")
 

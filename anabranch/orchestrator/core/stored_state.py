@@ -11,8 +11,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgpack
-from pydantic import TypeAdapter
 
+from anabranch._util.adapters import adapter_for
 from anabranch.errors import MalformedMessage, SpecError
 from anabranch.orchestrator.core.ledger import COLUMNS, Account, weighted
 from anabranch.orchestrator.core.state import DEPARTED_KEPT, OTHERS, Earlier, Member, State
@@ -20,8 +20,8 @@ from anabranch.queue.protocol.messages import unpack
 from anabranch.spec import RunSpec, parse_stored
 
 _DAMAGE = (ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError, SpecError)
-_STATE: TypeAdapter[State] = TypeAdapter(State)
-_MEMBER: TypeAdapter[Member] = TypeAdapter(Member)
+_STATE = adapter_for(State)
+_MEMBER = adapter_for(Member)
 
 #: Fields that are not stored, and how a new leader recovers each.
 STATE_NOT_STORED = {

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import re
+import math
 from pathlib import Path
 from typing import Any, Literal, cast
 
+import numpy as np
 from numpy.typing import NDArray
 
 from anabranch._util.loops import off_loop
+from anabranch.checkpoints.tensors import read_header
 from anabranch.errors import CheckpointError, LayoutMismatch, MalformedMessage, SpecError
-from anabranch.merge.codecs import codec_named, decode, encoded_bytes
+from anabranch.merge.codecs import codec_named, decode, encoded_bytes, widened
 from anabranch.merge.fragments import Fragment, Layout
 from anabranch.merge.merger import inspect
 from anabranch.merge.names import Kind
@@ -24,6 +26,13 @@ from anabranch.queue.protocol import messages
 from anabranch.spec import COUNTER, RunSpec, is_running
 
 LAYOUT_LIMIT_BYTES = 64 * 1024 * 1024
+_FILE_DTYPES = {
+    "BOOL": "?",
+    "BF16": "<u2",
+    **{f"F{bits}": f"<f{bits // 8}" for bits in (16, 32, 64)},
+    **{f"I{bits}": f"<i{bits // 8}" for bits in (8, 16, 32, 64)},
+    **{f"U{bits}": f"<u{bits // 8}" for bits in (8, 16, 32, 64)},
+}
 
 
 async def from_worker(store: VersionStore, offer: messages.Init) -> ModelVersions:
@@ -69,7 +78,7 @@ async def from_file(spec: RunSpec, path: Path) -> ModelVersions:
     layout = layout_for(spec, list(shapes.items()), kinds)
     versions = list[Version]()
     for fragment in layout.fragments:
-        flat = await asyncio.to_thread(flatten, [tensors[t.name] for t in fragment.tensors])
+        flat = await asyncio.to_thread(flatten, [tensors.pop(t.name) for t in fragment.tensors])
         versions.append(await _verified(fragment, flat))
     return ModelVersions(layout, versions, {})
 
@@ -91,18 +100,28 @@ def _kind_in_file(spec: RunSpec, name: str, array: NDArray[Any]) -> Kind | Liter
 
 
 def _read_safetensors(path: Path) -> dict[str, NDArray[Any]]:
+    """safetensors only validates the file, because its reader for NumPy does not know bfloat16."""
     from safetensors import SafetensorError, safe_open
-    from safetensors.numpy import load_file
 
     try:
-        with safe_open(path, framework="np") as file:
-            types = {name: file.get_slice(name).get_dtype() for name in file.keys()}  # noqa: SIM118 (no mapping)
-        for name, kind in types.items():
-            if not re.fullmatch(r"BF16|F16|F32|F64|[IU]\d+|BOOL", kind):  # 8-bit floats or complex numbers
-                raise CheckpointError(f"--init {path}: tensor {name!r} is {kind}: write it as F32, BF16 or F16")
-        tensors: dict[str, NDArray[Any]] = load_file(path)
+        with safe_open(str(path), framework="np"), path.open("rb") as file:
+            rows = read_header(file)
+            start = file.tell()
+        tensors = {name: _read_tensor(path, start, name, row) for name, row in rows}
     except (OSError, SafetensorError) as error:
         raise CheckpointError(f"--init {path}: not a readable safetensors file: {error}") from None
     if not tensors:
         raise SpecError(f"--init {path}: holds no tensor")
     return tensors
+
+
+def _read_tensor(path: Path, start: int, name: str, row: dict[str, Any]) -> NDArray[Any]:
+    """Read the tensor that a `row` of the header describes. `start` is the size of that header."""
+    kind = row["dtype"]
+    if kind not in _FILE_DTYPES:  # 8-bit floats or complex numbers
+        raise CheckpointError(f"--init {path}: tensor {name!r} is {kind}: write it as F32, BF16 or F16")
+    flat = np.fromfile(path, _FILE_DTYPES[kind], math.prod(row["shape"]), offset=start + row["data_offsets"][0])
+    tensor: NDArray[Any] = flat.reshape(row["shape"])
+    if kind == "BF16":
+        return widened(tensor)
+    return tensor

@@ -24,6 +24,7 @@ from zlib import crc32
 import msgpack
 from pydantic import TypeAdapter
 
+from anabranch._util.adapters import adapter_for
 from anabranch._util.recordings import AGAIN_S, Segments
 from anabranch.orchestrator.core.events import Event, MergeFinished, Received
 from anabranch.orchestrator.core.instructions import Fetch, FetchInit, Instruction, Merge, Send
@@ -38,7 +39,7 @@ IMAGE, EVENT, TAKEN, STORED = range(4)
 #: The stored name of each class. Renamed ones keep the names that released journals have.
 _RELEASED: dict[type, str] = {MergeFinished: "Merged", Received: "Heard", Send: "Tell"}
 _NAMES = {kind: _RELEASED.get(kind, kind.__name__) for kind in get_args(Event)}
-_EVENTS: dict[str, TypeAdapter[Any]] = {name: TypeAdapter(kind) for kind, name in _NAMES.items()}
+_EVENTS: dict[str, TypeAdapter[Any]] = {name: adapter_for(kind) for kind, name in _NAMES.items()}
 
 _pack = msgpack.Packer().pack  # shared, because creating a packer costs more than packing a frame
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, cast
 
 from redis.asyncio import BlockingConnectionPool, Redis
 from redis.asyncio.retry import Retry
-from redis.backoff import ExponentialWithJitterBackoff
+from redis.backoff import FullJitterBackoff
 from redis.exceptions import AuthenticationError, NoPermissionError, NoScriptError, RedisError, ResponseError
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import TimeoutError as RedisTimeoutError
@@ -343,7 +343,7 @@ def connect(
         socket_timeout=None,
         socket_connect_timeout=CONNECT_S,
         protocol=2,
-        retry=Retry(ExponentialWithJitterBackoff(base=0.05, cap=1.0), retries),
+        retry=Retry(FullJitterBackoff(base=0.05, cap=1.0), retries),
         **({} if url.server.startswith("unix:") else {"socket_keepalive": True}),
         redis_connect_func=guard.wrap(greet),
         **guard.tls,

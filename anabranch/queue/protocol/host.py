@@ -9,9 +9,10 @@ Unknown fields are ignored, so that a later release may add some.
 
 from __future__ import annotations
 
+import json
 import math
 import re
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
@@ -57,6 +58,10 @@ Samples = dict[Text, tuple[list[int], str]]  # the shape and base64 float32 valu
 
 class _Model(BaseModel):
     model_config = ConfigDict(frozen=True, ser_json_inf_nan="constants")
+
+    def model_dump_json(self, **options: Any) -> str:
+        """Keep infinities and NaN also with pydantic 2.5, which ignores that setting and would write `null`."""
+        return json.dumps(self.model_dump(mode="json", **options), ensure_ascii=False, separators=(",", ":"))
 
 
 class Notice(_Model):

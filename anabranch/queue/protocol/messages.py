@@ -13,10 +13,12 @@ The stored state that members read consists of messages too. Tensors are sent as
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
+from functools import cache
 from typing import Annotated, Any, ClassVar, Literal, TypeVar
 
 import msgpack
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_serializer, model_validator
 
 from anabranch._util.compat import Self, StrEnum
 from anabranch._version import VERSION
@@ -55,7 +57,8 @@ Seconds = Annotated[float, Field(ge=0, le=1e12, allow_inf_nan=False)]
 Loss = Annotated[float, Field(allow_inf_nan=False)] | None
 Role = Literal["worker", "evaluator"]
 V = TypeVar("V")
-Later = Annotated[V, Field(exclude_if=lambda value: not value)]  # omitted when empty, for older schemas
+_LATER = "omitted when empty, for older schemas"
+Later = Annotated[V, _LATER]  # Its class must derive from `_Extended`.
 SAMPLE_LIMIT = 1000  # characters of generated text
 Prompt = Annotated[str, Field(max_length=PROMPT_LIMIT)]
 MAX_LOGGED = 16  # custom metrics per member
@@ -64,6 +67,23 @@ DATASET_SIZE = "dataset_size"  # the custom metric that `merge.weighting = "data
 
 class _Body(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
+
+
+class _Extended(_Body):
+    """A body with `Later` fields. This does what `Field(exclude_if=...)` does from pydantic 2.12."""
+
+    @model_serializer(mode="wrap")
+    def _without_empty_fields(self, serialize: Callable[[Self], dict[str, Any]]) -> Any:
+        fields = serialize(self)
+        for name in _later_fields(type(self)):
+            if not getattr(self, name):
+                fields.pop(name, None)
+        return fields
+
+
+@cache
+def _later_fields(body: type[_Body]) -> list[str]:
+    return [name for name, field in body.model_fields.items() if _LATER in field.metadata]
 
 
 class Message(_Body):
@@ -131,7 +151,7 @@ Items = Annotated[int, Field(ge=1, le=2**31)]  # per step
 Rate = Annotated[float, Field(ge=0, le=1e15, allow_inf_nan=False)]
 
 
-class JobRecipe(_Body):
+class JobRecipe(_Extended):
     """A job as one machine would train it. An item is an example, or a micro-batch of a custom batch sampler."""
 
     steps: Annotated[int, Field(ge=0, le=2**31)]  # 0 for a task, whose length is `data.epochs`, and if `sliced`
@@ -161,7 +181,7 @@ class ScriptPace(_Body):
     overhead: Rate = 0.0  # the time that a batch takes whatever its size, in items
 
 
-class Capacity(_Body):
+class Capacity(_Extended):
     """The steps that a job's worker can make, in items, and its measured speed."""
 
     least: Items  # A smaller step would be unsafe, or hardly faster.
@@ -416,7 +436,7 @@ class Closed(Message):
     reason: Text
 
 
-class SendInit(Message):
+class SendInit(Message, _Extended):
     """Asks one worker for version 0."""
 
     incarnation: Count
@@ -445,7 +465,7 @@ class Born(Message):
     timeline: Label
 
 
-class Call(Message):
+class Call(Message, _Extended):
     """Opens a round: send me this fragment, based on this version."""
 
     since: ClassVar[dict[str, int]] = {"distant": 2}
@@ -477,7 +497,7 @@ class Rejection(StrEnum):
         return self in (Rejection.LATE, Rejection.STALE)
 
 
-class Verdict(_Body):
+class Verdict(_Extended):
     """The outcome of one contribution, with the `tokens` that the synchronizer credited."""
 
     incarnation: Count
@@ -489,7 +509,7 @@ class Verdict(_Body):
     parcel: Later[int] = 0  # number of the pushed update; 0 for an answer
 
 
-class Merged(Message):
+class Merged(Message, _Extended):
     """A round closed and its fragment has a new version: both facts in one entry."""
 
     since: ClassVar[dict[str, int]] = {"difference": 2}
@@ -578,7 +598,7 @@ class Positions(_Body):
     versions: list[Count]  # of the fragments
 
 
-class JobStatus(Message):
+class JobStatus(Message, _Extended):
     """The job's progress, and each worker's part of its batch. The three lists have one item per worker."""
 
     introduced = 5

@@ -47,7 +47,7 @@ class LossScale:
         while True:
             loss = scaled(self._scale)
             gradients = [p.grad.div_(self._scale) for p in model.parameters() if p.grad is not None]
-            if torch.nn.utils.get_total_norm(gradients).isfinite():
+            if _has_finite_norm(gradients):
                 break
             if self._scale <= 1 or not loss.isfinite():
                 self._warn()
@@ -63,3 +63,11 @@ class LossScale:
         if not self._warned:
             log.warning("the model overflows in float16; if training keeps diverging, use --dtype float32")
         self._warned = True
+
+
+def _has_finite_norm(gradients: list[torch.Tensor]) -> bool:
+    """This waits for the device only once."""
+    if not gradients:
+        return True
+    norms = [norm.to(gradients[0].device) for norm in torch._foreach_norm(gradients)]
+    return bool(torch.linalg.vector_norm(torch.stack(norms)).isfinite())

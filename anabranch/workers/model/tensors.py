@@ -14,9 +14,12 @@ from anabranch.merge.fragments import Layout
 from anabranch.merge.names import Kind
 from anabranch.model import layout_for
 from anabranch.spec import MergeSpec, RunSpec, is_running
+from anabranch.workers.common.torch_versions import FSDP2_TORCH, has_torch, require_torch
 
 #: Name components added by torch.compile and by activation checkpointing or offloading, which may differ by worker.
 WRAPPERS = frozenset({"_orig_mod", "_checkpoint_wrapped_module"})
+
+_DTENSOR_MODULE = "torch.distributed.tensor" if has_torch((2, 5)) else "torch.distributed._tensor"
 
 
 def plain_name(name: str) -> str:
@@ -53,6 +56,8 @@ def trainable(model: torch.nn.Module) -> list[tuple[str, torch.nn.Parameter]]:
     named = [(plain_name(name), p) for name, p in unwrapped(model).named_parameters() if p.requires_grad]
     fully_sharded = {id(p) for module in _fsdp_modules(model) for p in module.parameters()}
     for name, parameter in named:
+        if is_sharded(parameter):
+            require_torch("a sharded model (FSDP2)", FSDP2_TORCH)
         reason = _unfit(name, parameter)
         if reason is None and is_sharded(parameter) and not (id(parameter) in fully_sharded and _is_plain(parameter)):
             reason = (
@@ -103,7 +108,7 @@ def unwrapped(model: torch.nn.Module) -> torch.nn.Module:
 
 def is_sharded(tensor: torch.Tensor) -> bool:
     """Whether the tensor is a DTensor."""
-    tensors = sys.modules.get("torch.distributed.tensor")  # slow to import, and already loaded if a DTensor exists
+    tensors = sys.modules.get(_DTENSOR_MODULE)  # slow to import, and already loaded if a DTensor exists
     return tensors is not None and isinstance(tensor, tensors.DTensor)
 
 
@@ -149,6 +154,8 @@ def _fsdp_modules(model: torch.nn.Module) -> list[Any]:
     """List the modules wrapped by `fully_shard`."""
     fsdp = sys.modules.get("torch.distributed.fsdp")
     if fsdp is None or not torch.distributed.is_initialized():  # Trainers import it even for a single process.
+        return []
+    if not has_torch(FSDP2_TORCH):  # `trainable` refuses a sharded model.
         return []
     return [module for module in model.modules() if isinstance(module, fsdp.FSDPModule)]
 

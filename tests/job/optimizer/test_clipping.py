@@ -11,6 +11,7 @@ from torch.utils.data import DataLoader
 import anabranch
 from anabranch.job.optimizer.fixed_scaling import fixed_factors
 from anabranch.job.optimizer.step import BatchPart, OptimizerStep
+from anabranch.workers.common.torch_versions import has_torch
 from tests.support.harness import bench
 from tests.support.training.sessions import give_every_worker, spec_of
 
@@ -51,7 +52,14 @@ def test_the_limit_of_adam_grows_as_the_part_shrinks(kind, part, factor):
     assert fixed_factors(getattr(torch.optim, kind)([weight_with_gradient()]), part, 16).limit == factor
 
 
-@pytest.mark.parametrize("clip", [clip_grad_norm_, in_two_calls, torch.compile(clip_grad_norm_, backend="eager")])
+@pytest.mark.parametrize(
+    "clip",
+    [
+        clip_grad_norm_,
+        pytest.param(in_two_calls, marks=pytest.mark.skipif(not has_torch((2, 6)), reason="torch has no such calls")),
+        torch.compile(clip_grad_norm_, backend="eager"),
+    ],
+)
 def test_the_limit_is_raised_only_for_the_jobs_weights_and_only_during_the_job(clip):
     weight = weight_with_gradient()
 
@@ -68,6 +76,7 @@ def test_the_limit_is_raised_only_for_the_jobs_weights_and_only_during_the_job(c
     assert clipped(weight, 100) == 0.5
 
 
+@pytest.mark.skipif(not has_torch((2, 6)), reason="clipping stays outside the graph")
 def test_clipping_that_is_compiled_as_one_graph_follows_the_part_without_compiling_again():
     model, graphs = torch.nn.ParameterList([weight_with_gradient()]), []
 

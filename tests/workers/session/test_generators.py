@@ -14,7 +14,8 @@ from torch.utils.data import DataLoader
 from anabranch.frontends.huggingface.own_seed import note_seed
 from anabranch.identity.script import Script
 from anabranch.launch.hook.startup import sitecustomize
-from anabranch.workers.data_order import restored_globals
+from anabranch.workers.common.torch_versions import has_torch
+from anabranch.workers.data_order import numpy_bit_generator, restored_globals
 from anabranch.workers.session import generators
 from anabranch.workers.session.generators import new_data_seed, reseed_unseeded, training_draws
 
@@ -25,10 +26,15 @@ SEEDS = {
 }
 
 
+def set_bit_generator(bit_generator):
+    """NumPy has this function from 1.24."""
+    np.random.mtrand._rand.__init__(bit_generator)
+
+
 @contextmanager
 def launched(*seeded):
     """Put the generators into the state of a launched script that has seeded some of them."""
-    bit_generator = np.random.get_bit_generator()
+    bit_generator = numpy_bit_generator()
     with restored_globals(), pytest.MonkeyPatch.context() as patch:
         patch.setattr(sitecustomize, "_common_seed", "one launch")
         patch.setattr(sitecustomize, "_first_seeds", {})
@@ -36,7 +42,7 @@ def launched(*seeded):
         patch.setattr(random, "seed", random.seed)
         patch.setattr(generators, "default_seeds", set())
         patch.setenv(sitecustomize.IN_TRAINING, "")
-        np.random.set_bit_generator(np.random.MT19937())
+        set_bit_generator(np.random.MT19937())
         for module in (random, np.random, torch):
             sitecustomize._seed(module)
         for name in seeded:
@@ -44,7 +50,7 @@ def launched(*seeded):
         try:
             yield
         finally:
-            np.random.set_bit_generator(bit_generator)
+            set_bit_generator(bit_generator)
 
 
 def drawn():
@@ -70,6 +76,7 @@ def test_only_what_the_script_has_seeded_is_repeated_in_any_stage(seeded, reseed
     assert list(map(repeated, run(), run())) == [set(SEEDS), set(seeded)] * 2
 
 
+@pytest.mark.skipif(not has_torch((2, 13)), reason="`torch.randint` draws other numbers in older releases")
 def test_a_seeded_script_draws_what_it_drew_in_release_0_12():
     with launched(*SEEDS), training_draws(new_data_seed("a", 0, (0, 1))):
         numbers = (random.getrandbits(32), np.random.randint(2**31), torch.initial_seed())

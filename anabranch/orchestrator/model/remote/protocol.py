@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from pydantic import BaseModel, TypeAdapter
 
+from anabranch._util.adapters import adapter_for
 from anabranch.merge.version_parts import Part
 from anabranch.orchestrator.core.events import Unread
 from anabranch.queue.protocol.messages import Claim, Contribution, pack, unpack
@@ -99,8 +100,8 @@ _KINDS: dict[type[Request], str] = {
     UploadRequest: "upload",
     ReleaseRequest: "leave",
 }
-_REQUESTS: dict[str, TypeAdapter[Request]] = {kind: TypeAdapter(request) for request, kind in _KINDS.items()}
-_MERGE_RESULT = TypeAdapter(MergeResult)
+_REQUESTS: dict[str, TypeAdapter[Request]] = {kind: adapter_for(request) for request, kind in _KINDS.items()}
+_MERGE_RESULT = adapter_for(MergeResult)
 
 
 def encode_request(term: str, number: int, request: Request) -> bytes:

@@ -1,0 +1,40 @@
+"""These run with the newest torch, and in `make test-oldest` with the oldest."""
+
+import pytest
+import torch
+
+from anabranch.errors import UsageError
+from anabranch.frontends.every_step.pauses import writing_weights
+from anabranch.workers.common.torch_versions import require_torch, without_compilation
+
+
+def test_a_feature_names_the_torch_that_it_needs_and_the_one_that_is_there(monkeypatch):
+    monkeypatch.setattr(torch, "__version__", "2.10.1+cu128")
+    require_torch("FSDP2", (2, 6))
+    with pytest.raises(UsageError, match=r"FSDP2 needs torch 2\.11 .* 2\.10\.1"):
+        require_torch("FSDP2", (2, 11))
+
+
+def test_a_compiled_function_runs_as_it_is_written_and_is_compiled_afterwards():
+    compiled_calls = []
+
+    def backend(graph, _inputs):
+        return lambda *inputs: compiled_calls.append(1) or graph(*inputs)
+
+    double = torch.compile(lambda values: values * 2, backend=backend)
+    for expected in range(2):
+        with without_compilation():
+            assert double(torch.ones(1)) == 2
+        assert len(compiled_calls) == expected
+        double(torch.ones(1))
+        assert len(compiled_calls) == expected + 1
+
+
+def test_weights_can_be_replaced_while_the_script_holds_a_graph():
+    weights = [torch.nn.Parameter(torch.ones(1)) for _ in range(2)]
+    loss = weights[0] * weights[1]
+    with writing_weights(iter(weights)), torch.no_grad():
+        for weight in weights:
+            weight.fill_(3)
+    loss.backward()
+    assert weights[0].grad == 3
