@@ -216,7 +216,9 @@ class Controller:
         for worker in self._pool.workers:
             has_joined = worker.name in self._job.merged_tokens
             may_have_joined_unseen = self._attaches and not worker.restarts
-            if worker.may_be_running and (has_joined or may_have_joined_unseen):
+            # Without its connection, only a detached script goes on.
+            may_finish = worker.may_be_running and (self._plan.is_detached or worker.machine.shell.is_connected)
+            if may_finish and (has_joined or may_have_joined_unseen):
                 return True
         return False
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import random
 import re
 
 import pytest
 
+from anabranch.launch.ssh import controller
 from tests.support.network.stand_in_fleet import AT_END, EPOCHS, KILLED, STAGES, Fleet, newest_epoch
 
 FAULTS = ("killed launcher", "lost machine", "full disk", "Ctrl-C", "two Ctrl-C")
@@ -115,6 +117,23 @@ def interrupt(tmp_path, monkeypatch, stage, fault, seed):
 @pytest.mark.parametrize("stage", STAGES)
 def test_the_newest_checkpoint_comes_here_or_is_named_before_anything_is_deleted(tmp_path, monkeypatch, stage, fault):
     interrupt(tmp_path, monkeypatch, stage, fault, seed=0)
+
+
+def test_a_lost_machine_neither_delays_the_results_nor_hides_the_other_workers_output(tmp_path, monkeypatch):
+    fleet = Fleet(tmp_path, monkeypatch)
+    monkeypatch.setattr(controller, "LATE_WORKERS_S", math.inf)
+    shown = []
+
+    def lose_the_shown_machine(stage):
+        if stage == "epoch" and not shown:
+            shown.append(re.search(r"output of (\w+)", fleet.said)[1])
+        if stage == "epoch" and fleet.stages["start"] == 2 and fleet.stages["epoch"] >= 4:
+            fleet.boxes[shown[0]].is_up = False
+
+    fleet.on_stage = lose_the_shown_machine
+    fleet.waits_for_machines = True
+    assert fleet.launch() == 0
+    assert f"epoch {EPOCHS}" in fleet.said
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
+import math
 import shutil
 from collections import Counter
 from contextlib import suppress
@@ -97,13 +98,14 @@ class Fleet:
         self.fails_now = False
         self.outside = None  # a folder of the machines to which the script also saves
         self.is_laptop_full = False
+        self.waits_for_machines = False  # A lost one never answers, and never refuses either.
         self.on_stage = lambda stage: None
         self.before_deleting = lambda path: None  # gets each folder of a machine that is about to lose its files
         self.stages = Counter()
         self.ended = []  # the machines on which the command of --at-end has run
         self.first_epochs = []  # of each script that has started
-        self.said = ""
 
+        self._screen = Screen()
         self._laptop = Box(tmp_path / "laptop")
         self._is_dead = False
         self._controller = None
@@ -113,6 +115,11 @@ class Fleet:
         self._replace_the_outside_world(monkeypatch)
         self._watch_this_disk(monkeypatch)
         self._hurry(monkeypatch)
+
+    @property
+    def said(self) -> str:
+        """The output of the latest command."""
+        return "\n".join(self._screen.lines)
 
     # --- the user's commands ------------------------------------------------------------------------------
 
@@ -140,7 +147,7 @@ class Fleet:
         return self._command(lambda screen: compat.run(recovery.attach(active[0], screen, stops=False)))
 
     def _command(self, run) -> int:
-        screen = Screen()
+        screen = self._screen = Screen()
         try:
             return run(screen)
         except asyncio.CancelledError:
@@ -150,7 +157,6 @@ class Fleet:
             screen.notify(str(error))
             return 2
         finally:
-            self.said = "\n".join(screen.lines)
             self._is_dead = False
             self._controller = None
             for launch_folder in self._locked:
@@ -211,7 +217,7 @@ class Fleet:
 
         async def connect(machine, patience_s):
             self._reach("connect")
-            await asyncio.sleep(0)
+            await asyncio.sleep(math.inf if self.waits_for_machines and machine.connection_count else 0)
             try:
                 box = self._box(machine.address)
             finally:
@@ -385,7 +391,8 @@ class Fleet:
     async def _status(self, url):
         epoch = newest_epoch(self._host_run, "*.host")
         progress = None if self.is_sliced and epoch < EPOCHS else epoch / EPOCHS
-        return {"progress": progress, "job": {"step": epoch}, "tokens": epoch, "live": 0}
+        ledger = [{"name": name, "applied": epoch} for name in self.boxes]
+        return {"progress": progress, "job": {"step": epoch}, "tokens": epoch, "live": 0, "ledger": ledger}
 
     async def _run_host(self, process, place: Path, start) -> ProcessExit:
         plan = process._launch.plan
@@ -442,6 +449,7 @@ class Fleet:
                 return {"status": 1}
             (project / "last.pt").write_text(str(epoch))
             self._merge(epoch)
+            process._on_line(f"epoch {epoch}")
             self._reach("epoch")
         marks.add(str(place), marks.TRAINED)
         self._reach("trained")

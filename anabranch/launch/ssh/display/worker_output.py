@@ -31,7 +31,7 @@ class WorkerOutput:
 
     def line(self, worker: RemoteWorker, line: str) -> None:
         """Show a line if its worker is the chosen one. Another is chosen once that has dropped out."""
-        if self._shown is None or self._shown.state not in (WorkerState.RUNNING, WorkerState.FINISHED):
+        if self._shown is None or _has_dropped_out(self._shown):
             if self._shown is not worker:
                 self._screen.notify(
                     f"showing the output of {worker.name}; {self._launch.folder}/logs has every worker's"
@@ -133,6 +133,12 @@ class WorkerOutput:
             for line in worker.lines()[-TAIL_LINES:]:
                 if line in notes:
                     self._screen.notify(f"{worker.name}: {notes[line]}")
+
+
+def _has_dropped_out(worker: RemoteWorker) -> bool:
+    if worker.state == WorkerState.RUNNING:  # It keeps that state while the launcher waits for its machine.
+        return not worker.machine.shell.is_connected
+    return worker.state != WorkerState.FINISHED
 
 
 def mentioned(paths: list[str], error: list[str]) -> str:
