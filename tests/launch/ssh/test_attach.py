@@ -10,6 +10,7 @@ from typer.testing import CliRunner
 from anabranch.cli import app
 from anabranch.errors import UsageError
 from anabranch.launch.ssh import release
+from anabranch.launch.ssh.display import status_page
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.plan import local_environment, planning
 from tests.support.local_environments import environment
@@ -90,3 +91,17 @@ def test_a_launch_is_found_from_a_subfolder_of_its_repository(project, monkeypat
     with pytest.raises(HandedOver):
         attach(monkeypatch, project / "trainer")
     assert str(LaunchFolder.all_in(project)[0]) == "../.anabranch/1"
+
+
+async def test_the_host_is_told_the_launchs_folder_from_the_projects_top(project, monkeypatch):
+    async def announce_once(url, token, find_url, describe):
+        raise HandedOver(describe().launch_folder)
+
+    async def current_url():
+        return "url"
+
+    (project / "trainer").mkdir()
+    monkeypatch.chdir(project / "trainer")
+    monkeypatch.setattr(status_page, "_announce_to", announce_once)
+    with pytest.raises(HandedOver, match=r"^\.anabranch/1$"):
+        await status_page.announce(LaunchFolder.all_in(project)[0], current_url, list)

@@ -35,6 +35,7 @@ async def announce(
 ) -> None:
     """Announce the machines until cancelled. The host may be absent, fail or change at any time."""
     is_own_host = not launch_folder.plan().url
+    folder_in_project = str(launch_folder.path.relative_to(launch_folder.root))
     token = secrets.token_hex(8)
 
     async def find_url() -> RunUrl | None:
@@ -45,7 +46,7 @@ async def announce(
     def describe() -> Announcement:
         states = machines()[:MACHINES_ANNOUNCED]
         if is_own_host:
-            return Announcement(machines=states, launch_folder=str(launch_folder))
+            return Announcement(machines=states, launch_folder=folder_in_project)
         # A detail may name files and packages.
         return Announcement(machines=[state.model_copy(update={"detail": ""}) for state in states])
 
