@@ -39,6 +39,7 @@ def test_outputs_are_relative_to_the_top_and_those_outside_stay_as_typed(root):
     words = ["python", "--output_dir", "out", "--ckpt_dir", "../ckpt", "--save", "../../far", "../../store"]
     files = planned(root / "trainer", words).folder.project()
     assert (files.outputs, files.outside_outputs) == (["ckpt", "trainer/out"], ["../../far"])
+    assert files.outside_outputs_from_top() == ["trainer/../../far"]
     assert files.required == ["../store"]
 
 

@@ -114,6 +114,10 @@ class Project(BaseModel):
         ending = "/" if name.endswith("/") else ""
         return os.path.relpath(f"/{name}", f"/{self.subfolder}") + ending
 
+    def outside_outputs_from_top(self) -> list[str]:
+        """Return `outside_outputs` as they are seen from the project's top."""
+        return [path if path.startswith("~") else os.path.join(self.subfolder, path) for path in self.outside_outputs]
+
     def _list(self, names: Sequence[str], limit: int = 5) -> str:
         return list_some([self.as_typed(name) for name in names], limit)
 

@@ -16,17 +16,7 @@ from anabranch.launch.ssh.plan import command, variables
 from anabranch.launch.ssh.remote.overlay import ENVIRONMENT
 
 #: The fields of `Project` that `remote/folder.py` needs.
-_SENT_FIELDS = {
-    "files",
-    "folders",
-    "links",
-    "required",
-    "linked",
-    "outputs",
-    "outside_outputs",
-    "unsent",
-    "subfolder",
-}
+_SENT_FIELDS = {"files", "folders", "links", "required", "linked", "outputs", "unsent"}
 
 
 class WorkerFolder:
@@ -80,6 +70,7 @@ class WorkerFolder:
         machine = self._machine
         async with machine.folders_lock:
             project = self._launch.project.model_dump(include=_SENT_FIELDS)
+            project["outside_outputs"] = self._launch.project.outside_outputs_from_top()
             if plan.sends_outputs:
                 project["placeholders"] = []
             else:
