@@ -58,7 +58,7 @@ def create(worker_folder: str, project: str, description: dict[str, Any]) -> Non
 
 
 def _site_packages(folder: Path) -> Path:
-    return Path(sysconfig.get_path("purelib", "posix_venv", {"base": str(folder), "platbase": str(folder)}))
+    return Path(sysconfig.get_path("purelib", "posix_prefix", {"base": str(folder), "platbase": str(folder)}))
 
 
 def _create(folder: Path, paths: list[str], sites: list[str], description: dict[str, Any]) -> None:
