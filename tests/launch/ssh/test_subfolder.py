@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from anabranch.cli.saved_options import with_saved_options
+from anabranch.launch.ssh.outputs import returned
 from anabranch.launch.ssh.plan import command, planning
 from anabranch.launch.ssh.plan.project_folders import ProjectFolders
 from tests.support.planned_launch import commit, planned, write
@@ -32,6 +33,13 @@ def test_only_tracked_and_named_files_come_from_outside_the_subfolder(root):
     assert "left out as untracked: ../colleague/, ../data/" in launch.said
     launch = planned(root / "trainer", ["python", "../data/a.csv", f"{root}/data/b.csv"], sent=["../colleague"])
     assert launch.files == USUAL | {"data/a.csv", "data/b.csv", "colleague/plan.md"}
+
+
+def test_untracked_files_that_the_code_names_or_a_launch_has_written_are_sent_unless_git_ignores_them(root):
+    (root / "trainer/train.py").write_text("defaults = '../rows/train.csv', '../data', '..', '../..'")
+    write(root, "rows/train.csv", "rows/private.csv", "checkpoints/last.pt", "checkpoints/other.pt")
+    returned.add(root, ["checkpoints/last.pt"])
+    assert planned(root / "trainer", ["python"]).files == USUAL | {"rows/train.csv", "checkpoints/last.pt"}
 
 
 def test_outputs_are_relative_to_the_top_and_those_outside_stay_as_typed(root):

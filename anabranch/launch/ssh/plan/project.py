@@ -34,6 +34,7 @@ MAX_COPIED_FILES = 4000
 
 _CODE = (*SETTINGS, ".sh")
 _NEVER = {OURS, ".git", ".hg", "__pycache__", "node_modules", ".ipynb_checkpoints", ".DS_Store"}
+_UPWARD_PATH = re.compile(r"(?<![\w./])(?:\.\./)+\w[\w./-]*")
 _READS = re.compile(r"""(?:environ(?:\.get\(|\[)|getenv\(|\$\{?(?:oc\.env:)?)\s*["']?([A-Za-z_]\w*)""")
 _OF_THE_MACHINE = re.compile(
     r"HOME|PWD|SHELL|TERM|LANG|LOGNAME|TMPDIR|TEMP|TMP|DISPLAY|VIRTUAL_ENV|HF_HOME|_|\w*PATH|\w+_CACHE|\w+_PROXY"
@@ -212,16 +213,32 @@ def choose(
     project.outputs = sorted(str(path.relative_to(root)) for path in _named(folders, outputs))
     project.outside_outputs = _outside_outputs(folders, outputs, commands.paths_in(others))
     sent_paths = set(map(folders.absolute, sent))
+    named = _named(folders, [*certain, *outputs])
+    earlier = returned.read(root)
     with closing(IgnoreRules(root)) as rules:
-        walk = _Walk(project, folders, rules, secrets, _named(folders, [*certain, *outputs]), sent_paths)
-        walk.visit(root, is_ignored=False, is_named=False, is_sent=root in sent_paths)
+        used = set()
+        if subfolder:  # What the subfolder's code refers to shows only once that code is listed.
+            own = Project()
+            _Walk(own, folders, rules, None, set(), set(), set()).visit(start)
+            used = _referred_to(folders, own.files) | {root / name for name in earlier}
+        walk = _Walk(project, folders, rules, secrets, named, sent_paths, used)
+        walk.visit(root, is_sent=root in sent_paths)
     programs = [command[0], *(word for previous, word in pairwise(command) if previous == "-m")]
     words = [word for word in inputs if word not in certain and word not in programs]
     project.doubtful = [word for word in words if _has_ignored(project, word)]
-    earlier = returned.read(root)
     project.placeholders = _placeholders(root, project, earlier, _named(folders, inputs) | sent_paths)
     project.unsent = returned.unsent_digests(root, (name.rstrip("/") for name in project.ignored), earlier)
     return project
+
+
+def _referred_to(folders: ProjectFolders, files: Mapping[str, list[int]]) -> set[Path]:
+    """Return the paths such as `../data` that are written out in these files of code and settings."""
+    paths = set()
+    for name, its_stamp in files.items():
+        if name.endswith(_CODE) and its_stamp[0] <= MAX_COPIED_FILE_BYTES:
+            with suppress(OSError):  # It is a broken link.
+                paths.update(_UPWARD_PATH.findall((folders.root / name).read_text(errors="replace")))
+    return {folders.absolute(path) for path in paths}
 
 
 def is_ignored(root: Path, name: str, *, is_folder: bool) -> bool:
@@ -285,7 +302,8 @@ def _own_output() -> Iterator[tuple[int, int]]:
 class _Walk:
     """Walks the project's tree, and fills in `project`.
 
-    A path is *named* if the command mentions it or a folder above it, and *sent* if --send does.
+    A path is *named* if the command mentions it or a folder above it, and *sent* if --send does. One that the
+    script *uses* travels although git does not track it, but not if git ignores it.
     """
 
     def __init__(
@@ -296,6 +314,7 @@ class _Walk:
         secrets: WithheldSecrets | None,
         named: set[Path],
         sent: set[Path],
+        used: set[Path],
     ) -> None:
         self._project = project
         self._root = folders.root
@@ -305,9 +324,11 @@ class _Walk:
         self._named = named
         self._sent = sent
         self._on_the_way = {above for path in named | sent for above in path.parents}
+        self._used = used
+        self._on_the_way_to_used = {above for path in used for above in path.parents}
         self._output = set(_own_output())
 
-    def visit(self, folder: Path, *, is_ignored: bool, is_named: bool, is_sent: bool) -> None:
+    def visit(self, folder: Path, *, is_ignored: bool = False, is_named: bool = False, is_sent: bool = False) -> None:
         """The flags describe the folder, and pass on to its entries."""
         for path in sorted(folder.iterdir()):
             if path.name not in _NEVER:
@@ -333,8 +354,7 @@ class _Walk:
             self._link(path, name, is_named=is_named or path in self._on_the_way)
             return
         is_ignored = is_within_ignored or self._rules.is_ignored(path, is_folder=is_folder)
-        # The rest of a repository may hold other people's work, of which a clone would have only the tracked files.
-        is_unwanted = is_ignored or not (path.is_relative_to(self._start) or self._rules.is_tracked(path))
+        is_unwanted = is_ignored or not self._belongs_to_script(path)
         if is_unwanted and not (is_named or is_sent or path in self._on_the_way):
             project.ignored.append(f"{name}/" if is_folder else name)
             if is_folder:  # The script may write there without creating it.
@@ -347,6 +367,12 @@ class _Walk:
             return
         if is_ignored and (path in self._named or (is_named and not is_within_ignored)):
             project.named.append(name)
+
+    def _belongs_to_script(self, path: Path) -> bool:
+        """The rest of a repository may hold other people's work, of which a clone has only the tracked files."""
+        if path.is_relative_to(self._start) or self._rules.is_tracked(path) or path in self._on_the_way_to_used:
+            return True
+        return not self._used.isdisjoint([path, *path.parents])
 
     def _take_file(self, path: Path, name: str) -> bool:
         """Return whether the file travels."""
