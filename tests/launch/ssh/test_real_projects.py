@@ -68,6 +68,7 @@ def test_a_wrapper_trains_on_the_free_gpus_with_the_saved_options_of_the_manual(
     command = ["RATE=0.1", "bash", "run.sh", f"{project}/data/rows.txt"]
     launch = laptop.anabranch("launch", "--on", "gpu1", "--trust", *options, "--", *command)
     laptop.joined("gpu1.gpu1", "gpu1.gpu2")
+    machines.set_gpus("gpu1", 4)  # The other program ends, or --at-end would spare the machine.
     laptop.pace.touch()
     said = launch.ends()
     laptop.result()
