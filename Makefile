@@ -77,7 +77,7 @@ test-oldest: $(TOOLS)/bin/uv  ## the core and every front end with the oldest Py
 	rm -rf $(OLDEST) $(OLDEST).txt  # uv would keep its versions
 	PYENV_VERSION=$(OLDEST_PYTHON) $(TOOLS)/bin/uv venv --quiet --no-project --python $(OLDEST_PYTHON) $(OLDEST)
 	$(TOOLS)/bin/uv pip compile --quiet --python $(OLDEST) --no-header --resolution lowest-direct --extra worker \
-	  -o $(OLDEST).txt pyproject.toml
+	  -c tests/oldest/tools.txt -o $(OLDEST).txt pyproject.toml
 	$(INSTALL_OLDEST) -r $(OLDEST).txt -r tests/oldest/tools.txt -e .
 	$(PYTEST_OLDEST) -m 'not slow and not soak' @tests/oldest/core.txt
 	$(INSTALL_OLDEST) -r tests/oldest/trainers.txt $$(grep -E '^(numpy|torch)==' $(OLDEST).txt)

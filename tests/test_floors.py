@@ -5,12 +5,15 @@ import json
 import math
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from packaging.requirements import Requirement
 
 from anabranch._util.compat import tomllib
 from anabranch._version import OLDEST_PYTHON, OLDEST_TORCH
+from anabranch.cli import typer_check
+from anabranch.errors import UsageError
 from anabranch.launch.hook.startup import sitecustomize
 from anabranch.queue.protocol import host, messages
 
@@ -76,3 +79,12 @@ def test_a_loss_that_is_not_finite_reaches_the_host():
 
     text = Probe(losses=[math.inf, math.nan]).model_dump_json()
     assert json.dumps(Probe.model_validate_json(text).losses) == "[Infinity, NaN]"
+
+
+def test_an_old_typer_is_refused_only_beside_a_click_that_breaks_it(monkeypatch):
+    monkeypatch.setattr(typer_check.typer, "__version__", "0.12.5")
+    monkeypatch.setattr(typer_check, "metadata", SimpleNamespace(version={"click": "8.1.7"}.get))
+    typer_check.require_typer(typer_check.READS_FLAGS)
+    monkeypatch.setattr(typer_check, "metadata", SimpleNamespace(version={"click": "8.3.0"}.get))
+    with pytest.raises(UsageError, match=r"typer 0\.12\.5 .* click 8\.3\.0"):
+        typer_check.require_typer(typer_check.READS_FLAGS)

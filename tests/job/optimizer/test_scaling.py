@@ -20,6 +20,7 @@ from anabranch.merge.next_version import VersionData, next_version
 from anabranch.model import layout_for, merger_for
 from anabranch.orchestrator.replay.archive import replay_merges
 from anabranch.spec import RunSpec, parse_spec, parse_stored
+from anabranch.workers.common.torch_versions import has_torch
 from tests.support.core.job_fleet import Fleet
 from tests.support.harness import bench
 from tests.support.training.sessions import give_every_worker, spec_of
@@ -51,12 +52,20 @@ def weights(count=8):
     ("kind", "expected"),
     [
         (torch.optim.AdamW, ADAMW),
-        (partial(torch.optim.Adam, decoupled_weight_decay=True, fused=True), ADAMW),
+        pytest.param(
+            partial(torch.optim.Adam, decoupled_weight_decay=True, fused=True),
+            ADAMW,
+            marks=pytest.mark.skipif(not has_torch((2, 7)), reason="Adam has no such option"),
+        ),
         (torch.optim.Adam, OptimizerResponse(1, False, 0.999)),
         (torch.optim.RAdam, OptimizerResponse(1, False, 0.999)),
         (torch.optim.RMSprop, OptimizerResponse(1, False, 0.99)),
         (partial(torch.optim.RMSprop, eps=1.0), OptimizerResponse(0, True, 0.99)),
-        (torch.optim.Muon, OptimizerResponse(1, True)),
+        pytest.param(
+            getattr(torch.optim, "Muon", None),
+            OptimizerResponse(1, True),
+            marks=pytest.mark.skipif(not has_torch((2, 9)), reason="torch has no Muon"),
+        ),
         (partial(torch.optim.SGD, momentum=0.9, nesterov=True), OptimizerResponse(0, True)),
         (Adam, OptimizerResponse(0, True)),
         (Signs, OptimizerResponse(1)),

@@ -284,8 +284,8 @@ async def test_the_upload_of_version_0_ends_when_another_worker_was_faster(bench
     monkeypatch.setattr(bench.life._initialization.upload, "offer", lambda *_: asyncio.Event().wait())
     await bench.catch_up(asked_init=US)
     await bench.catch_up(0, 0)
-    assert bench.life._initialization._offering.cancelling()
-    await asyncio.wait([bench.life._initialization._offering])
+    await asyncio.wait([bench.life._initialization._offering], timeout=10)
+    assert bench.life._initialization._offering.cancelled()
 
 
 @pytest.mark.parametrize(("asked", "contested"), [(0, False), (US, False), (OTHER, True)])

@@ -12,7 +12,6 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from tests.frontends.comparison.scripts.cues import Cues
 from tests.frontends.comparison.scripts.data import collate, heldout
 from tests.frontends.comparison.scripts.options import Options
-from tests.support.training import standin
 
 
 class Recorder:
@@ -29,14 +28,15 @@ class Recorder:
         return self  # Weight averaging copies the model.
 
     def note(self, hook, **observed):
-        observed |= {"peak": standin.backend.peak} if hook == "result" else {}
+        if hook == "result":
+            observed["peak"] = torch.standin.peak if hasattr(torch, "standin") else 0
         with self._path.open("a") as record:
             record.write(json.dumps({"hook": hook, **self.position(), **observed}) + "\n")
 
     def forward(self, numbers, editions):
         self.cues.follow()
         self.note("forward", editions=sorted(set(editions)))
-        (standin.backend.launch if hasattr(torch, "standin") else time.sleep)(self._example_s * len(numbers))
+        (torch.standin.launch if hasattr(torch, "standin") else time.sleep)(self._example_s * len(numbers))
 
     def backward(self, numbers, accumulates):
         self._in_gradient = [*self._in_gradient, numbers] if accumulates else [numbers]
@@ -49,6 +49,8 @@ class Recorder:
 def install_device(options):
     """Call this before the script uses torch."""
     if options.device != "cpu":
+        from tests.support.training import standin  # The oldest supported torch cannot import it.
+
         os.environ.update({"ACCELERATE_TORCH_DEVICE": options.device, standin.CAPACITY: str(options.memory or "inf")})
         standin.install()
 
