@@ -81,7 +81,9 @@ class WorkerOutput:
         hints = []
         left_out = [*project.ignored, *project.keys]
         name = mentioned(left_out, error)
+        left_out = [project.as_typed(path) for path in left_out]
         if name:
+            name = project.as_typed(name)
             hints.append(f"{name} was not sent to the machines. --send {shlex.quote(name)} sends it")
         if worker.has_trained:
             return hints
@@ -97,7 +99,9 @@ class WorkerOutput:
         if plan.withheld_logins:
             hints.append(f"if the script needs your login ({list_some(plan.withheld_logins)}), add --send-logins")
         if worker.has_placeholders:
-            hints.append(f"if it needs the earlier output {project.placeholders[0]}, add --send for that folder")
+            hints.append(
+                f"if it needs the earlier output {project.as_typed(project.placeholders[0])}, add --send for that folder"
+            )
         missing = [*worker.machine.installation.left_out, *plan.packages.local_only]
         if missing:
             hints.append(f"{worker.machine.name} lacks {list_some(missing)}. If the script needs that, {OTHER_WAYS}")
