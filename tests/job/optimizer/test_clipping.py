@@ -76,7 +76,7 @@ def test_the_limit_is_raised_only_for_the_jobs_weights_and_only_during_the_job(c
     assert clipped(weight, 100) == 0.5
 
 
-@pytest.mark.skipif(not has_torch((2, 6)), reason="clipping stays outside the graph")
+@pytest.mark.skipif(not has_torch((2, 7)), reason="torch cannot compile its own clipping as one graph")
 def test_clipping_that_is_compiled_as_one_graph_follows_the_part_without_compiling_again():
     model, graphs = torch.nn.ParameterList([weight_with_gradient()]), []
 
