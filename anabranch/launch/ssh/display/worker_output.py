@@ -99,9 +99,8 @@ class WorkerOutput:
         if plan.withheld_logins:
             hints.append(f"if the script needs your login ({list_some(plan.withheld_logins)}), add --send-logins")
         if worker.has_placeholders:
-            hints.append(
-                f"if it needs the earlier output {project.as_typed(project.placeholders[0])}, add --send for that folder"
-            )
+            output = project.as_typed(project.placeholders[0])
+            hints.append(f"if it needs the earlier output {output}, add --send for that folder")
         missing = [*worker.machine.installation.left_out, *plan.packages.local_only]
         if missing:
             hints.append(f"{worker.machine.name} lacks {list_some(missing)}. If the script needs that, {OTHER_WAYS}")
