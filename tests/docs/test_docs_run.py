@@ -42,6 +42,7 @@ NOT_RUN = {  # the beginning of a line: why it is not run here
     "make ": "the suite runs inside of one, the others take minutes; test_docs.py knows the targets",
     "python3 -m venv": "test_quick_start.py installs the package",
     "pip install": "the same",
+    "pip list": "the same",
     "uv tool install": "the same",
     ".venv/bin/pip install": "the same",
     "export PATH=": "the same",

@@ -73,7 +73,8 @@ def _kill(process: subprocess.Popen[bytes]) -> None:
 @pytest.mark.timeout(900)
 def test_the_quick_start_trains_two_experiments_from_an_installed_wheel(tmp_path):
     up, launch, torchrun, _ssh, status, export, second, jobs, export_first = lines_of(ROOT / "docs/join.md")
-    short_install, venv, install, path, over_ssh, _per_gpu, locally = lines_of(ROOT / "docs/quick-start.md")
+    short_install, listing, keeping, *others = lines_of(ROOT / "docs/quick-start.md")
+    venv, install, path, over_ssh, _per_gpu, locally = others
     assert lines_of(ROOT / "README.md")[:2] == [over_ssh, short_install]
     subprocess.run(["git", "clone", "--quiet", ROOT, clone := tmp_path / "clone"], check=True)
     with ExitStack() as stack:
@@ -84,6 +85,10 @@ def test_the_quick_start_trains_two_experiments_from_an_installed_wheel(tmp_path
         (packages / "dependencies.pth").write_text(f"{sysconfig.get_path('purelib')}\n{rare_collections.START_UP}")
         terminals.run(install)
         terminals.setup = path
+        terminals.run(listing)
+        assert "torch==" in (clone / "kept.txt").read_text()
+        assert re.search(r"Successfully installed anabranch-\S+$", terminals.run(keeping), re.MULTILINE)
+        (clone / "kept.txt").unlink()
         (clone / "anabranch").rename(tmp_path / "source")
         assert str(packages) in terminals.run("python -c 'import anabranch; print(anabranch.__file__)'")
 
@@ -115,7 +120,7 @@ def test_the_quick_start_trains_two_experiments_from_an_installed_wheel(tmp_path
 @pytest.mark.processes
 @pytest.mark.timeout(900)
 def test_the_quick_start_trains_with_a_launcher_that_has_no_torch(tmp_path):
-    install, venv, _, path, _, _, locally = lines_of(ROOT / "docs/quick-start.md")
+    install, _, _, venv, _, path, _, _, locally = lines_of(ROOT / "docs/quick-start.md")
     subprocess.run(["git", "clone", "--quiet", ROOT, clone := tmp_path / "clone"], check=True)
     with ExitStack() as stack:
         terminals = Terminals(clone, stack)
