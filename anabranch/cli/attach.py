@@ -75,13 +75,19 @@ def attach(
 
 
 def _active_launch(number: int | None) -> LaunchFolder:
-    """Return the launch with this number, or else the newest, among those that are not over."""
+    """Return the launch with this number, or else the newest that is running, or else that has files to fetch."""
     from anabranch.launch.ssh.launch_folder import LaunchFolder
 
+    with_files = []
     for launch_folder in LaunchFolder.all_around(Path.cwd()):
-        is_meant = number is None or launch_folder.path.name == str(number)
-        if is_meant and launch_folder.is_active(launch_folder.plan()):
-            return launch_folder
+        if number is None or launch_folder.path.name == str(number):
+            plan = launch_folder.plan()
+            if launch_folder.is_running(plan):
+                return launch_folder
+            if plan.holdings:
+                with_files.append(launch_folder)
+    if with_files:
+        return with_files[0]
     which = "no launch" if number is None else f"no launch {number}"
     raise UsageError(f"{Path.cwd()} has {which} that is running or has files to fetch: start one with `launch --on`")
 

@@ -188,10 +188,6 @@ class LaunchFolder:
         """Whether it has a launcher, or workers that need none."""
         return plan.state != "finished" and (plan.is_detached or self.has_launcher())
 
-    def is_active(self, plan: LaunchPlan) -> bool:
-        """Whether it is running, or has left anything on the machines that nobody has fetched."""
-        return bool(plan.holdings) or self.is_running(plan)
-
     def has_moved_host(self) -> bool:
         """Whether its host has moved to the launching machine, where it then stays."""
         return (self.path / "host" / MOVED_HOST).exists()

@@ -11,6 +11,7 @@ from anabranch.cli import app
 from anabranch.errors import UsageError
 from anabranch.launch.ssh import release
 from anabranch.launch.ssh.display import status_page
+from anabranch.launch.ssh.holdings import Holding
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.plan import local_environment, planning
 from tests.support.local_environments import environment
@@ -55,6 +56,16 @@ def test_a_launch_is_handed_over_to_exactly_the_files_of_its_release(project, mo
     assert arguments == ["attach", "1", "--stop"]
     files = [path for path in (project / folder).rglob("*") if path.is_file()]
     assert sorted((str(path.relative_to(folder)), path.read_bytes()) for path in files) == OLD_RELEASE
+
+
+def test_a_running_launch_comes_before_a_later_one_that_has_only_files_left(project, monkeypatch):
+    later = LaunchFolder.create(project)
+    left = Holding(kind="outside", machine="a", address="me@a", folder="a", paths=["/scratch/model.pt"])
+    later.store(LaunchPlan(command=["python"], state="finished", holdings=[left]))
+    later.unlock()
+    with pytest.raises(HandedOver) as raised:
+        attach(monkeypatch, project, "--stop")
+    assert raised.value.args[0] == ["attach", "1", "--stop"]
 
 
 def test_a_replaced_archive_is_not_run(project, monkeypatch):

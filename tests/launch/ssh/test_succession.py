@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import os
+import time
 
 import pytest
 
 from anabranch.errors import UsageError
+from anabranch.launch.hook import marks
 from anabranch.launch.ssh.host.host_lookup import host_of
 from anabranch.launch.ssh.launch_folder import LaunchFolder
 from tests.support.network.stand_in_fleet import EPOCHS, KILLED, Fleet, newest_epoch
@@ -126,6 +129,24 @@ def test_an_unchanged_loop_does_not_start_over_while_its_checkpoint_cannot_be_fe
     assert fleet.launch("--resume", on=["gpu2"]) == 2
     assert "gpu1 still has the files" in fleet.said
     assert places(fleet) == [1]
+
+
+def test_a_newer_checkpoint_is_kept_although_another_worker_has_written_last(tmp_path, monkeypatch):
+    fleet = Fleet(tmp_path, monkeypatch)
+    fleet.on_stage = lambda stage: fleet.kill_launcher() if fleet.stages["start"] == 2 else None
+    fleet.launch()
+    fleet.on_stage = lambda stage: None
+    for machine, name, epoch, age_s in (
+        ("gpu1", "last.pt", 1, 600),
+        ("gpu1", "log", 0, 0),
+        ("gpu2", "last.pt", 3, 60),
+    ):
+        [project] = fleet.boxes[machine].path.glob("projects/*/*/*/project")
+        (project / name).write_text(str(epoch))
+        os.utime(project / name, (time.time() - age_s,) * 2)
+        marks.note_join(str(project.parent))
+    fleet.attach()
+    assert newest_epoch(fleet.project / ".anabranch/1/others/gpu2") == 3
 
 
 def test_a_wiped_machine_is_named_once_and_then_holds_nothing(fleet):

@@ -140,7 +140,7 @@ class Fleet:
 
     def attach(self) -> int | None:
         """Return None if no launch has left anything."""
-        active = [one for one in LaunchFolder.all_in(self.project) if one.is_active(one.plan())]
+        active = [one for one in LaunchFolder.all_in(self.project) if one.plan().holdings]
         if not active:
             return None
         assert active[0].lock()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import shutil
 from collections.abc import Mapping
@@ -32,7 +33,7 @@ class Inventory:
 
     files: Mapping[str, tuple[int, bool]]  # each one's size, and whether it is from before the training
     outside: list[str]  # the absolute paths of the files outside the project
-    age_s: float  # of the newest file
+    ages_s: Mapping[str, float]  # of the files in the project
     has_joined: bool  # in any start of this launch
     has_succeeded: bool  # It has exited with 0, without being stopped.
     has_filled_disk: bool
@@ -51,7 +52,7 @@ class Inventory:
             marks.TRAINED not in self.marks,
             not self.has_joined,
             marks.DECIDES not in self.marks,
-            self.age_s,
+            min(self.ages_s.values(), default=math.inf),
         )
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -30,6 +31,8 @@ from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.remote import host_files, inventory
 
 CLEANUP_TIMEOUT_S = 5.0
+#: The workers write the same checkpoint within about this time. A file that is newer by more is another checkpoint.
+SAME_SAVE_S = 10.0
 
 _INCOMING = "incoming"  # in the launch's folder, with a folder for each worker
 
@@ -108,7 +111,7 @@ class Retrieval:
         return False
 
     async def _fetch_unfinished(self) -> None:
-        """Deliver the files of the worker that has come furthest, and keep those that only another one has."""
+        """Deliver the files of the worker that has come furthest, and keep those that another one has later."""
         holdings = self._launch.held("files")
         answers = await asyncio.gather(*(self._take_inventory(holding, waits=False) for holding in holdings))
         workers = [(holding, found) for holding, found in zip(holdings, answers, strict=True) if found is not None]
@@ -117,14 +120,17 @@ class Retrieval:
             if found.has_results and await self._deliver_results(holding, found):
                 return
         self._note_progress([found for _, found in workers])
-        fetched: set[str] = set()
+        fetched: dict[str, float] = {}  # the age of each file's newest version that is here
         for holding, found in workers:
             sizes = self._select(holding, found, is_final=False)
-            missing = {name: size for name, size in sizes.items() if name not in fetched}
+            missing = {}
+            for name, size in sizes.items():
+                if found.ages_s[name] + SAME_SAVE_S < fetched.get(name, math.inf):
+                    missing[name] = size
             if not await self._fetch_files(holding, missing):
                 continue
             self._keep_unfinished(holding, found, sorted(missing), is_first=not fetched)
-            fetched.update(missing)
+            fetched |= {name: found.ages_s[name] for name in missing}
             self._launch.settle([holding], self._outside_of(holding, found))
             self._launch.folder.remove(f"{_INCOMING}/{holding.folder}")
 
@@ -182,7 +188,9 @@ class Retrieval:
             return
         if not is_first:
             results.move_aside(names, incoming, launch_folder.path / "others" / holding.folder)
-            self._notify(f"the files that only {holding.folder} has written are in {launch_folder}/others")
+            self._notify(
+                f"the files that only {holding.folder} has, or has saved later, are in {launch_folder}/others"
+            )
         elif self._plan.has_script_failed and not self._plan.is_sliced:
             results.move_aside(names, incoming, launch_folder.path / "results")
             self._notify(f"the files that the script wrote before it failed are in {launch_folder}/results")

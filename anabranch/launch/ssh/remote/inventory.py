@@ -34,13 +34,13 @@ def take(place: str, launch: str, subfolder: str, named_paths: list[str]) -> dic
     keeper.end_previous(place)
     root = Path(place, PROJECT)
     files = written(place)
-    times = [(root / name).lstat().st_mtime for name in files]
+    now = time.time()  # Ages can be compared between machines whose clocks differ.
     paths = [os.path.normpath(root / subfolder / os.path.expanduser(path)) for path in named_paths]
     end = keeper.last_exit(place, launch)
     return {
         "files": files,
         "outside": _changed(_outside_candidates(place, paths), state["sealed_ns"] - CLOCK_SLACK_NS, root),
-        "age_s": time.time() - max(times, default=0.0),
+        "ages_s": {name: now - (root / name).lstat().st_mtime for name in files},
         "has_joined": marks.stamps_at_first_join(place) is not None,
         "has_succeeded": end.get("status") == 0 and not end.get("was_stopped"),
         "has_filled_disk": end.get("is_full", False),
