@@ -47,6 +47,11 @@ REMARKS = {
     ("launch/hook/file_stamps.py", "stamp"),  # whether a file has changed; compared on its own machine only
     ("launch/ssh/host/host_copy.py", "_has"),  # likewise
     ("launch/ssh/remote/host_files.py", "send"),  # likewise
+    ("launch/ssh/ownership.py", "is_own"),  # likewise
+    ("launch/ssh/launch_folder.py", "all_around"),  # which of two launches on this machine is the newer
+    ("launch/ssh/remote/folder.py", "seal"),  # when a script began; compared with files on its own machine only
+    ("launch/ssh/remote/inventory.py", "_changed"),  # that comparison
+    ("launch/ssh/remote/inventory.py", "take"),  # a file's age, by its own machine's clock
     ("commands/doctor.py", "_clock"),  # how far the server's is from it
     ("queue/client/url.py", "ends"),  # when an invitation ends, as people read it; the server's clock ends it
     ("serving/observer.py", "read"),  # whether a file was written again; compared with itself only
