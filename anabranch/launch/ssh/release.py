@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import importlib.util
 import io
 import os
 import sys
@@ -19,6 +20,8 @@ from packaging.requirements import Requirement
 from anabranch.errors import UsageError
 
 _LAUNCHER_ONLY = ("pathspec", "uv")  # Only the launching machine needs them.
+#: The releases up to 0.14 import this package. Their launchers encode nothing, and NumPy would refuse this value.
+_WITHOUT_ML_DTYPES = "bfloat16 = object()\n"
 
 
 def requirements() -> list[str]:
@@ -103,6 +106,8 @@ def hand_over(archive: Path, expected: str, arguments: Sequence[str]) -> NoRetur
         if target.is_relative_to(folder):
             target.parent.mkdir(parents=True, exist_ok=True)
             target.write_bytes(data)
+    if importlib.util.find_spec("ml_dtypes") is None:
+        (folder / "ml_dtypes.py").write_text(_WITHOUT_ML_DTYPES)
     paths = os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")]))
     command = [sys.executable, *module_arguments("anabranch"), *arguments]
     os.execve(sys.executable, command, {**os.environ, "PYTHONPATH": paths})

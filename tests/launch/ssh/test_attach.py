@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import runpy
 import shutil
+import sys
 
+import numpy as np
 import pytest
 from typer.testing import CliRunner
 
@@ -54,8 +57,17 @@ def test_a_launch_is_handed_over_to_exactly_the_files_of_its_release(project, mo
         attach(monkeypatch, project, "--stop")
     arguments, folder = raised.value.args
     assert arguments == ["attach", "1", "--stop"]
-    files = [path for path in (project / folder).rglob("*") if path.is_file()]
+    files = [path for path in (project / folder).rglob("*") if path.is_file() and path.stem != "ml_dtypes"]
     assert sorted((str(path.relative_to(folder)), path.read_bytes()) for path in files) == OLD_RELEASE
+
+
+def test_an_earlier_release_can_import_the_package_that_this_one_no_longer_installs(project, monkeypatch):
+    monkeypatch.setitem(sys.modules, "ml_dtypes", None)
+    with pytest.raises(HandedOver) as raised:
+        attach(monkeypatch, project)
+    bfloat16 = runpy.run_path(f"{raised.value.args[1]}/ml_dtypes.py")["bfloat16"]
+    with pytest.raises(TypeError):
+        np.empty(1, bfloat16)
 
 
 def test_a_running_launch_comes_before_a_later_one_that_has_only_files_left(project, monkeypatch):
