@@ -12,7 +12,7 @@ from typing import Any
 
 from anabranch.errors import MachineFailed, UsageError
 from anabranch.launch.ssh.display.screen import Screen
-from anabranch.launch.ssh.holdings import Holding, HoldingKind
+from anabranch.launch.ssh.holdings import HoldingKind, MachineHolding
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan, LaunchStage
 from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.plan import variables
@@ -66,7 +66,7 @@ class LaunchContext:
         if before != (plan.state, plan.is_sliced, plan.is_trained):
             self.store_plan()
 
-    def hold(self, holding: Holding) -> None:
+    def hold(self, holding: MachineHolding) -> None:
         """Add to the record of holdings. This must precede the start of the program that creates the thing."""
         if holding not in self.plan.holdings:
             holdings = [*self.plan.holdings, holding]
@@ -76,11 +76,11 @@ class LaunchContext:
                 raise MachineFailed(str(error)) from None
             self.plan.holdings = holdings
 
-    def held(self, kind: HoldingKind) -> list[Holding]:
+    def held(self, kind: HoldingKind) -> list[MachineHolding]:
         """Return the record's entries of one kind."""
         return [holding for holding in self.plan.holdings if holding.kind == kind]
 
-    def settle(self, settled: Sequence[Holding], remaining: Sequence[Holding] = ()) -> None:
+    def settle(self, settled: Sequence[MachineHolding], remaining: Sequence[MachineHolding] = ()) -> None:
         """Remove entries from the record, and in the same write add those for what is `remaining` of them."""
         kept = [holding for holding in self.plan.holdings if holding not in settled]
         self.plan.holdings = kept + [holding for holding in remaining if holding not in kept]

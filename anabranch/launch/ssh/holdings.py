@@ -27,7 +27,7 @@ HOST_FOLDER = "the-host"
 HoldingKind = Literal["files", "host", "outside"]
 
 
-class Holding(BaseModel):
+class MachineHolding(BaseModel):
     """One thing on one machine. It is stored, so its fields keep their names.
 
     - `files` are whatever a worker's script writes: its outputs and its checkpoints.
@@ -62,7 +62,7 @@ class Holding(BaseModel):
         return f"files outside the project (in {list_some(folders, 3)})"
 
 
-def summary(holdings: Iterable[Holding], launch_place: str) -> str:
+def summary(holdings: Iterable[MachineHolding], launch_place: str) -> str:
     """Return a sentence that names each machine with what it holds."""
     by_machine: dict[str, list[str]] = {}
     for holding in holdings:

@@ -25,7 +25,7 @@ from anabranch._util import locks
 from anabranch.errors import UsageError
 from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.hook.file_stamps import stamp
-from anabranch.launch.ssh.holdings import HOST_FOLDER, Holding
+from anabranch.launch.ssh.holdings import HOST_FOLDER, MachineHolding
 from anabranch.launch.ssh.plan.packages import Packages
 from anabranch.launch.ssh.plan.project import OURS, Project
 
@@ -76,7 +76,7 @@ class LaunchPlan(BaseModel):
     began_ns: int = 0  # by the clock of the project's file system
     state: LaunchStage = "starting"
 
-    holdings: list[Holding] = []
+    holdings: list[MachineHolding] = []
     is_sliced: bool = False  # Its script is an unchanged loop, which continues only from its own checkpoints.
     is_trained: bool = False  # The host has had the job's final model.
     has_script_failed: bool = False
@@ -109,9 +109,11 @@ class LaunchPlan(BaseModel):
         self.holdings = []
         for name, address in self.machines.items():
             workers = self.workers.get(name, [name]) if name in self.started else []
-            self.holdings += [Holding(kind="files", machine=name, address=address, folder=one) for one in workers]
+            self.holdings += [
+                MachineHolding(kind="files", machine=name, address=address, folder=one) for one in workers
+            ]
             if name == self.host_on:
-                self.holdings.append(Holding(kind="host", machine=name, address=address, folder=HOST_FOLDER))
+                self.holdings.append(MachineHolding(kind="host", machine=name, address=address, folder=HOST_FOLDER))
 
 
 class LaunchFolder:

@@ -14,7 +14,7 @@ from anabranch.cli import app
 from anabranch.errors import UsageError
 from anabranch.launch.ssh import release
 from anabranch.launch.ssh.display import status_page
-from anabranch.launch.ssh.holdings import Holding
+from anabranch.launch.ssh.holdings import MachineHolding
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.plan import local_environment, planning
 from tests.support.local_environments import environment
@@ -72,7 +72,7 @@ def test_an_earlier_release_can_import_the_package_that_this_one_no_longer_insta
 
 def test_a_running_launch_comes_before_a_later_one_that_has_only_files_left(project, monkeypatch):
     later = LaunchFolder.create(project)
-    left = Holding(kind="outside", machine="a", address="me@a", folder="a", paths=["/scratch/model.pt"])
+    left = MachineHolding(kind="outside", machine="a", address="me@a", folder="a", paths=["/scratch/model.pt"])
     later.store(LaunchPlan(command=["python"], state="finished", holdings=[left]))
     later.unlock()
     with pytest.raises(HandedOver) as raised:

@@ -13,7 +13,7 @@ from typing import Any
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.display.activity import MachineActivity
-from anabranch.launch.ssh.holdings import Holding, HoldingKind
+from anabranch.launch.ssh.holdings import HoldingKind, MachineHolding
 from anabranch.launch.ssh.launch_folder import DEFAULT_REMOTE_DIR
 from anabranch.launch.ssh.machines import login, probe
 from anabranch.launch.ssh.machines.environment import Installation, Installer
@@ -57,9 +57,9 @@ class Machine:
         """Show the user a message about this machine, or about one of its workers."""
         self._launch.screen.notify(f"{worker or self.name}: {text}")
 
-    def holding(self, kind: HoldingKind, own_folder: str) -> Holding:
+    def holding(self, kind: HoldingKind, own_folder: str) -> MachineHolding:
         """Return the record's entry for a worker's or the host's own folder on this machine."""
-        return Holding(kind=kind, machine=self.name, address=self.address, folder=own_folder)
+        return MachineHolding(kind=kind, machine=self.name, address=self.address, folder=own_folder)
 
     def worker_path(self, worker: str) -> str:
         """Return a worker's own folder on this machine."""

@@ -20,7 +20,7 @@ from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.launch.hook import marks
 from anabranch.launch.hook.file_stamps import PROJECT
 from anabranch.launch.ssh.context import LaunchContext
-from anabranch.launch.ssh.holdings import HOST_FOLDER, Holding
+from anabranch.launch.ssh.holdings import HOST_FOLDER, MachineHolding
 from anabranch.launch.ssh.host.host_copy import HostCopy
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.remote_process import MAX_RESTARTS, SETTLE_S
@@ -134,7 +134,7 @@ class Retrieval:
             self._launch.settle([holding], self._outside_of(holding, found))
             self._launch.folder.remove(f"{_INCOMING}/{holding.folder}")
 
-    async def _deliver_results(self, holding: Holding, found: Inventory) -> bool:
+    async def _deliver_results(self, holding: MachineHolding, found: Inventory) -> bool:
         sizes = self._select(holding, found, is_final=True)
         if not await self._fetch_files(holding, sizes):
             return False
@@ -166,7 +166,7 @@ class Retrieval:
             self._plan.state = "training"
         self._launch.store_plan()
 
-    def _select(self, holding: Holding, found: Inventory, *, is_final: bool) -> dict[str, int]:
+    def _select(self, holding: MachineHolding, found: Inventory, *, is_final: bool) -> dict[str, int]:
         """Return the sizes of the files to fetch, and say which downloads stay on the machine."""
         written = found.files
         if not (is_final or found.has_joined or self._plan.at_end):  # It has ended before its training.
@@ -180,7 +180,9 @@ class Retrieval:
             )
         return {name: written[name][0] for name in names}
 
-    def _keep_unfinished(self, holding: Holding, found: Inventory, names: list[str], *, is_first: bool) -> None:
+    def _keep_unfinished(
+        self, holding: MachineHolding, found: Inventory, names: list[str], *, is_first: bool
+    ) -> None:
         """Alone, the script would have left its files in the project, where it looks for them when it resumes."""
         launch_folder = self._launch.folder
         incoming = self._incoming(holding)
@@ -199,7 +201,7 @@ class Retrieval:
         if found.has_filled_disk:
             self._notify(f"the disk of {holding.machine} was full, so the newest of these files may be incomplete")
 
-    async def _take_inventory(self, holding: Holding, *, waits: bool) -> Inventory | None:
+    async def _take_inventory(self, holding: MachineHolding, *, waits: bool) -> Inventory | None:
         """Return None if the machine does not answer, or if the folder is gone, whose entry is then removed."""
         machine = self._machine_of(holding, waits=waits)
         found = None
@@ -214,7 +216,7 @@ class Retrieval:
         await self._try(holding, take)
         return found
 
-    async def _fetch_files(self, holding: Holding, sizes: Mapping[str, int]) -> bool:
+    async def _fetch_files(self, holding: MachineHolding, sizes: Mapping[str, int]) -> bool:
         machine = self._machine_of(holding, waits=True)
 
         async def fetch() -> None:
@@ -226,20 +228,20 @@ class Retrieval:
 
         return not sizes or await self._try(holding, fetch)
 
-    def _outside_of(self, holding: Holding, found: Inventory) -> list[Holding]:
+    def _outside_of(self, holding: MachineHolding, found: Inventory) -> list[MachineHolding]:
         if not found.outside or self._machine_of(holding, waits=True).shell.is_local:
             return []
         return [holding.model_copy(update={"kind": "outside", "paths": found.outside})]
 
-    def _incoming(self, holding: Holding) -> Path:
+    def _incoming(self, holding: MachineHolding) -> Path:
         return self._launch.folder.path / _INCOMING / holding.folder
 
-    def _project_on_machine(self, holding: Holding) -> str:
+    def _project_on_machine(self, holding: MachineHolding) -> str:
         return f"{self._machine_of(holding, waits=True).worker_path(holding.folder)}/{PROJECT}"
 
     # --- the host's model, and files outside the project --------------------------------------------------
 
-    async def _copy_host(self, holding: Holding) -> None:
+    async def _copy_host(self, holding: MachineHolding) -> None:
         """Copy the checkpoints of a host on another machine. From them, a job can continue or be exported."""
         machine = self._machine_of(holding, waits=False)
         if not await collection.has_folder(machine, holding.folder):
@@ -256,7 +258,7 @@ class Retrieval:
                 f"the host on {holding.machine} has not ended in order, so it may have more than its last checkpoint"
             )
 
-    async def _copy_outside(self, holding: Holding) -> None:
+    async def _copy_outside(self, holding: MachineHolding) -> None:
         """Copy the files outside the project into the launch's folder. Their paths here belong to the user."""
         machine = self._machine_of(holding, waits=False)
         await machine.ensure_ready()
@@ -274,7 +276,7 @@ class Retrieval:
     def _place(self) -> str:
         return self._plan.place_on_machines
 
-    def _machine_of(self, holding: Holding, *, waits: bool) -> Machine:
+    def _machine_of(self, holding: MachineHolding, *, waits: bool) -> Machine:
         """Return the holding's machine. Without `waits`, one that is not connected gets a single try."""
         matching = [machine for machine in self._machines.values() if machine.address == holding.address]
         if matching:
@@ -289,7 +291,7 @@ class Retrieval:
             machine.reset_failure()
         return machine
 
-    async def _try(self, holding: Holding, work: Callable[[], Awaitable[None]]) -> bool:
+    async def _try(self, holding: MachineHolding, work: Callable[[], Awaitable[None]]) -> bool:
         """Do the work, again after a lost connection, and return whether it has succeeded."""
         if holding.address in self._unreachable:
             return False
