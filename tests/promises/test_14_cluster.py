@@ -84,8 +84,15 @@ TROUBLE = {"killed": killed, "frozen": frozen, "moved": moved}
 
 
 async def owner_of(cluster: Cluster, run: str) -> Node:
-    owner = await asyncio.to_thread(cluster.owner, run)
-    assert owner is not None
+    """A node answers for no key while its cluster counts as down, as it does for a moment around a failover."""
+    owner = None
+
+    async def has_owner() -> bool:
+        nonlocal owner
+        owner = await asyncio.to_thread(cluster.owner, run)
+        return owner is not None
+
+    await wait_until(has_owner, "a node has the run")
     return owner
 
 
