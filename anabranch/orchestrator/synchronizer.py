@@ -309,7 +309,7 @@ class Synchronizer:
                     return
             except ServerChanged:  # while standing by, where nothing is at stake
                 return
-            stack.push_async_callback(self._release, writer)
+            stack.push_async_exit(partial(self._release, writer))
             try:
                 await self._lead(redis, instance, writer, lease_s, stack)
             except LeadershipLost as error:
@@ -443,7 +443,13 @@ class Synchronizer:
             return True  # The key exists; the next leader diagnoses it.
         return bool(found)
 
-    async def _release(self, writer: FencedWriter) -> None:
+    async def _release(self, writer: FencedWriter, _kind: object, error: object, _traceback: object) -> None:
+        """Give up the lease when a term ends, unless this process is about to restore the run from its memory.
+
+        A standby that took the lease in between would find no copy of the run, and would exit.
+        """
+        if isinstance(error, ServerChanged) and self._memory is not None and not self._ending.is_set():
+            return
         with suppress(LeadershipLost, ServerError, *STALL):
             async with compat.timeout(RELEASE_S):
                 await writer.renew(0)

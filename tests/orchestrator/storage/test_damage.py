@@ -215,7 +215,11 @@ async def test_a_checkpoint_is_put_back_by_hand_over_what_is_damaged(stage: Stag
     await stage.goes_on("manually", from_copy=None)
 
 
-async def test_a_standby_outlives_a_state_that_is_none(run_url: str, run_name: str) -> None:
+async def test_a_standby_outlives_a_state_that_is_none(run_url: str, run_name: str, monkeypatch) -> None:
+    async def pause(*_) -> None:
+        await asyncio.sleep(0.3)  # A busy leader leaves the standby time to ask for the lease.
+
+    monkeypatch.setattr(Synchronizer, "_back_off", pause)
     async with bench(run_url, make_spec(run_name)) as run:
         run.add("w", QUICK)
         await run.reach(1)
