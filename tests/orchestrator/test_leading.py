@@ -145,14 +145,16 @@ async def test_what_a_term_leaves_to_the_next_depends_on_how_it_ended(error, mem
         )
         raise error
 
-    async def release(writer):
-        done.append("the lease is given back")
+    async def renew(writer, lease_s):
+        done.append(f"the lease lasts {lease_s} s")
 
-    for name, stand_in in {"_stand_by": work, "_lead": lead, "_release": release}.items():
+    monkeypatch.setattr("anabranch.orchestrator.synchronizer.FencedWriter.renew", renew)
+    for name, stand_in in {"_stand_by": work, "_lead": lead}.items():
         monkeypatch.setattr(mine, name, stand_in)
     with pytest.raises(type(error)):
         await mine._one_term()
-    assert done == [(None, 0, make_core_spec().leader.lease_s), "the lease is given back"]
+    release = [] if lost else ["the lease lasts 0 s"]  # A leader keeps it while it restores the run.
+    assert done == [(None, 0, make_core_spec().leader.lease_s), *release]
     assert (mine._memory, mine._lost, mine.saw_model, mine.fresh, mine.term) == (memory, lost, True, False, None)
 
 
