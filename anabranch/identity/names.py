@@ -41,16 +41,26 @@ def _joined(also: str, _modules: int) -> SourceNames:
     return joined
 
 
+@lru_cache(maxsize=8)
+def _project_clocks(also: str, _modules: int) -> set[str]:
+    """Parsing a large project takes seconds, so only the files that name a monotonic clock are parsed."""
+    texts = {file: "".join(linecache.getlines(file)) for file in {also, *parsed_files()}}
+    files = [file for file, text in texts.items() if any(clock in text for clock in _MONOTONIC)]
+    return set(_MONOTONIC).union(*(names_in(file).clocks for file in files))
+
+
 @cache
 def names_in(file: str) -> SourceNames:
     nodes = []
+    text = "".join(linecache.getlines(file))
     with suppress(SyntaxError, ValueError), warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        nodes = list(ast.walk(ast.parse("".join(linecache.getlines(file)))))
+        nodes = list(ast.walk(ast.parse(text)))
     literals = {"", *(_name(node) for node in nodes if isinstance(node, ast.Constant | ast.keyword))}
     assigned = {_name(node) for node in nodes if isinstance(getattr(node, "ctx", None), ast.Store)} - {""}
     clocks = set(_MONOTONIC)
-    for _ in range(2):  # A reading may be copied, or come from a function of the script.
+    # A reading may be copied, or come from a function of the script, so the search has two rounds.
+    for _ in range(2 if any(clock in text for clock in _MONOTONIC) else 0):
         receivers = [receiver for node in nodes for receiver in _receivers(node, clocks)]
         for receiver in receivers:
             clocks.update(_name(part) for part in ast.walk(receiver))
@@ -93,4 +103,4 @@ def is_clock_reading(name: object, value: Any, *, also: str = "", is_declared: b
     if 0 <= time.time() - value < _DAY_S:
         return True
     is_recent = isinstance(value, float) and 0 <= time.monotonic() - value < _DAY_S and round(value, 5) != value
-    return is_recent and (is_declared or name in project_names(also).clocks)
+    return is_recent and (is_declared or name in _project_clocks(also, len(sys.modules)))

@@ -154,6 +154,15 @@ def _parsed(file: str) -> ast.AST | None:
     return None
 
 
+def _statements(tree: ast.AST) -> Iterator[ast.AST]:
+    """Like `ast.walk`, without the expressions, which are most of a module's nodes."""
+    waiting = [tree]
+    for node in waiting:
+        yield node
+        for block in ("body", "handlers", "cases", "orelse", "finalbody"):
+            waiting += getattr(node, block, ())
+
+
 def _imported_later(tree: ast.AST, name: str, file: Path) -> Iterator[tuple[str, str]]:
     """Yield the neighboring modules that this one names, since a function may import them during training."""
     if file.name == "__init__.py":
@@ -161,7 +170,7 @@ def _imported_later(tree: ast.AST, name: str, file: Path) -> Iterator[tuple[str,
     else:
         package = name.split(".")[:-1]
     root = file.absolute().parents[min(len(package), len(file.absolute().parents) - 1)]
-    for node in ast.walk(tree):
+    for node in _statements(tree):
         names = []
         if isinstance(node, ast.Import):
             names = [alias.name.split(".") for alias in node.names]
