@@ -31,7 +31,7 @@ Loss = Annotated[
     str,
     typer.Option(
         "--loss",
-        help="Divide the batches of an unchanged loop, whose loss is the mean or the sum of independent examples.",
+        help="Allow slicing an unchanged loop's batches, if its loss is a mean or a sum of independent examples.",
         metavar="mean|sum",
     ),
 ]

@@ -16,19 +16,23 @@ from typing import Any
 
 from anabranch.errors import AnabranchError
 from anabranch.frontends.huggingface.own_seed import note_seed
-from anabranch.launch.hook import guards
+from anabranch.launch.hook import guards, other_front_ends
 from anabranch.launch.hook.options import launched, note_start
 from anabranch.launch.hook.startup.sitecustomize import TRAINERS
 from anabranch.workers.common.patching import replace, wrap_class
 
+UNCHANGED_LOOPS = "anabranch.frontends.every_step.hooks"
+
 
 def attach(module: ModuleType) -> None:
-    """The start-up hook calls this once it has imported a library's `Trainer`, a tool with its own loop, or torch."""
-    if launched() is None:
+    """The start-up hook calls this once it has imported a library's `Trainer`, or torch."""
+    options = launched()
+    if options is None:
         return
     _shorten_tracebacks()
     if module.__name__ not in TRAINERS:
-        import_module("anabranch.frontends.every_step.hooks").install()
+        if options.loss or not other_front_ends.is_used_by_project():
+            import_module(UNCHANGED_LOOPS).install()
     elif module.__name__.startswith("transformers"):
         wrap_class(module.Trainer, "__init__", note_seed)
         wrap_class(module.Trainer, "train", _train)
@@ -73,6 +77,8 @@ def _callback_in(owner: Any, integration: str) -> Iterator[Any]:
     """
     from anabranch.frontends.trainers.callback_base import CallbackBase
 
+    if UNCHANGED_LOOPS in sys.modules:
+        sys.modules[UNCHANGED_LOOPS].hand_over()
     note_start()
     callback = next((callback for callback in owner.callbacks if isinstance(callback, CallbackBase)), None)
     with ExitStack() as stack:

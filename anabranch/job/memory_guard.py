@@ -67,68 +67,95 @@ def claim_job(worker: GuardedWorker, name: str, where: str = "") -> None:
 
 
 class MemoryGuard:
-    """Looks for such a state among the attributes of the model and its trainer. All ranks make the same calls.
-
-    It compares them before and after a few steps, which become rarer. Only if some have changed does it trace the
-    next step.
-    """
+    """Stops all workers but one if a `MemorySearch` finds such a state. All ranks make the same calls."""
 
     def __init__(self, worker: GuardedWorker, model: torch.nn.Module, name: str, stack: ExitStack) -> None:
         self._worker = worker
         self._name = name
-        self._model = worker.script.holds.get("the module", model)
+        holds = worker.script.holds
+        self._search = MemorySearch(holds.get("the module", model), holds.get("the trainer"), stack)
+        may_carry = may_carry_state(worker)
+        # The override also helps a script that cannot run without compilation.
+        self._is_searching = may_carry and not worker.on_rank_0(lambda: allowed(False))
+        if may_carry and worker.known(FACT) is not None:
+            claim_job(worker, name)
+
+    def begin_step(self, batches: list[Any]) -> None:
+        if self._is_searching and self._search.begin_step(batches):
+            self._worker.discard_step_time()
+
+    def end_step(self) -> None:
+        """Call this as late as possible, since a script may store its memory after the optimizer's step."""
+        self.stop_tracing()
+        if self._is_searching and self._search.has_compared:
+            memories = self._worker.on_rank_0(lambda: self._search.memories)
+            if memories:
+                self._is_searching = False
+                claim_job(self._worker, self._name, f" in `{memories[0]}`")
+
+    def stop_tracing(self) -> None:
+        self._search.stop_tracing()
+
+
+class MemorySearch:
+    """Looks for a recurrent state among the attributes of a model and its trainer.
+
+    It compares them before and after a few steps, which become rarer. Only if some have changed does it trace the
+    next step.
+
+    Attributes:
+        memories: The names of the states that the last trace has found.
+    """
+
+    def __init__(self, model: torch.nn.Module, trainer: object, stack: ExitStack) -> None:
+        self.memories: list[str] = []
+        self._model = model
+        self._trainer = trainer
         self._steps = 0  # that this worker has begun
         self._versions: Versions | None = None
         self._traces: Counter[str] = Counter()
         self._dataflow: Dataflow | None = None
         self._eager = stack.enter_context(ExitStack())
-        self._memories: list[str] = []
-        may_carry = may_carry_state(worker)
-        # The override also helps a script that cannot run without compilation.
-        self._is_searching = may_carry and not worker.on_rank_0(lambda: allowed(False))
         stack.callback(self.stop_tracing)
-        if may_carry and worker.known(FACT) is not None:
-            claim_job(worker, name)
 
-    def begin_step(self, batches: list[Any]) -> None:
+    @property
+    def has_compared(self) -> bool:
+        """Whether the last step is one of those that may be traced."""
+        return _is_traced(self._steps - 1)
+
+    def begin_step(self, batches: list[Any]) -> bool:
+        """Return whether the step is traced, which makes it slower."""
         step = self._steps
         self._steps += 1
-        if not self._is_searching or not (_is_traced(step) or _is_traced(step + 1)):
-            return
+        if not (_is_traced(step) or _is_traced(step + 1)):
+            return False
         kept = self._kept()
+        is_traced = False
         if self._versions is not None and _is_traced(step):
-            self._trace(kept, self._versions.changed(kept), batches)
+            is_traced = self._trace(kept, self._versions.changed(kept), batches)
         self._versions = Versions(kept) if _is_traced(step + 1) else None
-
-    def end_step(self) -> None:
-        """Call this as late as possible, since a script may store its memory after the optimizer's step."""
-        self.stop_tracing()
-        if self._is_searching and _is_traced(self._steps - 1):
-            memories = self._worker.on_rank_0(lambda: self._memories)
-            if memories:
-                self._is_searching = False
-                claim_job(self._worker, self._name, f" in `{memories[0]}`")
+        return is_traced
 
     def stop_tracing(self) -> None:
         # A mode that the script has entered since must end first, so a later call completes this one.
         if self._dataflow is not None and _get_current_function_mode() is self._dataflow:  # type: ignore[no-untyped-call]
             self._eager.close()
             self._dataflow.__exit__(None, None, None)  # type: ignore[no-untyped-call]
-            self._memories = self._dataflow.memories(self._kept())
+            self.memories = self._dataflow.memories(self._kept())
             self._dataflow = None
 
     def _kept(self) -> Kept:
-        return kept_tensors(self._model, self._worker.script.holds.get("the trainer"))
+        return kept_tensors(self._model, self._trainer)
 
-    def _trace(self, kept: Kept, changed: set[str], batches: list[Any]) -> None:
+    def _trace(self, kept: Kept, changed: set[str], batches: list[Any]) -> bool:
         if self._dataflow is not None or all(self._traces[name] >= MAX_TRACES for name in changed):
-            return
+            return False
         self._traces.update(changed)
-        self._worker.discard_step_time()
         tensors = [leaf for leaf in leaves(batches) if isinstance(leaf, torch.Tensor)]
         self._dataflow = Dataflow(kept, changed, tensors).__enter__()  # type: ignore[no-untyped-call]
         # A compiled graph would hide its operations, and would be compiled again for the mode.
         self._eager.enter_context(without_compilation())
+        return True
 
 
 def _is_traced(step: int) -> bool:

@@ -66,7 +66,8 @@ class Splitting:
             gain += "; further ones help less"
         else:
             gain = (
-                f"Workers cannot split a batch{why}, so two of them finish at most 1.4 times sooner, and four 2 times"
+                f"Workers cannot split a batch{why}, so two of them usually finish 1.4 times sooner, and four 2 "
+                "times. Very noisy gradients allow more"
             )
         return f"training a job of {recipe.steps:,} steps {batch}{company}. {gain}"
 

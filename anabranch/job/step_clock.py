@@ -50,10 +50,13 @@ class StepClock:
         """Leave the current step untimed."""
         self._began = None
 
-    def end(self, size: int) -> None:
-        if self._began is not None:
-            self._unread.append((size, self._began, self._mark()))
+    def end(self, size: int) -> bool:
+        """Return whether the step was timed."""
+        began = self._began
         self._began = None
+        if began is not None:
+            self._unread.append((size, began, self._mark()))
+        return began is not None
 
     def read(self) -> Iterator[tuple[int, float]]:
         """Yield the size and the seconds of each step that the device has finished since the last call."""

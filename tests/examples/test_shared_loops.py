@@ -72,5 +72,5 @@ for step in range(3):
         [sys.executable, "-c", program], env=environment, capture_output=True, text=True, timeout=LIMIT_S, check=True
     )
     before, _, after = ended.stderr.partition("step 0\n")
-    assert ("anabranch launch --loss mean" in before) != has_joined
+    assert ("without having joined the run" in before) != has_joined
     assert after == "step 1\nstep 2\n"

@@ -44,6 +44,7 @@ RELEASES = [
     Release("c7d57375", "0.13.0", 10),
     Release("8b590b81", "0.13.1", 10),
     Release("5c1c81e", "0.14.0", 11),
+    Release("eef32b59", "0.15.0", 11),
 ]
 OLDEST, *BETWEEN, ADJACENT = RELEASES
 

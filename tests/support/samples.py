@@ -67,9 +67,17 @@ recipe = st.builds(
     seed=count,
     sliced=st.booleans(),
 )
-pace = st.builds(messages.ScriptPace, position=count, missed=count, overhead=seconds)
+pace = st.builds(
+    messages.ScriptPace, position=count, missed=count, overhead=seconds, accumulation=count, repeat_s=seconds
+)
 positions = st.builds(
-    messages.Positions, workers=numbers, decider=count, merged=count, versions=st.lists(count, max_size=4)
+    messages.Positions,
+    workers=numbers,
+    decider=count,
+    merged=count,
+    versions=st.lists(count, max_size=4),
+    turns=st.lists(count, max_size=4),
+    passes=seconds,
 )
 capacity = st.builds(
     messages.Capacity,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sized
 from typing import Any, NamedTuple, NoReturn
 
 import torch
@@ -40,8 +41,11 @@ class Admitted(NamedTuple):
     seed: int  # the same on all workers
 
 
-def admit(trained: Trained, source: LoaderPass, batch: int, loss: str, position: int) -> Admitted:
-    """Raises `UsageError` if the script cannot be a worker, and `SystemExit` if it comes too late."""
+def admit(trained: Trained, source: LoaderPass | None, batch: int, loss: str, pace: ScriptPace) -> Admitted:
+    """`source` is None for a loop without a loader, and `loss` is "" unless the batches may be sliced.
+
+    Raises `UsageError` if the script cannot be a worker, and `SystemExit` if it comes too late.
+    """
     if rank_and_size()[1] > 1:
         raise UsageError(
             "the script has started several ranks, but each worker of an unchanged loop is one process: start it for "
@@ -54,16 +58,14 @@ def admit(trained: Trained, source: LoaderPass, batch: int, loss: str, position:
     with writing_weights(trained.model.parameters()):
         session = join_job(None, trained.model, trained.optimizers, script, also_sync=_frozen_for_now(trained))
         try:
-            return _enter(session, trained, script, source, position)
+            return _enter(session, trained, script, source, pace)
         except BaseException as error:
             session.__exit__(type(error), error, None)
             raise
 
 
-def _script_of(trained: Trained, source: LoaderPass, batch: int, loss: str) -> Script:
-    # The script's own loader may be gone, or may hold a running iterator, which differs between machines.
-    loader = DataLoader(source.dataset, batch, collate_fn=source.collate_fn)
-    loader.num_workers = source.processes
+def _script_of(trained: Trained, source: LoaderPass | None, batch: int, loss: str) -> Script:
+    loader = _loader_to_describe(source, batch)
     seed = torch.initial_seed()
     # Positions count from the script's start, so a worker that has resumed does not fit in with one that has not.
     has_resumed = any(optimizer.state for optimizer in trained.optimizers)
@@ -74,9 +76,23 @@ def _script_of(trained: Trained, source: LoaderPass, batch: int, loss: str) -> S
         is_seeded=seed < 2**32,
         is_sliced=True,
         strict=True,
-        options={"loss_type": loss},
+        options={"loss_type": loss} if loss else {},
         configuration={"the optimizer's state at the first step": "loaded" if has_resumed else "empty"},
     )
+
+
+def _loader_to_describe(source: LoaderPass | None, batch: int) -> DataLoader[Any]:
+    """The script's own loader may be gone, or may hold a running iterator, which differs between machines.
+
+    Reading a stream would consume it, and a stream that is being read has the state of this machine.
+    """
+    if source is None or source.is_stream or not isinstance(source.dataset, Sized):
+        nothing: Any = [0]
+        return DataLoader(nothing, batch)
+    dataset: Any = source.dataset
+    loader = DataLoader(dataset, batch, collate_fn=source.collate_fn)
+    loader.num_workers = source.processes
+    return loader
 
 
 def _frozen_for_now(trained: Trained) -> list[Any]:
@@ -90,19 +106,29 @@ def _frozen_for_now(trained: Trained) -> list[Any]:
     return frozen
 
 
-def _enter(session: Participation, trained: Trained, script: Script, source: LoaderPass, position: int) -> Admitted:
+def _enter(
+    session: Participation, trained: Trained, script: Script, source: LoaderPass | None, pace: ScriptPace
+) -> Admitted:
     batch = script.loader.batch_size
     controls = session._on_rank_0(lambda controls: controls)
     incarnation = controls.client.current
     if incarnation is None:
         _give_up(session.stopped)
     settings = incarnation.settings
-    limits = limits_for(batch, trained.model, settings.job.micro_batch, has_own_batches=source.has_own_batches)
+    limits = limits_for(
+        batch,
+        trained.model,
+        settings.job.micro_batch,
+        has_known_loss=bool(script.options),
+        has_own_batches=source is not None and source.has_own_batches,
+    )
     responses = [response_of(optimizer) for optimizer in trained.optimizers]
     is_averaged = settings.measures_rates and all(responses)
     own = JobRecipe(steps=0, batch=batch, seed=script.seed, averaged=is_averaged, sliced=True)
     link = RunLink(controls)
-    capacity = Capacity(least=limits.least, most=batch, grain=limits.grain, pace=ScriptPace(position=position))
+    if not link.can_take_turns:
+        pace = ScriptPace(position=pace.position)
+    capacity = Capacity(least=limits.least, most=batch, grain=limits.grain, pace=pace)
     link.enter(own, capacity, max(1, len(script.loader.dataset)))
     status = controls.client.job
     if status is None or session.stopped or status.stage != "training":
@@ -112,8 +138,8 @@ def _enter(session: Participation, trained: Trained, script: Script, source: Loa
     if settings.measures_rates and not all(responses):
         uncorrected = trained.optimizers[responses.index(None)]
         show(
-            f"the steps of {type(uncorrected).__name__} cannot be corrected for a divided batch, so several workers "
-            "may learn more slowly per step than one. Compare the loss"
+            f"the steps of {type(uncorrected).__name__} cannot be scaled, so the workers can only divide each step's "
+            "examples, by accumulation or with --loss. They may learn more slowly per step than one. Compare the loss"
         )
     facts = JobFacts(controls)
     check_joined(session, script, choice_of(session), facts, own, status, {})

@@ -8,16 +8,16 @@ import time
 from contextlib import ExitStack, suppress
 
 from anabranch.frontends.every_step.link import JobNews
-from anabranch.frontends.every_step.loaders import SlicedBatch
+from anabranch.frontends.every_step.replay import Obstacle
 from anabranch.frontends.every_step.slices import SliceLimits
 from anabranch.frontends.every_step.speed import BatchTimes
 from anabranch.workers.common.notes import show
 
 NO_GAIN = "Further machines cannot finish this job sooner"
-FLAT_TIME_SHARE = 0.85  # A slice that takes more of a whole batch's time hardly pays.
-CLEARLY_SMALLER = 0.6  # as a share of the batch
-SPARE_S = 3.0  # The run gives a slice to a worker that has caught up within this time.
-MAX_WHOLE_STEPS = 64  # in a row, although the worker has a smaller part. Loaders read fewer batches ahead.
+FLAT_TIME_SHARE = 0.85  # A repetition that takes more of a real batch's time hardly pays.
+MANY_PASSES = 1.3  # The user is told if the workers train so many times the script's batches.
+SETTLED_STEPS = 32  # The first measurements of times and noise are unreliable.
+SPARE_S = 3.0  # The run gives a share to a worker that has caught up within this time.
 MAX_WAITING_SHARE = 0.3  # of the time, in pauses
 MIN_WAITED_S = 10.0
 CATCH_UP_S = 20.0  # after which a worker that has come no closer is told so
@@ -51,44 +51,52 @@ class Advice:
         self._limits = limits
         self._shown: set[str] = set()
         self._began = time.monotonic()
-        self._whole_steps = 0
+        self._steps_in_turn = 0
         self._behind: tuple[float, int] | None = None  # since when this worker catches up, and its lag then
-        self._level_since: float | None = None  # since when it keeps up without a slice
+        self._level_since: float | None = None  # since when it keeps up without a share
 
     def announce(self, name: str, loss: str) -> None:
         limits = self._limits
-        joined = f"joined the run as {name}, with batches of {limits.batch:,} and a loss that is a {loss}"
         workers = limits.batch // limits.least
-        why = f" ({limits.why})" if limits.why else ""
         if workers > 1:
-            show(f"{joined}. Up to {workers:,} workers can split a batch{why}")
-        elif limits.batch == 1:
-            show(f"{joined}. {NO_GAIN}, because a batch of one cannot be split: use a larger batch")
+            show(
+                f"joined the run as {name}, with batches of {limits.batch:,} and a loss that is a {loss}. Up to "
+                f"{workers:,} workers can split a batch. They take whole batches in turn if that is faster"
+            )
         else:
-            remedy = "if slices would do no harm, start the host with --set job.micro_batch=divide"
-            show(f"{joined}. {NO_GAIN}, because its batch cannot be split{why}: {remedy}")
+            show(f"joined the run as {name}. The workers train the script's whole batches in turn")
 
-    def after_training(self, batch: SlicedBatch, news: JobNews, speed: BatchTimes, *, combines_loaders: bool) -> None:
+    def after_training(self, news: JobNews, speed: BatchTimes) -> None:
         self._behind = None
         self._level_since = None
-        if batch.size == batch.whole and news.others:
-            self._whole_steps += 1
-        else:
-            self._whole_steps = 0
-        if combines_loaders:
-            self._once("whole", f"{NO_GAIN}, because its steps combine several loaders, whose batches stay whole")
-        elif self._whole_steps > MAX_WHOLE_STEPS:
-            self._once("whole", f"{NO_GAIN} while the script loads its batches in advance, or outside training mode")
-        size, time_share = speed.comparison or (self._limits.batch, 1.0)
-        if time_share > FLAT_TIME_SHARE and size <= CLEARLY_SMALLER * self._limits.batch:
+        if news.turns is None:
+            return
+        self._steps_in_turn += 1
+        if self._steps_in_turn < SETTLED_STEPS:
+            return
+        if speed.repeat_s > FLAT_TIME_SHARE * speed.batch_s > 0:
             self._once(
                 "flat",
-                f"{NO_GAIN}, because smaller batches are no faster here: {size:,} examples take {time_share:.0%} of "
-                f"the time of {self._limits.batch:,}",
+                f"{NO_GAIN}, because passing through another worker's batch takes "
+                f"{speed.repeat_s / speed.batch_s:.0%} of the time of training it. The script spends its time "
+                "outside its modules and backward passes",
+            )
+        if news.turns.passes > MANY_PASSES:
+            self._once(
+                "passes",
+                f"the workers now train {news.turns.passes:.1f} times the script's batches, because longer steps "
+                "would harm this model. They gain less time, but the model is not affected",
             )
 
+    def explain(self, obstacle: Obstacle) -> None:
+        self._once(
+            "obstacle",
+            f"the script {obstacle.value}, so every worker makes the forward pass of every batch. They divide only "
+            "the backward passes, which saves less time",
+        )
+
     def after_passing(self, position: int, news: JobNews) -> None:
-        """Call this after a step that this worker has not trained."""
+        """Call this after a step that this worker has passed as a spare."""
         lag = news.position - position
         now = time.monotonic()
         if lag > 0 or news.part or not news.others:
@@ -96,7 +104,7 @@ class Advice:
         elif self._level_since is None:
             self._level_since = now
         elif now - self._level_since > SPARE_S:
-            self._once("spare", "this worker is a spare, because a slice here would not make the steps shorter")
+            self._once("spare", "this worker is a spare, because the job would not be faster with it")
         if lag < SHOWN_LAG:
             return
         if self._behind is None:
@@ -105,8 +113,8 @@ class Advice:
         elif now - self._behind[0] > CATCH_UP_S and lag >= self._behind[1]:
             self._once(
                 "behind",
-                f"this worker cannot catch up, because even {self._limits.void} examples take as long here as a step "
-                f"of the others. It is {lag:,} batches behind, and trains only if all of them fail",
+                f"this worker cannot catch up, because passing through a batch takes as long here as the others "
+                f"need to train it. It is {lag:,} batches behind, and trains only if all of them fail",
             )
 
     def after_pause(self, waited_s: float) -> None:

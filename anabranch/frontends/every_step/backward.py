@@ -1,12 +1,12 @@
-"""Sees the script's backward passes, and multiplies their losses by a factor. Torch has no global hook for them."""
+"""Sees the script's backward passes, which it may scale or skip. Torch has no global hook for them."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack
-from functools import wraps
+from functools import partial, wraps
 from inspect import ismethod
-from typing import Any
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch._compile import _disable_dynamo
@@ -24,29 +24,80 @@ def outside_graphs(function: Callable[..., Any], *, recursive: bool = True) -> C
     return _disable_dynamo(plain_function if ismethod(function) else function, recursive)
 
 
-def watch_backward(on_backward: Callable[[torch.Tensor], float], stack: ExitStack) -> None:
-    """`on_backward` gets the loss as it was before a `GradScaler` scaled it, and returns the factor."""
-    backward = torch.autograd.backward
+class BackwardPass(NamedTuple):
+    """A backward pass that the script asks for.
+
+    Attributes:
+        roots: The tensors from which it starts.
+        loss: The detached loss, before a `GradScaler` scaled it. It is None if the script passes on the gradient of
+            an activation.
+        keeps_graph: Whether a further pass may use the same graph.
+    """
+
+    roots: list[torch.Tensor]
+    loss: torch.Tensor | None
+    keeps_graph: bool
+
+
+class BackwardObserver(Protocol):
+    def before_backward(self, backward: BackwardPass) -> float:
+        """Return the factor on the loss, or 0 to skip the pass."""
+
+    def after_backward(self, backward: BackwardPass) -> None: ...
+
+    def gradients(self, compute: Callable[[], Any], outputs: list[torch.Tensor], inputs: list[torch.Tensor]) -> Any:
+        """Return the result of `torch.autograd.grad`, which `compute` calls."""
+
+
+def is_in_backward() -> bool:
+    """Whether autograd runs this code, as for an activation checkpoint."""
+    return bool(torch._C._current_graph_task_id() != -1)
+
+
+def watch_backward(observer: BackwardObserver, stack: ExitStack) -> None:
+    """Report to the observer until `stack` closes."""
+    _watch_passes(observer, stack)
+    _watch_gradients(observer, stack)
+
+
+def _watch_passes(observer: BackwardObserver, stack: ExitStack) -> None:
+    run_backward = torch.autograd.backward
     scale = torch.amp.GradScaler.scale
     unscaled: list[torch.Tensor] = []
 
     @outside_graphs
-    def with_factor(tensors: Any) -> Any:
-        losses = list(tensors) if isinstance(tensors, list | tuple) else [tensors]
-        loss = unscaled.pop() if unscaled else next(iter(losses), None)
-        if not isinstance(loss, torch.Tensor) or loss.numel() != 1:  # It passes on the gradient of an activation.
-            return tensors
-        factor = on_backward(loss.detach())
+    def begin(tensors: Any, keeps_graph: bool) -> tuple[BackwardPass, Any]:
+        """Return the pass, and the tensors from which it really starts, or None."""
+        roots = [root for root in _listed(tensors) if isinstance(root, torch.Tensor)]
+        loss = unscaled.pop() if unscaled else next(iter(roots), None)
+        is_loss = loss is not None and loss.numel() == 1
+        backward = BackwardPass(roots, loss.detach() if loss is not None and is_loss else None, keeps_graph)
+        factor = observer.before_backward(backward)
+        if factor == 0:
+            return backward, None
         if factor == 1:
-            return tensors
+            return backward, tensors
         with torch.enable_grad():
-            return [one * factor for one in losses]
+            return backward, [root * factor for root in roots]
 
-    @wraps(backward)
-    def noting_backward(tensors: Any, grad_tensors: Any = None, *args: Any, **named: Any) -> None:
-        if torch._C._current_graph_task_id() == -1:  # Otherwise an activation checkpoint continues another pass.
-            tensors = with_factor(tensors)
-        backward(tensors, grad_tensors, *args, **named)
+    end = outside_graphs(observer.after_backward)
+
+    @wraps(run_backward)
+    def noting_backward(
+        tensors: Any,
+        grad_tensors: Any = None,
+        retain_graph: bool | None = None,
+        create_graph: bool = False,
+        *args: Any,
+        **named: Any,
+    ) -> None:
+        if is_in_backward():
+            run_backward(tensors, grad_tensors, retain_graph, create_graph, *args, **named)
+            return
+        backward, tensors = begin(tensors, bool(retain_graph or create_graph))
+        if tensors is not None:
+            run_backward(tensors, grad_tensors, retain_graph, create_graph, *args, **named)
+        end(backward)
 
     @wraps(scale)
     def noting_scale(scaler: Any, outputs: Any) -> Any:
@@ -56,3 +107,27 @@ def watch_backward(on_backward: Callable[[torch.Tensor], float], stack: ExitStac
 
     replace(stack, torch.autograd, "backward", outside_graphs(noting_backward, recursive=False))
     replace(stack, torch.amp.GradScaler, "scale", noting_scale)
+
+
+def _watch_gradients(observer: BackwardObserver, stack: ExitStack) -> None:
+    grad = torch.autograd.grad
+
+    @wraps(grad)
+    def noting_grad(outputs: Any, inputs: Any, *args: Any, **named: Any) -> Any:
+        if torch.compiler.is_compiling() or is_in_backward() or isinstance(inputs, dict):
+            return grad(outputs, inputs, *args, **named)
+        outputs = _listed(outputs)
+        inputs = _listed(inputs)
+        compute = partial(grad, tuple(outputs), tuple(inputs), *args, **named)
+        are_plain = all(type(tensor) in (torch.Tensor, torch.nn.Parameter) for tensor in (*outputs, *inputs))
+        if not are_plain or named.get("is_grads_batched"):  # The compiler derives its backward graphs like this.
+            return compute()
+        return observer.gradients(compute, outputs, inputs)
+
+    replace(stack, torch.autograd, "grad", noting_grad)
+
+
+def _listed(tensors: Any) -> list[Any]:
+    if isinstance(tensors, torch.Tensor | torch.autograd.graph.GradientEdge):
+        return [tensors]
+    return list(tensors)

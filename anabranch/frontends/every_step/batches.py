@@ -8,9 +8,10 @@ from weakref import WeakSet
 
 import torch
 
-from anabranch.frontends.every_step.loaders import LoaderPass, SlicedBatch
+from anabranch.frontends.every_step.loaders import LoaderPass, TrackedBatch
 
 MAX_READ_AHEAD = 2  # Accelerate and the usual prefetchers hold one batch. A longer run of them was skipped.
+MAX_STEPS_PER_BATCH = 16  # After so many steps without a new batch, the script has left its loader behind.
 MIXED_BATCHES = 2  # So many in a row show that the script combines loaders, and has not merely looked at another.
 
 
@@ -19,27 +20,34 @@ class BatchTracker:
 
     Attributes:
         position: The batches that this process has used. It is the same on all workers at one point of the script.
+            Without a loader, it counts steps.
         source: The pass that the last backward pass has belonged to.
         batch: The last batch that was used.
         replayed: The steps in a row that have reused batches which the script has kept, as in `itertools.cycle`.
-        skipped_slices: The slices that the script has received since its last backward pass.
+        skipped_slices: The slices and copies that the script has received since its last backward pass.
+        has_scored_a_pass: Whether a whole pass had slices or copies, and no backward pass.
     """
 
     def __init__(self) -> None:
         self.position = 0
         self.source: LoaderPass | None = None
-        self.batch: SlicedBatch | None = None
+        self.batch: TrackedBatch | None = None
         self.replayed = 0
         self.skipped_slices = 0
+        self.has_scored_a_pass = False
         self._recent: dict[int, LoaderPass] = {}  # that have delivered since the last backward pass, the latest last
         self._has_stepped = False  # since then
-        self._step: list[SlicedBatch] = []
+        self._step: list[TrackedBatch] = []
         self._training_loaders: WeakSet[Any] = WeakSet()
         self._trained_data: tuple[object, int | None] = (None, None)  # the dataset and batch size of the last step
         self._mixed = 0
+        self._has_ever_mixed = False
         self._uses = 0
         self._received_slices = 0
         self._has_used_a_slice = False
+        self._largest_use = 0  # the most batches that a backward pass of this step has been the first to use
+        self._took_several = False  # in the last step that took any
+        self._steps_without_batch = 0
 
     def is_for_training(self, source: LoaderPass) -> bool:
         """Whether its loader has fed a step, or is rebuilt from the dataset that the last step has used."""
@@ -58,6 +66,41 @@ class BatchTracker:
         return not self.combines_loaders and (self._mixed == 0 or self._uses > MIXED_BATCHES)
 
     @property
+    def has_loader(self) -> bool:
+        """Whether the script's steps take their batches from a loader."""
+        return self.source is not None and self._steps_without_batch <= MAX_STEPS_PER_BATCH
+
+    @property
+    def takes_one_at_a_time(self) -> bool:
+        """Whether it is certain which of its loader's batches the script is processing."""
+        source = self.source
+        if source is None or not self.has_loader or source.thread != threading.get_ident() or not source.is_in_order:
+            return False
+        return not (self._took_several or self._largest_use > 1 or self.replayed or self._mixed)
+
+    def place_of_current(self, source: LoaderPass) -> int | None:
+        """Return the index in `source.unused` of the batch that the script takes now, or None.
+
+        Accelerate reads one batch ahead. When its loader has received the batches 0 and 1, the script takes 0.
+        """
+        if source.read_ahead is None or not source.unused:
+            return None
+        if source.is_exhausted:
+            place = len(source.unused) - source.read_ahead
+        else:
+            place = len(source.unused) - source.read_ahead - 1
+        if 0 <= place < len(source.unused):
+            return place
+        return None
+
+    def begin_pass(self, source: LoaderPass) -> None:
+        """The script reads a further pass over its training data as it has read the last one."""
+        last = self.source
+        if last is not None and last.dataset is source.dataset and last.batch_size == source.batch_size:
+            source.read_ahead = last.read_ahead
+            source.stand_in = last.stand_in
+
+    @property
     def refused_slices(self) -> int:
         """The slices that the script has got, if it has never trained one. Those that it reads ahead do not count."""
         source = self.source
@@ -65,11 +108,13 @@ class BatchTracker:
             return 0
         return max(0, self._received_slices - (source.read_ahead or 0))
 
-    def receive(self, source: LoaderPass, batch: SlicedBatch | None) -> None:
+    def receive(self, source: LoaderPass, batch: TrackedBatch | None) -> None:
         """The batch is None at the end of a pass."""
-        if batch is not None and batch.size < batch.whole:
+        if batch is None and not source.used and any(map(_is_altered, source.unused)):
+            self.has_scored_a_pass |= len(source.unused) > (source.read_ahead or 0)
+        if batch is not None and _is_altered(batch):
             self.skipped_slices += 1
-            self._received_slices += 1
+            self._received_slices += batch.size < batch.whole
         elif not torch.is_grad_enabled() and not self.is_for_training(source):
             return
         if batch is not None:
@@ -77,8 +122,8 @@ class BatchTracker:
         self._recent.pop(id(source), None)
         self._recent[id(source)] = source
 
-    def use(self) -> bool:
-        """Note a backward pass. Returns whether it is the first one of its `batch`."""
+    def use(self) -> list[TrackedBatch]:
+        """Note a backward pass, and return the batches that it is the first to use."""
         recent = self._recent
         self._recent = {}
         candidates = [source for source in list(recent.values()) if source.unused]
@@ -91,18 +136,21 @@ class BatchTracker:
         self._has_stepped = False
         self.skipped_slices = 0
         if not batches:
-            return False
+            return []
         self._uses += 1
-        self.position += len(batches)
+        self._largest_use = max(self._largest_use, len(batches))
+        # An augmentation may read a loader of its own at random, and so take other numbers of batches on each worker.
+        self.position += 1 if self._has_ever_mixed else len(batches)
         self.batch = batches[-1]
         self._step.append(self.batch)
         self._has_used_a_slice |= self.batch.size < self.batch.whole
-        return True
+        return batches
 
-    def _take_delivered(self, candidates: list[LoaderPass]) -> list[SlicedBatch]:
+    def _take_delivered(self, candidates: list[LoaderPass]) -> list[TrackedBatch]:
         running = [source for source in candidates if not source.is_exhausted]
         if len(running) > 1:
             self._mixed += 1
+            self._has_ever_mixed = True
         elif running and not self.combines_loaders:
             self._mixed = 0
         source = max(reversed(candidates), key=lambda source: (self.is_for_training(source), not source.is_exhausted))
@@ -114,10 +162,11 @@ class BatchTracker:
         if source.is_exhausted or source.thread != threading.get_ident():
             return self._take(source, 1)
         if source.read_ahead is None:
-            source.read_ahead = waiting - 1 if waiting - 1 <= MAX_READ_AHEAD else 0
+            held = waiting - 1
+            source.read_ahead = held if held <= MAX_READ_AHEAD else 0
         return self._take(source, max(1, waiting - source.read_ahead))
 
-    def _take_kept(self, source: LoaderPass) -> list[SlicedBatch]:
+    def _take_kept(self, source: LoaderPass) -> list[TrackedBatch]:
         """Without a new batch, a backward pass belongs to the last one, unless the script has a store of them."""
         is_threaded = source.thread != threading.get_ident()
         if source.unused and (is_threaded or (source.is_exhausted and self._has_stepped)):
@@ -128,21 +177,29 @@ class BatchTracker:
         source.used.rotate(-1)
         return [source.used[-1]]
 
-    def _take(self, source: LoaderPass, count: int) -> list[SlicedBatch]:
+    def _take(self, source: LoaderPass, count: int) -> list[TrackedBatch]:
         batches = [source.unused.popleft() for _ in range(count)]
         source.used.extend(batches)
         return batches
 
     @property
-    def step_batches(self) -> list[SlicedBatch]:
+    def step_batches(self) -> list[TrackedBatch]:
         """The batches that the current step has used so far."""
         return self._step
 
-    def end_step(self) -> list[SlicedBatch]:
+    def end_step(self) -> list[TrackedBatch]:
         """Return the step's batches, whose loader is for training from now on."""
         batches = self._step
         self._step = []
         self._has_stepped = True
+        if batches:
+            self._steps_without_batch = 0
+            self._took_several = self._largest_use > 1
+            self._largest_use = 0
+        else:
+            self._steps_without_batch += 1
+        if not self.has_loader:
+            self.position += 1
         source = self.source
         if batches and source is not None and not self.is_for_training(source):
             self._trained_data = (source.dataset, source.batch_size)
@@ -150,3 +207,7 @@ class BatchTracker:
             if loader is not None:
                 self._training_loaders.add(loader)
         return batches
+
+
+def _is_altered(batch: TrackedBatch) -> bool:
+    return batch.is_copy or batch.size < batch.whole

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import torch
 
-from anabranch.frontends.every_step.loaders import SlicedBatch
+from anabranch.frontends.every_step.loaders import TrackedBatch
 
 EXPONENTS = {"mean": 0.0, "sum": 1.0}
 MIN_SAMPLES = 3  # that confirm the declaration,
@@ -67,7 +67,7 @@ class LossCheck:
         self.contradiction: Contradiction | None = None
         self._declared = declared
         self._draws = 0
-        self._recent: deque[tuple[SlicedBatch, torch.Tensor]] = deque(maxlen=3)
+        self._recent: deque[tuple[TrackedBatch, torch.Tensor]] = deque(maxlen=3)
         self._deviations: list[float] = []
 
     def wants_whole_batch(self) -> bool:
@@ -76,12 +76,12 @@ class LossCheck:
         self._draws += 1
         return self._draws % 2 == 0 and self._draws <= MAX_DRAWS
 
-    def observe(self, batch: SlicedBatch, loss: torch.Tensor) -> None:
+    def observe(self, batch: TrackedBatch, loss: torch.Tensor) -> None:
         """It waits for the device only after a slice between two whole batches."""
-        self._recent.append((batch, loss))
+        self._recent.append((batch, loss.clone()))  # A CUDA graph reuses the memory of its outputs.
         batches = [batch for batch, _ in self._recent]
         is_sliced = [batch.size < batch.whole for batch in batches]
-        if is_sliced == [False, True, False] and not any(batch.is_void for batch in batches):
+        if is_sliced == [False, True, False]:
             before, between, after = (float(loss) for _, loss in self._recent)
             is_comparable = batches[0].whole == batches[1].whole == batches[2].whole
             if is_comparable and before * after > 0 and math.isfinite(before * between * after):

@@ -2,13 +2,15 @@
 
 The *common* state is the same on all workers. It draws the order of the examples, and whatever the script draws
 between two passes over its loader, such as the next split. The worker's *own* state draws augmentations and dropout.
+While a worker repeats a batch, it *borrows* the state that it had then, and afterwards its own state continues.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -18,10 +20,24 @@ from anabranch.workers.sampling.generators import PrivateGenerators
 from anabranch.workers.session.generators import training_draws
 
 
+class RandomState(NamedTuple):
+    """The states of the global generators, and of those of the model's accelerators."""
+
+    python: Any
+    numpy: Any
+    torch: Any
+    accelerators: list[Any]
+
+
 class RandomStates:
     """The own state is in force at first, and the common one after `stack` has closed."""
 
-    def __init__(self, common_seed: int, data_seed: int, stack: ExitStack) -> None:
+    def __init__(
+        self, common_seed: int, data_seed: int, stack: ExitStack, accelerators: Iterable[torch.device] = ()
+    ) -> None:
+        modules = [(torch.get_device_module(device), device) for device in accelerators]
+        self._accelerators = [(module, device) for module, device in modules if hasattr(module, "get_rng_state")]
+        self._lent: RandomState | None = None  # the own state, while another is borrowed
         self._other = PrivateGenerators(derive_seed(common_seed, "common"))
         self._is_own = True
         self._last_states = (random.getstate(), np.random.get_state(), torch.get_rng_state())
@@ -47,7 +63,37 @@ class RandomStates:
             if was_own:
                 self.use_own()
 
+    def state(self) -> RandomState:
+        """Reading an accelerator's state does not wait for it."""
+        accelerators = [module.get_rng_state(device) for module, device in self._accelerators]
+        return RandomState(random.getstate(), np.random.get_state(), torch.get_rng_state(), accelerators)
+
+    def borrow(self, state: RandomState) -> bool:
+        """Set this state until `give_back`, unless the common one is in force. Return whether it was set."""
+        if self._is_own:
+            self._lent = self._lent or self.state()
+            self._set(state)
+        return self._is_own
+
+    def advance(self, state: RandomState) -> None:
+        """Replace the borrowed state, if there is one."""
+        if self._lent is not None:
+            self._set(state)
+
+    def give_back(self) -> None:
+        if self._lent is not None:
+            self._set(self._lent)
+            self._lent = None
+
+    def _set(self, state: RandomState) -> None:
+        random.setstate(state.python)
+        np.random.set_state(state.numpy)
+        torch.set_rng_state(state.torch)
+        for (module, device), of_device in zip(self._accelerators, state.accelerators, strict=True):
+            module.set_rng_state(of_device, device)
+
     def _swap(self) -> None:
+        self.give_back()
         self._other.swap()
         self._is_own = not self._is_own
 

@@ -1,4 +1,7 @@
-"""Stops a script whose slices do not add up to its batches. What one worker finds stops all of them."""
+"""Stops a script that relies on batches of which a worker has only slices or copies.
+
+What one worker finds stops all of them.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ from anabranch.frontends.every_step.batches import BatchTracker
 from anabranch.frontends.every_step.declaration import Contradiction, LossCheck
 from anabranch.frontends.every_step.link import JobNews
 from anabranch.frontends.every_step.schedule import ScheduleCheck
+from anabranch.frontends.every_step.stand_ins import MAX_HELD_COPIES
 from anabranch.job.facts import JobFacts
 from anabranch.job.refusal import refuse
 
@@ -55,16 +59,22 @@ class Guards:
     def check_skipped_slices(self, *, is_last_chance: bool = False) -> None:
         """Call this when a pass or a pause begins. Within a pass, the script may be collecting its batches."""
         excused = 0 if is_last_chance else 1  # The script may evaluate between taking a batch and training it.
-        if self._batches.skipped_slices > MAX_SKIPPED_SLICES or self._batches.refused_slices > excused:
+        batches = self._batches
+        if (
+            batches.skipped_slices > MAX_SKIPPED_SLICES
+            or batches.refused_slices > excused
+            or batches.has_scored_a_pass
+        ):
             self._facts.agree(_SKIPPED, True)
         self._stop_if_skipped()
 
     def _stop_if_skipped(self) -> None:
         if self._facts.known(_SKIPPED):
             refuse(
-                "the script has taken training batches without a backward pass, and a worker had only a slice of "
-                "each. If it skips batches that are smaller than its batch size, or ends the epoch at one, use "
-                "drop_last=True instead. If it evaluates on its training loader, call model.eval() first"
+                "the script has taken training batches without a backward pass, and a worker had only its own share "
+                "of their examples. If it evaluates on its training loader, do that within torch.no_grad(). If it "
+                "skips batches that are smaller than its batch size, or ends the epoch at one, use drop_last=True "
+                "instead"
             )
 
     def _check_kept_slices(self, news: JobNews) -> None:
@@ -72,6 +82,11 @@ class Guards:
         if self._batches.replayed < REPLAYED_STEPS or source is None:
             self._replayed_with = None
         elif self._replayed_with is None:
+            if sum(batch.is_copy for batch in source.used) > MAX_HELD_COPIES + 2:
+                refuse(
+                    "the script keeps the batches of its first pass, as itertools.cycle does, and this worker has "
+                    "loaded only some of them. Iterate over the loader again instead"
+                )
             has_slices = any(batch.size < batch.whole for batch in source.used)
             self._replayed_with = set(news.others) if has_slices else set()
         elif news.stage == "training" and not self._replayed_with <= news.others.keys():

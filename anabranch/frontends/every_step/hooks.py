@@ -1,4 +1,4 @@
-"""Follows a script from its import of torch, and begins a job whenever an optimizer trains a model from a loader.
+"""Follows a script from its import of torch, and begins a job whenever an optimizer trains a model.
 
 Most scripts have one job. The next begins if the script takes another optimizer, unfreezes layers or loads weights.
 This module is imported while the script's libraries still are, so it imports the worker only when training begins.
@@ -10,46 +10,51 @@ import concurrent.futures.thread  # noqa: F401 (see `_UnchangedLoop.attach`)
 import os
 import secrets
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from anabranch.errors import AnabranchError, UsageError
-from anabranch.frontends.every_step.backward import outside_graphs, watch_backward
+from anabranch.frontends.every_step import other_optimizers
+from anabranch.frontends.every_step.accumulation import AccumulationCheck
+from anabranch.frontends.every_step.backward import BackwardPass, outside_graphs, watch_backward
 from anabranch.frontends.every_step.batches import BatchTracker
 from anabranch.frontends.every_step.failures import ScriptFailures
-from anabranch.frontends.every_step.loaders import LoaderPass, SlicedBatch, watch_loaders
+from anabranch.frontends.every_step.loaders import LoaderPass, TrackedBatch, watch_loaders
 from anabranch.frontends.every_step.registry import Registry
 from anabranch.frontends.every_step.tools import known_loss
-from anabranch.launch.hook import trainers
-from anabranch.launch.hook.options import launched, note_unfinished
+from anabranch.launch.hook import other_front_ends, trainers
+from anabranch.launch.hook.options import launched
 from anabranch.workers.common.notes import show
 
 if TYPE_CHECKING:
     from anabranch.frontends.every_step.worker import SliceWorker
 
-MAX_PROBE_STEPS = 20  # that a script may make without a loader before its first job, as to compile its model
 SHORT_JOB_STEPS = 3
 MAX_SHORT_JOBS = 3  # in a row
-NO_LOADER = (
-    "the script's steps do not take their batches from a DataLoader over a dataset with indices, so --loss cannot "
-    "divide them, and further machines cannot finish it sooner. `anabranch.share` also divides streams and "
-    "functions that draw batches (docs/training-loop.md)"
-)
 
 
-@cache
+_loops: list[_UnchangedLoop] = []
+
+
 def install() -> None:
-    options = launched()
-    _UnchangedLoop(options.loss if options else "").attach()
+    if not _loops:
+        options = launched()
+        _loops.append(_UnchangedLoop(options.loss if options else ""))
+        _loops[0].attach()
+
+
+def hand_over() -> None:
+    """A trainer begins. Finish the job of any loop that has run before it, and leave the script alone from now on."""
+    for loop in _loops:
+        loop.hand_over()
 
 
 class _UnchangedLoop:
-    """Passes the script's actions on to the `SliceWorker` of the current job. It is the loaders' observer."""
+    """Passes the script's actions on to the `SliceWorker` of the current job. It observes loaders and autograd."""
 
     def __init__(self, declared_loss: str) -> None:
         self._declared_loss = declared_loss
@@ -60,14 +65,16 @@ class _UnchangedLoop:
         self._worker: SliceWorker | None = None
         self._is_active = True
         self._has_joined = False
-        self._is_unknown = False  # A tool was imported, but nothing says what this script's loss is.
-        self._probe_steps = 0
+        self._has_used_a_loader = False  # in an earlier job
+        self._has_other_front_end = False
+        self._accumulation = AccumulationCheck()  # of the step with which the next job may begin
+        self._other_optimizer = other_optimizers.OtherOptimizerCheck()
         self._short_jobs = 0
         self._failure: BaseException | None = None
 
     def attach(self) -> None:
         watch_loaders(self, self._stack)
-        watch_backward(self._before_backward, self._stack)
+        watch_backward(self, self._stack)
         register_optimizer_step_pre_hook(outside_graphs(self._before_step))
         os.register_at_fork(after_in_child=self._after_fork)
         # An `atexit` function would come after the thread pools have shut down, which the session needs. These
@@ -82,8 +89,18 @@ class _UnchangedLoop:
 
     @property
     def _is_left_alone(self) -> bool:
-        """Whether the script trains alone, or through another front end."""
-        return not self._has_joined and (self._is_unknown or trainers.is_this_process_listed())
+        """Whether the script trains through another front end."""
+        return self._has_other_front_end or (not self._has_joined and trainers.is_this_process_listed())
+
+    def hand_over(self) -> None:
+        if self._current() is not None:
+            with self._handling():
+                self._finish_job()
+        self._has_other_front_end = True
+
+    @property
+    def _is_watching(self) -> bool:
+        return self._is_active and not self._is_left_alone
 
     def _current(self) -> SliceWorker | None:
         """Return the worker, if this is the thread that trains."""
@@ -114,26 +131,27 @@ class _UnchangedLoop:
 
     def begin_pass(self, source: LoaderPass, seed: int) -> int:
         """Each worker draws its own augmentations, but a loader that prepares or evaluates data keeps its seed."""
+        self._batches.begin_pass(source)
         worker = self._current()
         if worker is None:
-            is_watching = self._is_active and not self._is_left_alone
             may_last_until_training = source.is_lasting or self._registry.has_optimizers
-            may_train = is_watching and may_last_until_training and torch.is_grad_enabled()
+            may_train = self._is_watching and may_last_until_training and torch.is_grad_enabled()
         else:
             with self._handling():
                 worker.check_skipped_slices()
             may_train = worker.may_train_now()
-        if may_train:
+        if may_train and not source.is_stream:  # A stream's seed may decide its order too.
             return secrets.randbits(62)
         return seed
 
-    def choose(self, source: LoaderPass, indices: Any) -> tuple[Any, SlicedBatch]:
-        if not source.has_indices or not hasattr(indices, "__getitem__"):
-            return indices, SlicedBatch(1, 1)
+    def choose(self, source: LoaderPass, indices: Any) -> tuple[Any, TrackedBatch]:
+        is_list = source.has_indices and hasattr(indices, "__getitem__")
+        size = len(indices) if is_list else 1
+        batch = TrackedBatch(size, size)
         worker = self._worker
         if worker is None or not worker.is_open:
-            return indices, SlicedBatch(len(indices), len(indices))
-        return worker.choose(source, indices)
+            return indices, batch
+        return worker.choose(source, indices, batch), batch
 
     def before_batch(self, source: LoaderPass) -> None:
         worker = self._current()
@@ -141,37 +159,71 @@ class _UnchangedLoop:
             with self._handling():
                 worker.before_batch(source)
 
-    def after_batch(self, source: LoaderPass, batch: SlicedBatch | None) -> None:
-        if self._is_active or self._worker is not None:
-            self._batches.receive(source, batch)
+    def after_batch(self, source: LoaderPass, batch: TrackedBatch, data: Any) -> Any:
         worker = self._current()
-        if worker is not None and batch is None:
+        if not batch.is_loaded:
+            batch.is_copy = True
+            data = source.stand_in.copy()
+        elif worker is not None:
+            data = worker.deliver(source, batch, data)
+        elif self._worker is None and self._is_watching and self._registry.has_optimizers and torch.is_grad_enabled():
+            batch.is_kept = source.stand_in.keep(data)  # This may be the first step of a job.
+        if self._is_watching or self._worker is not None:
+            self._batches.receive(source, batch)
+        if worker is not None:
+            worker.after_batch(source)
+        return data
+
+    def after_pass(self, source: LoaderPass) -> None:
+        if self._is_watching or self._worker is not None:
+            self._batches.receive(source, None)
+        worker = self._current()
+        if worker is not None:
             worker.after_pass(source)
 
     # --- steps --------------------------------------------------------------------------------------------
 
-    def _before_backward(self, loss: torch.Tensor) -> float:
-        """A slice's sum is scaled up to the whole batch's, since the workers' updates are averaged."""
-        if not self._is_active:
+    def before_backward(self, backward: BackwardPass) -> float:
+        if not self._is_watching:
             return 1.0
-        is_first = self._batches.use()
+        loaded = self._batches.use() if backward.loss is not None else []
         worker = self._current()
-        batch = self._batches.batch
-        if worker is None or batch is None:
-            return 1.0
         with self._handling():
-            worker.before_backward(loss, is_first=is_first)
-        if worker.loss == "sum":
-            return batch.whole / batch.size
+            if worker is not None:
+                return worker.before_backward(backward, loaded)
+            if self._worker is None:
+                self._check_before_job(backward)
         return 1.0
+
+    def _check_before_job(self, backward: BackwardPass) -> None:
+        self._accumulation.before_backward(backward)
+        if not self._has_joined and self._other_optimizer.observe(backward) and not self._uses_other_front_end():
+            raise UsageError(other_optimizers.PROBLEM)
+
+    def after_backward(self, backward: BackwardPass) -> None:
+        worker = self._current()
+        if worker is not None:
+            worker.after_backward()
+        elif self._is_watching:
+            self._accumulation.after_backward()
+
+    def gradients(self, compute: Callable[[], Any], outputs: list[torch.Tensor], inputs: list[torch.Tensor]) -> Any:
+        worker = self._current()
+        if worker is None:
+            return compute()
+        return worker.replay.gradients(compute, outputs, inputs)
+
+    def _uses_other_front_end(self) -> bool:
+        """Steps before a trainer or `share` are a probe, such as a rate finder, unless --loss says otherwise."""
+        return not self._declared_loss and other_front_ends.is_used_by_project()
 
     def _before_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         if not self._is_active:
             return
-        if self._is_left_alone:
+        if self._is_left_alone or (not self._has_joined and self._uses_other_front_end()):
             self._is_active = False
             self._batches = BatchTracker()
-            if self._declared_loss:
+            if self._declared_loss and not self._has_joined:
                 show("--loss has no effect, because the script has joined through a trainer, `share` or `join`")
             return
         if self._failure is not None:
@@ -200,35 +252,34 @@ class _UnchangedLoop:
     # --- jobs ---------------------------------------------------------------------------------------------
 
     def _begin_job(self, optimizer: torch.optim.Optimizer) -> None:
-        source = self._batches.source
-        batch = self._batches.batch
-        if source is None or batch is None or not source.has_indices or not self._batches.step_batches:
-            self._batches.end_step()
-            self._note_step_without_loader()
-            return
-        trained = self._registry.find(optimizer)
-        loss = self._declared_loss or known_loss(trained.model, source.dataset)
-        if not loss:  # `launch/hook/unjoined.py` tells the user.
-            self._is_unknown = True
-            return
         from anabranch.frontends.every_step.admission import admit
         from anabranch.frontends.every_step.worker import SliceWorker
+        from anabranch.queue.protocol.messages import ScriptPace
 
-        self._has_joined = True
-        admitted = admit(trained, source, source.batch_size or batch.whole, loss, self._batches.position)
-        self._worker = SliceWorker(admitted, trained, self._batches, loss, outside_graphs(self._after_step))
-        self._worker.before_step(optimizer)
-
-    def _note_step_without_loader(self) -> None:
-        """After a job, such steps may calibrate its model. Every worker then makes them by itself."""
-        if self._has_joined or not self._declared_loss:
+        batches = self._batches
+        source = batches.source if batches.step_batches else None
+        if source is None and self._has_used_a_loader:  # Such steps may calibrate a job's model, on every worker.
+            batches.end_step()
             return
-        self._probe_steps += 1
-        if self._probe_steps == 1:
-            show(f"{NO_LOADER}. Unless its training is still to come, it is stopped after {MAX_PROBE_STEPS} steps")
-        elif self._probe_steps > MAX_PROBE_STEPS:
-            note_unfinished(is_unfinished=True)
-            raise UsageError(NO_LOADER)
+        trained = self._registry.find(optimizer)
+        loss = ""
+        batch_size = 1
+        if source is not None:
+            batch_size = source.batch_size or 1
+        if source is not None and source.has_indices:
+            loss = self._declared_loss or known_loss(trained.model, source.dataset)
+        if source is not None and loss:
+            batch_size = source.batch_size or batches.step_batches[-1].whole
+        passes = self._accumulation.passes if len(trained.optimizers) == 1 else 0
+        accumulation = len(batches.step_batches) if batches.takes_one_at_a_time else max(1, passes)
+        self._accumulation = AccumulationCheck()
+        self._has_joined = True
+        self._has_used_a_loader |= source is not None
+        pace = ScriptPace(position=batches.position, accumulation=max(1, accumulation))
+        admitted = admit(trained, source, batch_size, loss, pace)
+        post_hook = outside_graphs(self._after_step)
+        self._worker = SliceWorker(admitted, trained, batches, loss, post_hook, accumulated_passes=passes)
+        self._worker.before_step(optimizer)
 
     def _finish_job(self) -> None:
         """The worker is dropped, or it would keep the job's optimizers alive, and with them its model."""

@@ -8,11 +8,13 @@ from functools import partial
 from typing import NamedTuple
 
 from anabranch.errors import DatasetMismatch, UsageError
+from anabranch.frontends.every_step.dealing import Turns, turns_of
 from anabranch.queue.protocol.messages import ANY_DATASET, Capacity, JobRecipe, JobReport, JobStage, JobStatus
 from anabranch.workers.member.steps.data_ranges import DataFeed, JobRequest
 from anabranch.workers.session.controls import Controls
 
 SCHEMA = 11  # the first message schema with sliced jobs
+SCHEMA_WITH_TURNS = 12
 POLL_S = 0.005
 
 
@@ -22,8 +24,9 @@ class JobNews(NamedTuple):
     Attributes:
         part: Its items of each batch, or 0 for a spare.
         offset: The items of the workers before it.
+        turns: Its turns, if the workers train whole batches in turn.
         others: The position of each other worker that trains, by incarnation.
-        position: The job's.
+        position: The batches that the slowest training worker has completed.
         decider: The position of the worker that decides, or None if there is none.
     """
 
@@ -31,6 +34,7 @@ class JobNews(NamedTuple):
     is_admitted: bool = False
     part: int = 0
     offset: int = 0
+    turns: Turns | None = None
     others: dict[int, int] = {}  # noqa: RUF012 (never changed)
     position: int = 0
     decides: bool = False
@@ -55,11 +59,14 @@ def news_of(status: JobStatus, incarnation: int) -> JobNews:
             part = size
         elif gain and number < incarnation:
             offset += size
+    counts = {number: count for number, count in zip(status.incarnations, positions.turns, strict=False) if count}
+    takes_turns = incarnation in counts and len(counts) > 1
     return JobNews(
         stage=status.stage,
         is_admitted=incarnation in status.incarnations,
         part=part,
         offset=offset,
+        turns=turns_of(counts, incarnation, positions.passes) if takes_turns else None,
         others={number: at for number, at in training.items() if number != incarnation},
         position=position,
         decides=positions.decider == incarnation,
@@ -90,6 +97,12 @@ class RunLink:
             news = news_of(status, incarnation)
         self._latest = (status, incarnation, news)
         return news
+
+    @property
+    def can_take_turns(self) -> bool:
+        """The host of an earlier release only slices batches."""
+        incarnation = self._client.current
+        return incarnation is not None and incarnation.record.schema >= SCHEMA_WITH_TURNS
 
     @property
     def has_weights(self) -> bool:

@@ -1,7 +1,7 @@
 """Sees every batch of every `DataLoader`, from the draw of its indices to the moment when the script receives it.
 
 Torch has no hooks for this, so the methods of its loaders' iterators are wrapped. Subclasses of `DataLoader` and
-Accelerate's loaders use the same iterators.
+Accelerate's loaders use the same iterators. Some libraries, such as fastai, pass them a look-alike of a loader.
 """
 
 from __future__ import annotations
@@ -10,34 +10,56 @@ import threading
 import weakref
 from collections import deque
 from contextlib import AbstractContextManager, ExitStack, nullcontext
+from dataclasses import dataclass
 from functools import wraps
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
-from torch.utils.data import BatchSampler, DataLoader, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler
 from torch.utils.data.dataloader import _BaseDataLoaderIter as TorchIterator
+from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter as ProcessIterator
+from torch.utils.data.dataloader import _SingleProcessDataLoaderIter as PlainIterator
 
+from anabranch.frontends.every_step.stand_ins import StandIn
 from anabranch.workers.common.patching import replace
 
 _ATTRIBUTE = "_anabranch_pass"
-MAX_REMEMBERED = 1 << 17  # batches of one pass, which may be endless
+MAX_REMEMBERED = 1 << 17  # A pass may be endless, so only this many of its batches are remembered.
 
 
-class SlicedBatch(NamedTuple):
-    """This worker has got `size` of the `whole` examples. If the batch `is_void`, others train it."""
+@dataclass(slots=True)
+class TrackedBatch:
+    """What this worker does with one of the script's batches.
+
+    Attributes:
+        whole: The examples that the script has alone.
+        size: The examples that this worker has got, which are fewer in a slice.
+        share: If this worker trains the batch, the share of all batches that it trains. It is 0 for another worker's
+            batch, and None until that is decided.
+        is_loaded: Whether the loader reads its examples.
+        is_copy: Whether the script has got a copy of an earlier batch instead.
+        is_kept: Whether its copies stand in for later batches.
+    """
 
     whole: int
     size: int
-    is_void: bool = False
+    share: float | None = None
+    is_loaded: bool = True
+    is_copy: bool = False
+    is_kept: bool = False
 
 
 class LoaderPass:
     """One pass of an iterator over its loader.
 
     Attributes:
-        batch_size: That of a full batch, or None if a batch sampler does not name it.
+        batch_size: That of a full batch, or None if the loader does not name it.
+        is_stream: Whether the dataset has no indices.
         has_indices: Whether the loader forms its batches from lists of indices.
         is_lasting: Whether its processes may serve further passes, and keep their seeds for them.
+        is_in_order: Whether the batches arrive in the order of their draws.
         has_own_batches: Whether a sampler composes them, and so may give each place in a batch a meaning.
+        is_shuffled: Whether torch's sampler draws them at random from the whole dataset.
+        can_skip: Whether a batch can be left unloaded.
         draws_from_globals: Whether the next indices may depend on the global generators. Those of torch's samplers
             do so only at the start of a pass, which spares the other steps the exchange of the generators' states.
         drawn: The batches that are being loaded.
@@ -47,33 +69,50 @@ class LoaderPass:
         thread: The thread that has asked for the last batch.
     """
 
-    def __init__(self, loader: DataLoader[Any]) -> None:
+    def __init__(self, iterator: Any, loader: Any) -> None:
+        batch_sampler = getattr(loader, "batch_sampler", None)
+        own_size = getattr(loader, "batch_size", None)
         self.loader = weakref.ref(loader)  # A loader may hold its iterator, and a cycle would keep its processes.
         self.dataset = loader.dataset
         self.collate_fn = loader.collate_fn
         self.processes = loader.num_workers
-        self.batch_size: int | None = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None)
-        self.has_indices = loader.batch_sampler is not None and not isinstance(loader.dataset, IterableDataset)
+        self.batch_size: int | None = own_size or getattr(batch_sampler, "batch_size", None)
+        self.is_stream = isinstance(loader.dataset, IterableDataset) or bool(iterator._dataset_kind)
+        self.has_indices = batch_sampler is not None and not self.is_stream
         self.is_lasting = loader.persistent_workers or type(loader) is not DataLoader
-        self.has_own_batches = loader.batch_size is None and not _batches_as_torch_does(loader.batch_sampler)
-        self.has_torch_sampler = _has_torch_sampler(loader)
+        self.is_in_order = getattr(loader, "in_order", True)
+        self.has_own_batches = own_size is None and _plain_batch_sampler(batch_sampler) is None
+        self.is_shuffled = self.has_indices and _is_shuffled(loader)
+        self.can_skip = not self.is_stream and type(iterator) in (PlainIterator, ProcessIterator)
+        self.has_torch_sampler = _has_torch_sampler(batch_sampler)
         self.draws_from_globals = True
-        self.drawn: deque[SlicedBatch] = deque()
-        self.unused: deque[SlicedBatch] = deque(maxlen=MAX_REMEMBERED)
-        self.used: deque[SlicedBatch] = deque(maxlen=MAX_REMEMBERED)
+        self.stand_in = StandIn()
+        self.drawn: deque[TrackedBatch] = deque()
+        self.unused: deque[TrackedBatch] = deque(maxlen=MAX_REMEMBERED)
+        self.used: deque[TrackedBatch] = deque(maxlen=MAX_REMEMBERED)
         self.read_ahead: int | None = None
         self.thread = 0
         self.is_exhausted = False
 
 
-def _batches_as_torch_does(batches: Any) -> bool:
+def _plain_batch_sampler(batches: Any) -> Any:
+    """Return the batch sampler behind this one if it forms its batches as torch's does, or else None."""
     while type(batches).__module__ == "accelerate.data_loader":  # These only pass another's batches on.
         batches = getattr(batches, "batch_sampler", None)
-    return getattr(type(batches), "__iter__", None) is BatchSampler.__iter__
+    if getattr(type(batches), "__iter__", None) is BatchSampler.__iter__:
+        return batches
+    return None
 
 
-def _has_torch_sampler(loader: DataLoader[Any]) -> bool:
-    batches: Any = loader.batch_sampler
+def _is_shuffled(loader: Any) -> bool:
+    sampler = getattr(_plain_batch_sampler(loader.batch_sampler), "sampler", None)
+    if sampler is None and loader.batch_size is not None:
+        sampler = loader.sampler
+    is_known = type(sampler).__module__.startswith(("torch.utils.data.", "accelerate."))
+    return is_known and isinstance(sampler, RandomSampler) and sampler.data_source is loader.dataset
+
+
+def _has_torch_sampler(batches: Any) -> bool:
     return type(batches) is BatchSampler and type(batches.sampler).__module__.startswith("torch.utils.data.")
 
 
@@ -86,19 +125,23 @@ class LoaderObserver(Protocol):
     def begin_pass(self, source: LoaderPass, seed: int) -> int:
         """Return the seed for the loader's processes."""
 
-    def choose(self, source: LoaderPass, indices: Any) -> tuple[Any, SlicedBatch]:
-        """Return the indices that this worker loads."""
+    def choose(self, source: LoaderPass, indices: Any) -> tuple[Any, TrackedBatch]:
+        """Return the indices that this worker loads. A stream has none to choose."""
 
     def before_batch(self, source: LoaderPass) -> None: ...
 
-    def after_batch(self, source: LoaderPass, batch: SlicedBatch | None) -> None:
-        """The batch is None at the end of the pass."""
+    def after_batch(self, source: LoaderPass, batch: TrackedBatch, data: Any) -> Any:
+        """Return what the script gets. The data is None if the batch was not loaded."""
+
+    def after_pass(self, source: LoaderPass) -> None: ...
 
 
 def watch_loaders(observer: LoaderObserver, stack: ExitStack) -> None:
     """Report to the observer until `stack` closes."""
     _watch_passes(observer, stack)
+    _watch_draws(observer, stack)
     _watch_batches(observer, stack)
+    _skip_in_processes(stack)
 
 
 def _watch_passes(observer: LoaderObserver, stack: ExitStack) -> None:
@@ -109,7 +152,7 @@ def _watch_passes(observer: LoaderObserver, stack: ExitStack) -> None:
     def constructing(iterator: Any, loader: DataLoader[Any]) -> None:
         with observer.ordering():
             construct(iterator, loader)
-        source = LoaderPass(loader)
+        source = LoaderPass(iterator, loader)
         setattr(iterator, _ATTRIBUTE, source)
         iterator._base_seed = observer.begin_pass(source, iterator._base_seed)
 
@@ -118,7 +161,7 @@ def _watch_passes(observer: LoaderObserver, stack: ExitStack) -> None:
         with observer.ordering():
             reset(iterator, loader, first_iter)
         if not first_iter:  # Persistent processes begin another pass, and keep their seeds.
-            source = LoaderPass(loader)
+            source = LoaderPass(iterator, loader)
             setattr(iterator, _ATTRIBUTE, source)
             observer.begin_pass(source, iterator._base_seed)
 
@@ -126,21 +169,32 @@ def _watch_passes(observer: LoaderObserver, stack: ExitStack) -> None:
     replace(stack, TorchIterator, "_reset", resetting)
 
 
-def _watch_batches(observer: LoaderObserver, stack: ExitStack) -> None:
+class _NotLoaded(Exception):
+    """Leaves an iterator without processes between the draw of the indices and the reading of their examples."""
+
+
+def _watch_draws(observer: LoaderObserver, stack: ExitStack) -> None:
     next_indices: Any = TorchIterator._next_index
-    next_batch = TorchIterator.__next__
 
     @wraps(next_indices)
     def choosing(iterator: Any) -> Any:
         source = getattr(iterator, _ATTRIBUTE, None)
-        if source is None:
+        if source is None or source.is_stream:
             return next_indices(iterator)
         with observer.ordering() if source.draws_from_globals else nullcontext():
             indices = next_indices(iterator)
         source.draws_from_globals = not source.has_torch_sampler
         own_indices, batch = observer.choose(source, indices)
         source.drawn.append(batch)
+        if not batch.is_loaded and type(iterator) is PlainIterator:
+            raise _NotLoaded
         return own_indices
+
+    replace(stack, TorchIterator, "_next_index", choosing)
+
+
+def _watch_batches(observer: LoaderObserver, stack: ExitStack) -> None:
+    next_batch = TorchIterator.__next__
 
     @wraps(next_batch)
     def delivering(iterator: Any) -> Any:
@@ -150,17 +204,58 @@ def _watch_batches(observer: LoaderObserver, stack: ExitStack) -> None:
         source.thread = threading.get_ident()
         observer.before_batch(source)
         try:
-            data = next_batch(iterator)
+            # All workers read the same stream, of which each trains other batches.
+            with observer.ordering() if source.is_stream and not source.processes else nullcontext():
+                data = next_batch(iterator)
+        except _NotLoaded:
+            data = None
         except StopIteration:
             source.is_exhausted = True
-            observer.after_batch(source, None)
+            observer.after_pass(source)
             raise
         except Exception:  # The script may skip a batch that cannot be loaded.
             if source.drawn:
                 source.drawn.popleft()
             raise
-        observer.after_batch(source, source.drawn.popleft() if source.drawn else SlicedBatch(1, 1))
-        return data
+        batch = source.drawn.popleft() if source.drawn else TrackedBatch(1, 1)
+        return observer.after_batch(source, batch, data)
 
-    replace(stack, TorchIterator, "_next_index", choosing)
     replace(stack, TorchIterator, "__next__", delivering)
+
+
+class _IndexQueue:
+    """Stands in front of the queue of a loader's process, and passes on only the batches that must be loaded."""
+
+    def __init__(self, queue: Any, source: LoaderPass) -> None:
+        self._queue = queue
+        self._source = source
+
+    def put(self, task: Any) -> None:
+        if self._source.drawn[-1].is_loaded:
+            self._queue.put(task)
+
+
+def _skip_in_processes(stack: ExitStack) -> None:
+    """Enter a batch that is not loaded as one whose result has arrived already."""
+    request_batch: Any = ProcessIterator._try_put_index
+
+    @wraps(request_batch)
+    def requesting(iterator: Any) -> None:
+        source = getattr(iterator, _ATTRIBUTE, None)
+        if source is None or not source.can_skip:
+            request_batch(iterator)
+            return
+        task = iterator._send_idx
+        queues = iterator._index_queues
+        iterator._index_queues = [_IndexQueue(queue, source) for queue in queues]
+        try:
+            request_batch(iterator)
+        finally:
+            iterator._index_queues = queues
+        if iterator._send_idx > task and not source.drawn[-1].is_loaded:
+            iterator._task_info[task] += (None,)
+            iterator._tasks_outstanding -= 1
+            for _ in queues[1:]:  # The same process gets the next batch, or one of two would never get any.
+                next(iterator._worker_queue_idx_cycle)
+
+    replace(stack, ProcessIterator, "_try_put_index", requesting)

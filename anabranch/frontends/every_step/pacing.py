@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Iterable
 
 import torch
 
-from anabranch.frontends.every_step.link import RunLink
-from anabranch.frontends.every_step.loaders import SlicedBatch
+from anabranch.frontends.every_step.link import JobNews, RunLink
+from anabranch.frontends.every_step.loaders import TrackedBatch
 from anabranch.frontends.every_step.slices import SliceLimits
 from anabranch.frontends.every_step.speed import BatchTimes
+from anabranch.frontends.every_step.steps import SlicedSteps
 from anabranch.job.step_clock import StepClock
 from anabranch.queue.protocol.messages import Capacity, ScriptPace
 
-MIN_LEAD_STEPS = 4  # by which a worker may lead,
-NEWS_S = 0.5  # plus the batches of the time in which it hears of the others,
-MAX_NEWS_BATCHES = 48  # up to so many.
+MIN_LEAD_STEPS = 4  # A worker may lead the others by so many of its own steps.
+NEWS_S = 0.5  # It may also lead by the batches of this time, in which it hears of the others.
+MAX_NEWS_BATCHES = 48  # At most so many of those batches count.
 RETRY_S = 20.0  # A spare's speed is measured again after this time, which doubles with each attempt.
 
 
@@ -24,72 +26,99 @@ class Pacing:
     """Call `begin_step` and `end_step` around each step, and then `report` and `await_others`.
 
     Attributes:
-        missed: The batches that this worker has passed without training them.
+        missed: The batches that this worker has passed as a spare.
     """
 
-    def __init__(self, link: RunLink, limits: SliceLimits, accelerators: Iterable[torch.device]) -> None:
+    def __init__(
+        self, link: RunLink, limits: SliceLimits, steps: SlicedSteps, accelerators: Iterable[torch.device]
+    ) -> None:
         self.speed = BatchTimes(limits.batch)
         self.missed = 0
         self._link = link
         self._limits = limits
+        self._steps = steps
         self._clock = StepClock(accelerators)
-        self._accumulation = 1
+        self._timed: deque[tuple[int, int]] = deque()  # the trained and all batches of each step that the clock holds
+        self._step_length = 1  # by which the last step has advanced the position
         self._trained_at = time.monotonic()
         self._retry_s = RETRY_S
 
     def begin_step(self) -> None:
-        self._clock.begin(is_compared=self.speed.comparison is None and bool(self._link.news.others))
+        self._clock.begin(is_compared=self.speed.comparison is None and self._is_slicing)
+
+    @property
+    def _is_slicing(self) -> bool:
+        news = self._link.news
+        return bool(news.others) and news.turns is None
 
     def discard_step_time(self) -> None:
         self._clock.discard()
 
-    def end_step(self, batches: list[SlicedBatch], *, is_void: bool) -> None:
+    def end_step(self, batches: list[TrackedBatch], step_length: int) -> None:
+        """`step_length` is the number by which the step has advanced the position."""
+        self._step_length = step_length or self._step_length
+        trained = [batch for batch in batches if batch.share]
+        self._note_role(step_length, has_trained=bool(trained))
+        examples = sum(batch.size for batch in trained) / max(1, sum(batch.whole for batch in trained))
+        if self._is_slicing and any(batch.size == batch.whole != self._limits.batch for batch in trained):
+            self._clock.discard()  # An epoch's short last batch would distort the comparison of sizes.
+        if self._clock.end(max(1, round(examples * self._limits.batch))):
+            self._timed.append((len(trained), len(batches)))
+        for size, seconds in self._clock.read():
+            trained_count, count = self._timed.popleft()
+            if trained_count:
+                self.speed.record(size, seconds / trained_count)
+            else:
+                self.speed.record_repetition(seconds / count)
+
+    def _note_role(self, step_length: int, *, has_trained: bool) -> None:
         now = time.monotonic()
-        if len(batches) != self._accumulation or is_void:
-            self._clock.discard()
-        self._accumulation = len(batches) or self._accumulation
-        if not is_void:
+        if has_trained or self._link.news.part:
             self._trained_at = now
-        elif now - self._trained_at > self._retry_s:
+            return
+        self.missed += step_length
+        if now - self._trained_at > self._retry_s:
             self.speed.forget()
             self._trained_at = now
             self._retry_s *= 2
-        if is_void:
-            self.missed += len(batches)
-        share = sum(batch.size for batch in batches) / max(1, sum(batch.whole for batch in batches))
-        if any(batch.size == batch.whole != self._limits.batch for batch in batches):  # an epoch's short last batch
-            self._clock.discard()
-        self._clock.end(max(1, round(share * self._limits.batch)))
-        for size, seconds in self._clock.read():
-            self.speed.record(size, seconds / self._accumulation)
 
-    def report(self, position: int) -> None:
+    def report(self, position: int, *, can_slice: bool) -> None:
         limits = self._limits
         speed = self.speed
         part = self._link.news.part or limits.least
+        pace = ScriptPace(position=position, missed=self.missed, overhead=speed.overhead)
+        if self._link.can_take_turns:
+            pace = pace.model_copy(update={"accumulation": self._steps.accumulation, "repeat_s": speed.repeat_s})
         capacity = Capacity(
-            least=limits.least,
+            least=limits.least if can_slice else limits.batch,
             most=limits.batch,
             grain=limits.grain,
             items_per_s=speed.batch_s and part / speed.seconds(part),
             alone_per_s=speed.batch_s and limits.batch / speed.batch_s,
-            pace=ScriptPace(position=position, missed=self.missed, overhead=speed.overhead),
+            noise=self._steps.noise * limits.batch,
+            pace=pace,
         )
         self._link.report(capacity)
 
     def await_others(self, position: int) -> None:
         """The run stops waiting for a worker that hangs or has died, which ends this wait too."""
         link = self._link
-        news_batches = MAX_NEWS_BATCHES
-        if self.speed.batch_s and link.news.part:
-            news_batches = min(news_batches, round(NEWS_S / self.speed.seconds(link.news.part)))
-        furthest = position - MIN_LEAD_STEPS * self._accumulation - news_batches
 
         def may_continue() -> bool:
             news = link.news
             if news.stage != "training" or (news.part and not news.others):
                 return True
-            return min(news.others.values(), default=news.position) >= furthest
+            return min(news.others.values(), default=news.position) >= position - self._allowed_lead(news)
 
         if not may_continue():
             link.wait(may_continue)
+
+    def _allowed_lead(self, news: JobNews) -> float:
+        if not news.part:  # A spare would pass the batches that it may soon be asked to train.
+            return 0
+        share = 1.0 if news.turns is None else news.turns.own_share
+        own_step = self._step_length * max(1.0, 1 / share / self._steps.accumulation)
+        news_batches: float = MAX_NEWS_BATCHES
+        if self.speed.batch_s:
+            news_batches = min(news_batches, NEWS_S / self.speed.seconds(news.part) / share)
+        return MIN_LEAD_STEPS * own_step + news_batches

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any
 
-from anabranch.frontends.every_step.loaders import SlicedBatch
+from anabranch.frontends.every_step.loaders import TrackedBatch
 
 COMPARED_STEPS = 5  # in a row, whose sizes must rise and fall in turn
 MIN_SIZE_RATIO = 1.2  # between two neighbors
@@ -32,7 +32,7 @@ class ScheduleCheck:
         self._rates: deque[float] = deque(maxlen=COMPARED_STEPS + 1)
         self._was_sliced = False
 
-    def observe(self, batches: Sequence[SlicedBatch], rates: Sequence[Any]) -> None:
+    def observe(self, batches: Sequence[TrackedBatch], rates: Sequence[Any]) -> None:
         """Rates in tensors are left out, because reading one would wait for its device."""
         self._sizes.append(sum(batch.size for batch in batches))
         self._rates.append(sum(rate for rate in rates if isinstance(rate, float)))

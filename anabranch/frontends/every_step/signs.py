@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import ExitStack
 from enum import Enum, auto
-from functools import wraps
+from functools import partial, wraps
+from importlib import import_module
 from typing import Any
 
 import torch
@@ -20,6 +21,7 @@ class Sign(Enum):
     OTHER_LOADER = auto()
     EVAL_MODE = auto()
     NO_GRAD = auto()  # Steps use it too, so it counts only after a pass over the training loader.
+    INFERENCE = auto()  # A trained module is called without gradients. Only a worker that takes turns sees this.
     LOAD_STATE_DICT = auto()
     STATE_DICT = auto()
     SAVE = auto()
@@ -77,6 +79,23 @@ def watch_signs(trained: Trained, on_sign: Callable[[Sign], None], stack: ExitSt
     watch_method("load_state_dict", Sign.LOAD_STATE_DICT)
     replace(stack, torch.nn.Module, "train", watching_train)
     replace(stack, torch, "save", watching_save)
+    _watch_safetensors(on_sign, stack)
+
+
+def _watch_safetensors(on_sign: Callable[[Sign], None], stack: ExitStack) -> None:
+    """Wrap the function with which saving begins, since a script may have imported `save_file` by name already."""
+
+    def flattening(flatten: Callable[..., Any], *args: Any, **named: Any) -> Any:
+        on_sign(Sign.SAVE)
+        return flatten(*args, **named)
+
+    try:
+        module = import_module("safetensors.torch")
+    except ImportError:
+        return
+    for name in ("_flatten", "_flatten_as_ptr"):  # The name depends on the version.
+        if hasattr(module, name):
+            replace(stack, module, name, partial(flattening, getattr(module, name)))
 
 
 class Habits:
@@ -84,12 +103,19 @@ class Habits:
 
     def __init__(self) -> None:
         self._last: dict[Sign, tuple[int, bool]] = {}  # the step of each sign, and whether it counted then
+        self._saved_at: int | None = None  # the last step at which the script has saved after reading its state dict
 
     def counts(self, sign: Sign, step: int) -> bool:
-        earlier, counted = self._last.get(sign, (0, False))
-        if step != earlier:
-            counted = step - earlier > HABIT_STEPS[sign]
-            self._last[sign] = (step, counted)
+        if sign is Sign.SAVE and self._last.get(Sign.STATE_DICT, (None,))[0] == step:
+            self._saved_at = step
+        earlier, counted = self._last.get(sign, (None, False))
+        if step == earlier:
+            return counted
+        habit_steps = HABIT_STEPS[sign]
+        if sign is Sign.STATE_DICT and earlier in (None, self._saved_at):  # Nothing suggests a moving average.
+            habit_steps = 1
+        counted = step - (earlier or 0) > habit_steps
+        self._last[sign] = (step, counted)
         return counted
 
 

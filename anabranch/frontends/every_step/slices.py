@@ -21,12 +21,12 @@ class SliceLimits(NamedTuple):
     batch: int
     least: int
     grain: int
-    void: int  # of a batch that this worker only passes through
-    why: str = ""  # the reason for a limit that the batch size does not explain
     splits_own_batches: bool = False  # that a custom batch sampler has composed
 
 
-def limits_for(batch: int, model: torch.nn.Module, setting: str, *, has_own_batches: bool = False) -> SliceLimits:
+def limits_for(
+    batch: int, model: torch.nn.Module, setting: str, *, has_known_loss: bool = True, has_own_batches: bool = False
+) -> SliceLimits:
     """`setting` is `job.micro_batch`."""
     grain = 1
     if batch >= LARGE_BATCH and batch % 8 == 0:
@@ -34,17 +34,15 @@ def limits_for(batch: int, model: torch.nn.Module, setting: str, *, has_own_batc
     elif batch >= EVEN_BATCH and batch % 2 == 0:
         grain = 2
     has_batch_norm = any(isinstance(module, _BatchNorm) for module in model.modules())
-    void = min(batch, 2 if grain > 1 or has_batch_norm else 1)
-    if setting == "keep":
-        return SliceLimits(batch, batch, grain, void, 'job.micro_batch is "keep"')
+    if setting == "keep" or not has_known_loss:
+        return SliceLimits(batch, batch, grain)
     if setting == "divide":
-        return SliceLimits(batch, max(grain, void), grain, void, splits_own_batches=True)
+        return SliceLimits(batch, min(batch, max(grain, 2 if has_batch_norm else 1)), grain, splits_own_batches=True)
     if has_own_batches:
-        return SliceLimits(batch, batch, grain, void, "the script's batch sampler forms its own batches")
+        return SliceLimits(batch, batch, grain)
     if has_batch_norm:
-        least = min(batch, MIN_BATCH_NORM_EXAMPLES)
-        return SliceLimits(batch, least, grain, void, f"BatchNorm needs {MIN_BATCH_NORM_EXAMPLES} examples on each")
-    return SliceLimits(batch, max(grain, void), grain, void)
+        return SliceLimits(batch, min(batch, MIN_BATCH_NORM_EXAMPLES), grain)
+    return SliceLimits(batch, grain, grain)
 
 
 class Slicer:

@@ -7,6 +7,7 @@ from statistics import median
 
 WINDOW = 16  # steps that give the speed
 MIN_STEPS = 2  # before a speed is known
+MIN_REPETITIONS = 5  # The first ones may lack a record.
 COMPARED_SLICES = 12  # The first so many are compared with the whole batches before and among them.
 MAX_TIME_SHARE = 0.98  # of a whole batch's time, that a slice is taken to need
 
@@ -27,6 +28,7 @@ class BatchTimes:
         self._batch = batch
         self._warm: set[int] = set()
         self._recent: deque[tuple[int, float]] = deque(maxlen=WINDOW)
+        self._repetitions: deque[float] = deque(maxlen=WINDOW)
         self._first: dict[int, deque[float]] = {}  # the times of each size, until the comparison is made
 
     def record(self, size: int, seconds: float) -> None:
@@ -39,6 +41,16 @@ class BatchTimes:
         if len(self._recent) >= MIN_STEPS:
             item_s = median(seconds / (self.overhead + size) for size, seconds in self._recent)
             self.batch_s = item_s * (self.overhead + self._batch)
+
+    def record_repetition(self, seconds: float) -> None:
+        self._repetitions.append(seconds)
+
+    @property
+    def repeat_s(self) -> float:
+        """The time in which this worker passes through another's batch, or 0 if it is not known."""
+        if len(self._repetitions) < MIN_REPETITIONS:
+            return 0.0
+        return median(self._repetitions)
 
     def _compare(self, size: int, seconds: float) -> None:
         """Other programs only lengthen a step, so the shortest one of each size counts."""

@@ -1,7 +1,4 @@
-"""How the losses of tested tools combine their examples, so that these need no `--loss`.
-
-The start-up hook attaches when one of its `LOOP_TOOLS` is imported.
-"""
+"""How the losses of tested tools combine their examples, so that their batches can be sliced without `--loss`."""
 
 from __future__ import annotations
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from typing import Any, NoReturn
 
 import torch
@@ -12,18 +13,22 @@ import torch
 from anabranch.frontends.every_step import ending
 from anabranch.frontends.every_step.admission import Admitted
 from anabranch.frontends.every_step.advice import Advice, warn_of_a_shared_folder
+from anabranch.frontends.every_step.backward import BackwardPass
 from anabranch.frontends.every_step.batches import BatchTracker
 from anabranch.frontends.every_step.decisions import RateCheck, share_plateau_metrics
 from anabranch.frontends.every_step.draws import RandomStates
 from anabranch.frontends.every_step.guards import Guards
 from anabranch.frontends.every_step.link import JobNews
-from anabranch.frontends.every_step.loaders import LoaderPass, SlicedBatch
+from anabranch.frontends.every_step.loaders import LoaderPass, TrackedBatch
 from anabranch.frontends.every_step.pacing import Pacing
 from anabranch.frontends.every_step.pauses import Pauses
-from anabranch.frontends.every_step.registry import Trained
+from anabranch.frontends.every_step.registry import Trained, parameters_of
+from anabranch.frontends.every_step.replay import Replay
 from anabranch.frontends.every_step.signs import SAVING_SIGNS, Habits, Rhythm, Sign, watch_signs
 from anabranch.frontends.every_step.slices import Slicer
 from anabranch.frontends.every_step.steps import SlicedSteps
+from anabranch.frontends.every_step.turn_taking import TurnTaking
+from anabranch.frontends.every_step.zero_gradients import ZeroGradients
 from anabranch.job.departure import UNFINISHED
 from anabranch.job.selection import note_finish
 from anabranch.launch.hook.options import note_decider, note_unfinished
@@ -35,8 +40,9 @@ MAX_FINAL_LAG = 8  # batches that a worker still makes after the job has ended
 class SliceWorker:
     """`hooks.py` reports the script's actions, which come in this order for each step:
 
-    1. `before_batch`, when the script asks for a batch. `choose` has sliced its indices then or earlier.
-    2. `before_backward`, once or several times.
+    1. `before_batch`, `deliver` and `after_batch`, when the script takes a batch from a loader. `choose` has seen its
+       indices then or earlier.
+    2. `before_backward` and `after_backward`, once or several times.
     3. `before_step` and `after_step`, for each optimizer. The step then ends, and updates are exchanged.
 
     `notice` interrupts the steps for an evaluation or a save. `finish` or `leave` ends this worker's part.
@@ -48,9 +54,17 @@ class SliceWorker:
     """
 
     def __init__(
-        self, admitted: Admitted, trained: Trained, batches: BatchTracker, loss: str, post_hook: Callable[..., None]
+        self,
+        admitted: Admitted,
+        trained: Trained,
+        batches: BatchTracker,
+        loss: str,
+        post_hook: Callable[..., None],
+        *,
+        accumulated_passes: int,
     ) -> None:
-        """`post_hook` is added to the optimizers, after those that scale their steps."""
+        """`post_hook` is added to the optimizers, after those that scale their steps. `TurnTaking` explains
+        `accumulated_passes`."""
         session = admitted.session
         controls = admitted.controls
         assert controls.store is not None
@@ -66,7 +80,6 @@ class SliceWorker:
         self._stack = ExitStack()
         self._slicer = Slicer(admitted.limits)
         self._guards = Guards(admitted.facts, batches, loss)
-        self._pacing = Pacing(admitted.link, admitted.limits, controls.store.accelerators)
         self._pauses = Pauses(controls, admitted.link)
         self._habits = Habits()
         self._rhythm = Rhythm(batches.position - len(batches.step_batches))
@@ -76,7 +89,8 @@ class SliceWorker:
         self._trains_in_eval_mode = False
         self._has_paused = False  # since the last step
         self._is_after_pass = False  # Nothing has followed the end of a pass yet.
-        self._was_void = False  # in the last step
+        self._is_evaluating = False  # The script has paused, and has not trained a batch since.
+        self._position = batches.position - len(batches.step_batches)  # at the end of the last step
         self._decides = False
         self.optimizers = SlicedSteps(
             trained.optimizers,
@@ -87,7 +101,14 @@ class SliceWorker:
         )
         for optimizer in trained.optimizers:
             self._stack.enter_context(optimizer.register_step_post_hook(post_hook))
-        self.draws = RandomStates(admitted.seed, session.data_seed, self._stack)
+        self._pacing = Pacing(admitted.link, admitted.limits, self.optimizers, controls.store.accelerators)
+        self.draws = RandomStates(admitted.seed, session.data_seed, self._stack, controls.store.accelerators)
+        on_inference = partial(self.notice, Sign.INFERENCE)
+        self.replay = Replay(self.draws, set(map(id, trained.parts)), self.may_train_now, on_inference, self._stack)
+        self._turns = TurnTaking(
+            admitted.link, batches, self.replay, trained.model, self._stack, accumulated_passes=accumulated_passes
+        )
+        self._zeros = ZeroGradients(one for optimizer in trained.optimizers for one in parameters_of(optimizer))
         self.interruptions = ending.Interruptions(session.notice, self._stack)
         watch_signs(trained, self.notice, self._stack)
         share_plateau_metrics(admitted.facts, self.optimizers.knows, self._stack)
@@ -110,34 +131,52 @@ class SliceWorker:
     def _note_mode(self) -> None:
         self._trains_in_eval_mode = not any(root.training for root in self._trained.roots)
 
-    def choose(self, source: LoaderPass, indices: Any) -> tuple[Any, SlicedBatch]:
-        whole = len(indices)
-        if not self.is_training_batch(source) or not self._batches.may_slice:
-            return indices, SlicedBatch(whole, whole)
+    def choose(self, source: LoaderPass, indices: Any, batch: TrackedBatch) -> Any:
+        """Return the indices to load, and note in `batch` what this worker does with it."""
+        if not self.is_training_batch(source):
+            return indices
         news = self._link.news
+        if not news.part or news.turns is not None:
+            return self._turns.choose(source, indices, batch)
+        batch.share = 1.0
+        if not news.others or not self._may_slice(source, batch) or self._guards.loss_check.wants_whole_batch():
+            return indices
+        own = indices[self._slicer.slice_of(batch.whole, news.offset, news.part)]
+        batch.size = len(own)
+        return own
+
+    def _may_slice(self, source: LoaderPass, batch: TrackedBatch) -> bool:
         limits = self._admitted.limits
-        must_stay_whole = source.has_own_batches and not limits.splits_own_batches
-        if not news.part:
-            size = whole if must_stay_whole else min(whole, limits.void)
-            return indices[:size], SlicedBatch(whole, size, is_void=True)
+        if limits.least == limits.batch or not source.has_indices or not self._batches.may_slice:
+            return False
         # An epoch's short last batch stays whole, because each of its slices would be another shape.
-        is_short = source.batch_size not in (None, whole)
-        if must_stay_whole or is_short or not news.others or self._guards.loss_check.wants_whole_batch():
-            return indices, SlicedBatch(whole, whole)
-        own = indices[self._slicer.slice_of(whole, news.offset, news.part)]
-        return own, SlicedBatch(whole, len(own))
+        is_short = source.batch_size not in (None, batch.whole)
+        return not is_short and (limits.splits_own_batches or not source.has_own_batches)
 
     def before_batch(self, source: LoaderPass) -> None:
         if not self.is_training_batch(source):
             self.notice(Sign.OTHER_LOADER)
             return
         self._is_after_pass = False
+        self._is_evaluating = False
         self._end_pending_step()
+        self._turns.before_batch()
         if self._pauses.is_paused and not self._pauses.has_other_weights():
             self._resume()
         self.draws.use_own()
 
+    def deliver(self, source: LoaderPass, batch: TrackedBatch, data: Any) -> Any:
+        """Return what the script gets for a batch that was loaded."""
+        if not self.is_training_batch(source):
+            return data
+        return self._turns.deliver(source, batch, data)
+
+    def after_batch(self, source: LoaderPass) -> None:
+        if self.is_training_batch(source):
+            self._turns.after_batch(source)
+
     def after_pass(self, source: LoaderPass) -> None:
+        self.after_batch(source)
         if self._batches.is_for_training(source) and not source.unused:
             self.draws.use_common()
             self._is_after_pass = not self._has_paused
@@ -147,50 +186,89 @@ class SliceWorker:
 
     # --- steps --------------------------------------------------------------------------------------------
 
-    def before_backward(self, loss: torch.Tensor, *, is_first: bool) -> None:
-        """`is_first` says whether this is the first backward pass of the tracker's batch."""
+    def before_backward(self, backward: BackwardPass, loaded: list[TrackedBatch]) -> float:
+        """Return the factor on the loss, or 0 to skip the pass. `loaded` has the batches that it uses first."""
+        if self._is_evaluation(loaded):
+            return 1.0
         self._is_after_pass = False
+        self._is_evaluating = False
         self.draws.use_own()
-        batch = self._batches.batch
-        if not is_first or batch is None:
-            return
-        self._last_loss = loss
-        self._note_mode()
-        if self._guards.loss_check.is_running:
-            self._guards.loss_check.observe(batch, loss)
+        is_first = not self._turns.has_used_batch or self._turns.batch is None
+        batch = self._turns.before_backward(backward, loaded)
+        if is_first:
+            self._note_mode()
+        if not batch.share:
+            self._zeros.fill([*backward.roots, *self.replay.skipped_inputs])
+            return 0.0
+        if backward.loss is None:  # The gradient that it passes on has the factor already.
+            return 1.0
+        if is_first:
+            self._observe_loss(batch, backward.loss)
         if not self.optimizers.has_begun:
             self.optimizers.begin(batch, self._admitted.session.warmup_factor)
+        factor = self.optimizers.gradient_factor(batch.share)
+        if self.loss == "sum":  # A slice's sum is scaled up to the whole batch's, since the updates are averaged.
+            factor *= batch.whole / batch.size
+        return factor
+
+    def _is_evaluation(self, loaded: list[TrackedBatch]) -> bool:
+        """An evaluation may need real gradients, as for a saliency map or an attack."""
+        if not self._is_evaluating or self.replay.repeated_calls:
+            return False
+        source = self._batches.source
+        if source is not None and self._batches.step_batches and not self._batches.is_for_training(source):
+            return True
+        is_in_eval_mode = not self._trains_in_eval_mode and not any(root.training for root in self._trained.roots)
+        return is_in_eval_mode or (self._batches.has_loader and not loaded and not self._batches.step_batches)
+
+    def _observe_loss(self, batch: TrackedBatch, loss: torch.Tensor) -> None:
+        self._last_loss = loss.clone()  # A CUDA graph reuses the memory of its outputs.
+        if self.loss == "sum":
+            self._last_loss = loss / batch.size
+        if self.loss and self._guards.loss_check.is_running:
+            self._guards.loss_check.observe(batch, loss)
+
+    def after_backward(self) -> None:
+        batch = self._turns.batch
+        if self._is_evaluating or batch is None:
+            return
+        if batch.share:
+            self._zeros.after_real_pass()
+        self._turns.after_backward()
 
     def before_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Check `must_restart` afterwards."""
         self._is_after_pass = False
+        self._is_evaluating = False
         if self.optimizers.has_stepped(optimizer):
-            self._end_step()
+            self._end_step(is_between_batches=False)
         if self._pauses.has_other_weights() or self.optimizers.trains_further_parameters(optimizer):
             self.must_restart = True
         if self.must_restart:
             return
         if self._pauses.is_paused:
             self._resume()
-        batch = self._batches.batch
-        if not self.optimizers.has_begun and batch is not None:
-            self.optimizers.begin(batch, self._admitted.session.warmup_factor)
-        is_tiny = any(batch.is_void for batch in self._batches.step_batches)
-        if is_tiny or not self._link.news.part or not self._link.has_weights:
-            self.optimizers.void()
-        elif self._was_void and not self._link.has_unmerged_work:
-            self._pauses.show_base()  # The buffers have seen only tiny slices.
+        batches = self._turns.batches_of_step()
+        trained = next((batch for batch in reversed(batches) if batch.share), None)
+        if trained is None or not self._link.news.part or not self._link.has_weights:
+            self.optimizers.void(optimizer)
+            return
+        if not self.optimizers.has_begun:
+            self.optimizers.begin(trained, self._admitted.session.warmup_factor)
+        self.optimizers.set_stride(optimizer, trained.share or 1.0, len(batches))
 
     def after_step(self) -> None:
+        self.optimizers.after_step()
         if self.optimizers.is_complete:
             self._end_step()
 
     def _end_pending_step(self) -> None:
         if self.optimizers.has_stepped() and not self.optimizers.is_stepping:
-            self._end_step()
+            self._end_step(is_between_batches=self._batches.has_loader)
 
-    def _end_step(self) -> None:
-        batches = self._batches.end_step()
+    def _end_step(self, *, is_between_batches: bool = True) -> None:
+        self._batches.end_step()
+        batches = self._turns.end_step()
         is_void = self.optimizers.is_void
         self.optimizers.end(len(batches))
         self.steps += 1
@@ -199,13 +277,15 @@ class SliceWorker:
         if self.must_restart:
             return
         position = self._batches.position
-        self._pacing.end_step(batches, is_void=is_void)
+        self._pacing.end_step(batches, position - self._position)
+        self._position = position
         if is_void:
             self._pass_step(position)
         else:
-            self._count_step(batches)
-        self._was_void = is_void
-        self._pacing.report(position)
+            self._count_step([batch for batch in batches if batch.share])
+        if self._turns.obstacle is not None:
+            self._advice.explain(self._turns.obstacle)
+        self._report()
         self._compare_rates(position)
         self._pacing.await_others(position)
         self._follow(self._link.news, position)
@@ -214,29 +294,30 @@ class SliceWorker:
             self._pauses.begin(position, exact=False)
             self._pauses.end()
         source = self._batches.source
-        if source is not None and source.is_exhausted and not source.unused and not self._batches.replayed:
+        if source is not None and source.is_exhausted and not source.unused and self._batches.takes_one_at_a_time:
             self.draws.use_common()  # A loader that reads ahead has ended before this step.
+        self._turns.begin_step(is_between_batches=is_between_batches)
         self._pacing.begin_step()
 
-    def _count_step(self, batches: list[SlicedBatch]) -> None:
-        batch = self._batches.batch or SlicedBatch(1, 1)
-        self._link.set_idle(is_idle=False)
-        self._admitted.session.step(sum(one.size for one in batches) or batch.size, self._shown_loss(batch))
-        self._guards.schedule_check.observe(batches, self.optimizers.rates())
-        combines = self._batches.combines_loaders
-        self._advice.after_training(batch, self._link.news, self._pacing.speed, combines_loaders=combines)
+    def _report(self) -> None:
+        self._pacing.report(self._batches.position, can_slice=not self._batches.combines_loaders)
 
-    def _shown_loss(self, batch: SlicedBatch) -> torch.Tensor | None:
-        if self._last_loss is None or self.loss == "mean":
-            return self._last_loss
-        return self._last_loss / batch.size
+    def _count_step(self, trained: list[TrackedBatch]) -> None:
+        self._link.set_idle(is_idle=False)
+        self._admitted.session.step(max(1, sum(batch.size for batch in trained)), self._last_loss)
+        self._guards.schedule_check.observe(trained, self.optimizers.rates())
+        self._advice.after_training(self._link.news, self._pacing.speed)
 
     def _pass_step(self, position: int) -> None:
         """The model only follows the global one."""
-        self._link.set_idle(is_idle=True)
+        news = self._link.news
+        self._link.set_idle(is_idle=not news.part)
+        if news.part:
+            self._admitted.controls.count_passed_step()
         self._admitted.session.skip()
         self._admitted.controls.weight_checks.after_adoption()
-        self._advice.after_passing(position, self._link.news)
+        if not news.part:
+            self._advice.after_passing(position, news)
 
     def _compare_rates(self, position: int) -> None:
         decides = self._link.news.decides
@@ -276,9 +357,11 @@ class SliceWorker:
     def _pause(self, *, exact: bool) -> None:
         self.check_skipped_slices()
         self._has_paused = True
+        self._is_evaluating = True
+        self._turns.pause()
         self._rhythm.note_pause(self._batches.position)
         self._pacing.discard_step_time()
-        self._pacing.report(self._batches.position)
+        self._report()
         if not self.must_restart:
             self._pauses.begin(self._batches.position, exact=exact)
         if self._link.news.part:
@@ -321,11 +404,17 @@ class SliceWorker:
 
     def abandon(self, reason: str) -> None:
         """Leave after an error or a signal. A step may be half done, so nothing more is sent."""
-        batch = self._batches.batch
+        batch = self._turns.batch
         message = f"this worker leaves the job ({reason})"
-        if batch is not None and batch.size < batch.whole and not self.interruptions.signal_name:
+        has_failed = not self.interruptions.signal_name
+        if has_failed and batch is not None and batch.size < batch.whole:
             message += (
                 f". Its last batch had {batch.size:,} of the {batch.whole:,} examples that the script has alone"
+            )
+        elif has_failed and self.replay.repeated_calls:
+            message += (
+                ". It was passing through another worker's batch, for which its modules return recorded outputs "
+                "and its gradients are zero. If the script cannot do that, use `anabranch.share`"
             )
         self.close(reason, contribute=False)
         show(message)

@@ -13,6 +13,7 @@ from statistics import harmonic_mean
 import numpy as np
 import torch
 
+from anabranch.job.optimizer.transient_signal import TransientSignal
 from anabranch.workers.model.devices import deferred_download, upload
 
 SAMPLED_TENSORS = 24
@@ -29,11 +30,13 @@ class GradientNoise:
 
     Attributes:
         scale: The number of items whose mean gradient is half noise (McCandlish et al. 2018). 0 until it is known.
+        transient: If it is set, it gets the samples too.
         rest_steps: So many steps go unobserved after each window, once the training's first changes are over.
     """
 
     def __init__(self) -> None:
         self.scale = 0.0
+        self.transient: TransientSignal | None = None
         self.rest_steps = 0
         self._steps = 0
         self._resumes_at = 0
@@ -94,6 +97,10 @@ class GradientNoise:
         with np.errstate(all="ignore"):  # Gradients that are zero or have overflowed become NaN.
             directions = values / np.linalg.norm(values, axis=2, keepdims=True)
             cosines = [np.einsum("ste,ste->st", directions[lag:], directions[:-lag]) for lag in range(1, LAGS + 1)]
+        if self.transient is not None:
+            self.transient.add(directions)
+            if self._resumes_at >= self._steps:
+                self.transient.interrupt()
         kept = DECAY ** len(values)
         counts = np.array([np.isfinite(cosine).sum() for cosine in cosines])
         if not counts[0]:

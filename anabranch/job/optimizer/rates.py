@@ -52,28 +52,41 @@ class ScaledRates:
 
 
 class ShortenedMomentum:
-    """Lets Adam's momentum fade as fast per step of the job as it does alone, and restores it exactly.
+    """Lets the momentum of Adam or SGD fade as fast per step of the job as it does alone, and restores it exactly.
 
     With β₁ = 0.9, the momentum trails the gradient by ten steps. If each step stands for two, that would be twenty.
     """
 
     def __init__(self) -> None:
-        self._groups: list[tuple[dict[str, Any], Any, Any]] = []  # group, the script's betas, the changed ones
+        self._changes: list[tuple[dict[str, Any], str, Any, Any]] = []  # group, key, the script's value, the new one
 
     def shorten(self, optimizer: Any, stride: float) -> None:
         self.restore()
-        if stride != 1 and is_adam(optimizer):
-            for group in optimizer.param_groups:
-                betas = group.get("betas", [None])
-                if isinstance(betas[0], float):
-                    group["betas"] = (betas[0] ** stride, *betas[1:])
-                    self._groups.append((group, betas, group["betas"]))
+        if stride == 1:
+            return
+        for group in optimizer.param_groups:
+            betas = group.get("betas", [None])
+            if is_adam(optimizer) and isinstance(betas[0], float):
+                self._change(group, "betas", (betas[0] ** stride, *betas[1:]))
+            elif isinstance(optimizer, torch.optim.SGD):
+                self._shorten_sum(group, stride)
+
+    def _shorten_sum(self, group: dict[str, Any], stride: float) -> None:
+        """SGD's momentum is a sum and not a mean, so the rate makes up for its fewer terms."""
+        momentum = group["momentum"]
+        if isinstance(group["lr"], float) and 0 < momentum < 1:
+            self._change(group, "momentum", momentum**stride)
+            self._change(group, "lr", group["lr"] * (1 - momentum**stride) / (1 - momentum))
+
+    def _change(self, group: dict[str, Any], key: str, value: Any) -> None:
+        self._changes.append((group, key, group[key], value))
+        group[key] = value
 
     def restore(self) -> None:
-        for group, betas, changed in self._groups:
-            if group["betas"] is changed:
-                group["betas"] = betas
-        self._groups.clear()
+        for group, key, own, changed in self._changes:
+            if group[key] is changed:
+                group[key] = own
+        self._changes.clear()
 
 
 class RateComparison:

@@ -114,6 +114,10 @@ class OptimizerStep:
         for limit in self._limits:
             limit.scale(self._factors[id(limit.optimizer)].limit)
 
+    def set_factors(self, factors: Sequence[Factors]) -> None:
+        """Replace the measured factors of the current part, once the gradients are clipped."""
+        self._factors.update(zip(map(id, self.optimizers), factors, strict=False))
+
     def scale_backward(self, factor: float) -> None:
         """Make up for missing micro-batches in each backward pass until `end`, for a script that clips by itself."""
         if factor == 1:
@@ -204,6 +208,7 @@ class OptimizerStep:
         if self.is_void:
             for parameter in _parameters(optimizer):
                 parameter.grad = None
+        self._restore()
         factors = self._factors[id(optimizer)]
         rate = self._part.rate * factors.rate
         self._rates.scale(optimizer, rate)
@@ -218,9 +223,9 @@ class OptimizerStep:
             noise.observe(_parameters(optimizer), self._part.items)
 
     def _restore(self) -> None:
+        self._momentum.restore()  # It may have changed a scaled rate again.
         self._rates.restore()
         self._decays.restore()
-        self._momentum.restore()
 
     def _after_step(self, optimizer: Any, *_: object) -> None:
         self._restore()

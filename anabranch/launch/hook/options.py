@@ -29,7 +29,7 @@ class LaunchOptions:
     label: str = ""
     duty: float = 1.0
     own_data: bool = False
-    loss: str = ""  # "mean" or "sum", if an unchanged loop is to be divided
+    loss: str = ""  # "mean" or "sum", if the batches of an unchanged loop may be sliced
     warm_start: bool = False
     offload_base: bool = False
     wait_s: float = 0.0  # for a host that does not answer when training begins

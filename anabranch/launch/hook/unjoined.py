@@ -13,15 +13,9 @@ from types import ModuleType
 from anabranch.launch.hook import trainers
 
 MESSAGE = """\
-anabranch: this program makes optimizer steps without having joined the run, so it trains alone. Unless this is a \
-probe before the training, such as a rate finder, stop it and say how its loss combines the examples of a batch:
-
-    anabranch launch --loss mean ...   # It is their mean, as with the defaults of torch's losses.
-    anabranch launch --loss sum ...    # It is their sum.
-
-Use neither if the examples depend on each other, as with in-batch negatives, a contrastive or ranking loss, class \
-weights, or a Dice score of the whole batch, or if the schedule counts examples or tokens instead of steps. Such \
-batches must stay whole, for which the loop needs `anabranch.share` (docs/training-loop.md).
+anabranch: this program makes optimizer steps without having joined the run, so each worker makes them alone. That \
+is right for a probe, such as a rate finder before a Trainer or `anabranch.share`. If this loop is the training \
+itself, stop it, and launch it with --loss mean or --loss sum (docs/unchanged-loop.md).
 """
 
 

@@ -156,8 +156,8 @@ def launch(url: str, command: Sequence[str], **options: Any) -> int:
         if status == 0 and not started.exists():
             raise UsageError(
                 f"`{shlex.quote(command[0])}` ended without training in the run: it started no Hugging Face or "
-                "Lightning Trainer. A custom loop needs a DataLoader and --loss, or `anabranch.share` "
-                "(docs/training-loop.md), and Python must not ignore PYTHONPATH (-E, -I, -S)"
+                "Lightning Trainer, and made no step with one of torch's optimizers (docs/unchanged-loop.md). Its "
+                "Python must be able to import anabranch, and must not ignore PYTHONPATH (-E, -I, -S)"
             )
         if Path(f"{started}.shown").exists():  # A dry run has printed its report, and then failed on purpose.
             return 0

@@ -41,8 +41,8 @@ DROPPED_KEPT = 1000
 
 #: Revision of the decision rules. A leader always uses the newest; a journal is replayed under the revision that
 #: recorded it. Revision 1 is every release before 0.3.0, 2 is 0.3.0, 3 is 0.4.0, 4 is 0.5.0, 5 is 0.5.1, 6 is
-#: 0.6.0, 7 is 0.7.0, 8 is 0.8.0, 9 is 0.8.1 to 0.10.0 and 10 is 0.11.0.
-REVISION = 11
+#: 0.6.0, 7 is 0.7.0, 8 is 0.8.0, 9 is 0.8.1 to 0.10.0, 10 is 0.11.0 and 11 is 0.12.0 to 0.15.0.
+REVISION = 12
 ASSUMED_STEPS = 1000  # at least, of a job whose length is unknown
 
 Closed = Literal["all arrived", "grace expired"]
@@ -141,6 +141,7 @@ class Slicing:
     """The timers of a sliced job (`job/slices.py`), and what was last announced about it."""
 
     stalls: dict[int, Stall] = field(default_factory=dict)  # by incarnation
+    turns: dict[int, int] = field(default_factory=dict)  # by incarnation, if they take turns (`job/turns.py`)
     announced: Positions | None = None
     announced_at: float = 0.0
     rebalances: int = 0  # new divisions that only the workers' speeds have asked for

@@ -71,6 +71,8 @@ AWAITED_STEP_FACTOR = 1.5
 
 #: Rounding makes the fleet's batch up to this multiple of the recipe's, which needs no extra passes.
 TOLERATED_OVERSIZE = 1.3
+#: A stride halfway between √k and k needs a ratio of noise to signal of this many times H · (k − 1).
+STRIDE_RISK = 20.0
 #: The least work that a trained item counts as, in items. It keeps a job finite, whatever its workers report.
 MIN_DISCOUNT = 0.05
 #: The speed in items per second up to which a worker counts as standing still.

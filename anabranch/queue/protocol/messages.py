@@ -26,7 +26,7 @@ from anabranch.errors import MalformedMessage, OversizedMessage, SchemaMismatch
 from anabranch.queue.protocol.actions import Action
 from anabranch.spec import ID_PATTERN, PROMPT_LIMIT
 
-SCHEMA = 11
+SCHEMA = 12
 OLDEST_SCHEMA = 1
 ENVELOPE_LIMIT = 64 * 1024  # bytes per message from a member
 STATE_LIMIT = 64 * 1024 * 1024  # bytes per state record that members read
@@ -173,12 +173,14 @@ class JobRecipe(_Extended):
         return self
 
 
-class ScriptPace(_Body):
+class ScriptPace(_Extended):
     """Where a worker of a sliced job is in its script. A position counts the script's training batches."""
 
     position: Count
     missed: Count = 0  # batches that it has passed without training them
     overhead: Rate = 0.0  # the time that a batch takes whatever its size, in items
+    accumulation: Later[Count] = 0  # from schema 12: the batches of one step; 0 if the worker cannot take turns
+    repeat_s: Later[Seconds] = 0.0  # from schema 12: the time in which it passes through another worker's batch
 
 
 class Capacity(_Extended):
@@ -589,13 +591,15 @@ JOB_RESOLUTION = 4096  # announcements per job that only report progress, at mos
 JobStage = Literal["training", "stopping", "closing", "trained"]  # see `orchestrator/core/job/lifecycle.py`
 
 
-class Positions(_Body):
+class Positions(_Extended):
     """Where the workers of a sliced job are."""
 
     workers: list[int]  # the position of each of the job's `incarnations`
     decider: Count  # the incarnation whose decisions and files count; 0: none
     merged: int  # Every worker that trains has passed this position, or is there and has no unmerged work.
     versions: list[Count]  # of the fragments
+    turns: Later[list[Count]] = []  # from schema 12: each one's batches of a cycle, if they take whole ones in turn
+    passes: Later[Rate] = 0.0  # from schema 12: the batches that they then train for each of the script's
 
 
 class JobStatus(Message, _Extended):

@@ -363,6 +363,7 @@ class Session(Participation):
             stopped=lambda: self.stopped,
             await_data=self._await_data,
             restart_clock=self._timer.restart_step,
+            count_passed_step=lambda: self._timer.count_passed_step(self._client.vitals),
             load_final=self._boundary.load_final,
             show_exact=partial(self._local.show_exact, self._client),
             weight_checks=self._weight_checks,

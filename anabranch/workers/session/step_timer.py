@@ -38,6 +38,13 @@ class StepTimer:
         vitals.train_s += trained_s
         return trained_s
 
+    def count_passed_step(self, vitals: Vitals) -> None:
+        """Count a step of another worker as training. The run takes any other time for the cost of synchronizing."""
+        now = time.monotonic()
+        self.count_training(vitals, now)
+        vitals.life_s = now - self.began_at
+        self.step_began_at = now
+
     def count_step(self, vitals: Vitals) -> None:
         """Count the step's whole duration, and begin the next step."""
         now = time.monotonic()

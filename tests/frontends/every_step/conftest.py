@@ -99,6 +99,7 @@ class Machines:
 
 
 @pytest.fixture
-def machines(warm, tmp_path):
-    with up(tmp_path / "run", "--stay", "--archive-mb", "10") as host, ExitStack() as stack:
+def machines(warm, tmp_path, request):
+    options = getattr(request, "param", [])
+    with up(tmp_path / "run", "--stay", "--archive-mb", "10", *options) as host, ExitStack() as stack:
         yield Machines(host, tmp_path, stack)

@@ -93,11 +93,12 @@ def test_an_average_that_the_script_swaps_in_is_neither_replaced_nor_merged(mach
 
 
 @pytest.mark.release
-def test_zipped_loaders_stay_whole_and_the_user_is_told(machines):
+def test_zipped_loaders_stay_whole_and_their_steps_are_dealt_out(machines):
     machines.together("zipped")
     machines.all_succeed()
     assert set(machines.sizes("a")) == {BATCH}
-    assert "combine several loaders" in machines.log("a")
+    assert "whole batches in turn" in machines.host.log.read_text()
+    assert machines.has_learned()
 
 
 @pytest.mark.parametrize(
@@ -113,11 +114,7 @@ def test_a_script_that_depends_on_the_size_of_its_batches_is_stopped(machines, l
     assert remedy in machines.ends("b", 1)
 
 
-def test_a_loop_without_a_loader_is_stopped_and_one_without_a_declaration_is_told(machines):
-    machines.start("a", "without_a_loader")
-    assert "do not take their batches from a DataLoader" in machines.ends("a", 1)
+def test_a_loop_with_another_kind_of_optimizer_is_stopped_in_its_first_steps(machines):
+    machines.start("a", "own_optimizer", loss="")
+    assert "without an optimizer from torch.optim" in machines.ends("a", 1)
     assert len(machines.sizes("a")) < 25
-    machines.start("b", "zipped", loss="")
-    said = machines.ends("b", 2)
-    assert "--loss mean" in said
-    assert "contrastive" in said

@@ -6,6 +6,7 @@ import math
 import pickle
 import random
 from contextlib import ExitStack, nullcontext
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -20,7 +21,7 @@ from anabranch.frontends.every_step.batches import BatchTracker
 from anabranch.frontends.every_step.declaration import LossCheck
 from anabranch.frontends.every_step.draws import RandomStates
 from anabranch.frontends.every_step.guards import Guards
-from anabranch.frontends.every_step.loaders import SlicedBatch, watch_loaders
+from anabranch.frontends.every_step.loaders import TrackedBatch, watch_loaders
 from anabranch.frontends.every_step.registry import Registry
 from anabranch.frontends.every_step.schedule import ScheduleCheck
 from anabranch.frontends.every_step.signs import Habits, Sign
@@ -53,13 +54,17 @@ class Observer:
 
     def choose(self, source, indices):
         size = next(self.sizes)
-        return indices[:size], SlicedBatch(len(indices), size)
+        return indices[:size], TrackedBatch(len(indices), size)
 
     def before_batch(self, source):
         pass
 
-    def after_batch(self, source, batch):
+    def after_batch(self, source, batch, data):
         self.tracker.receive(source, batch)
+        return data
+
+    def after_pass(self, source):
+        self.tracker.receive(source, None)
 
 
 def one_ahead(loader):
@@ -94,9 +99,9 @@ def test_each_backward_pass_is_matched_with_its_batch(stack, batches_of, backwar
     watch_loaders(observer, stack)
     tracker = observer.tracker
     for batch in batches_of(DataLoader(range(100), 20)):
-        firsts = [tracker.use() for _ in range(backward_passes)]
+        firsts = [bool(tracker.use()) for _ in range(backward_passes)]
         assert firsts == [True] + [False] * (backward_passes - 1)
-        assert tracker.end_step() == [SlicedBatch(20, len(batch))]
+        assert tracker.end_step() == [TrackedBatch(20, len(batch))]
     assert tracker.position == 15
     assert tracker.may_slice
 
@@ -124,6 +129,19 @@ def test_loaders_that_a_step_combines_stay_whole_also_once_one_is_replayed(stack
         observer.tracker.use()
         observer.tracker.end_step()
         assert not observer.tracker.may_slice
+
+
+def test_a_loader_that_an_augmentation_reads_at_random_does_not_change_the_position(stack):
+    observer = Observer()
+    watch_loaders(observer, stack)
+    noises = iter(DataLoader(range(1000), 1))
+    draw = random.Random(0)
+    for _ in DataLoader(range(400), 20):
+        for _ in range(draw.randrange(3)):
+            next(noises)
+        observer.tracker.use()
+        observer.tracker.end_step()
+    assert observer.tracker.position == 20
 
 
 class LocalFacts(dict):
@@ -155,7 +173,10 @@ def test_only_batches_that_torch_has_composed_count_as_plain(stack):
 
 def test_a_factor_applies_once_and_the_loss_is_seen_without_the_scalers(stack):
     seen = []
-    watch_backward(lambda loss: seen.append(loss.item()) or 3.0, stack)
+    observer = SimpleNamespace(
+        before_backward=lambda backward: seen.append(backward.loss.item()) or 3.0, after_backward=lambda _: None
+    )
+    watch_backward(observer, stack)
     weight = torch.tensor([2.0], requires_grad=True)
     scaler = torch.amp.GradScaler("cpu", init_scale=8.0)
     scaler.scale(checkpoint(torch.square, weight, use_reentrant=True).sum()).backward()
@@ -171,7 +192,7 @@ def check_of(declared, loss_of, seed):
     for step in range(200):
         size = 64 if check.wants_whole_batch() else 16
         if check.is_running:
-            check.observe(SlicedBatch(64, size), torch.tensor(loss_of(size, draw) * 0.9**step))
+            check.observe(TrackedBatch(64, size), torch.tensor(loss_of(size, draw) * 0.9**step))
     assert not check.is_running
     return check.contradiction and check.contradiction.describe(declared)
 
@@ -210,7 +231,7 @@ def follows_examples(schedule, sizes, *, counts_examples, counts_first=True, who
     for size in sizes:
         before = counter
         counter += size / 32 if counts_examples else 1
-        check.observe([SlicedBatch(whole or size, size)], [schedule(counter if counts_first else before), None])
+        check.observe([TrackedBatch(whole or size, size)], [schedule(counter if counts_first else before), None])
     return check.follows_examples
 
 
@@ -294,6 +315,13 @@ def test_a_sign_that_every_step_has_is_no_pause_but_a_save_always_is():
     assert not any(habits.counts(Sign.STATE_DICT, step) for step in range(1, 200, 10))
     assert [habits.counts(Sign.EVAL_MODE, step) for step in (5, 5, 6, 7, 7, 20)] == [True] * 2 + [False] * 3 + [True]
     assert all(habits.counts(Sign.SAVE, step) for step in range(1, 9))
+
+
+def test_a_state_dict_that_is_read_for_saving_is_a_pause_however_often_that_happens():
+    habits = Habits()
+    for step in range(5, 50, 5):
+        assert habits.counts(Sign.STATE_DICT, step)
+        assert habits.counts(Sign.SAVE, step)
 
 
 def test_only_a_tested_tools_own_classes_need_no_declaration():

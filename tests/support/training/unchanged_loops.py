@@ -19,7 +19,7 @@ from types import SimpleNamespace
 
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from anabranch.job import step_clock
 
@@ -84,10 +84,20 @@ def network(*more):
     return nn.Sequential(nn.Linear(16, 32), *more, nn.Tanh(), nn.Linear(32, 4))
 
 
+class Criterion(nn.Module):
+    """It takes the batch's time and notes its examples, neither of which a repeated batch does."""
+
+    def forward(self, outputs, labels, numbers, reduction="mean"):
+        machine.train(numbers)
+        return nn.functional.mse_loss(outputs, labels, reduction=reduction)
+
+
+criterion = Criterion()
+
+
 def loss_of(model, batch, reduction="mean"):
     inputs, labels, numbers, _ = batch
-    machine.train(numbers)
-    return nn.functional.mse_loss(model(inputs), labels, reduction=reduction)
+    return criterion(model(inputs), labels, numbers, reduction)
 
 
 def step(model, optimizer, batch):
@@ -250,7 +260,7 @@ def cycled():
 def zipped():
     model, optimizer, _ = usual()
     for (inputs, _, numbers, _), (_, labels, *_) in zip(
-        DataLoader(Rows(960), 32), DataLoader(Rows(960), 32), strict=True
+        DataLoader(Rows(3840), 32), DataLoader(Rows(3840), 32), strict=True
     ):
         step(model, optimizer, (inputs, labels, numbers, None))
     evaluate(model)
@@ -291,6 +301,120 @@ def catches_ctrl_c():
         machine.note(interrupted=True)
 
 
+# --- loops whose whole batches are dealt out ---
+
+
+class NotedRows(Rows):
+    """Each example is a ready batch, whose loading is noted."""
+
+    def __len__(self):
+        return len(self.inputs) // BATCH
+
+    def __getitem__(self, number):
+        if torch.utils.data.get_worker_info() is not None:  # Joining reads examples too.
+            machine.note(loaded=number)
+        numbers = torch.arange(number * BATCH, (number + 1) * BATCH)
+        return self.inputs[numbers], self.labels[numbers], numbers, torch.rand(())
+
+
+def with_odometer():
+    """The odometer moves by the rate for each batch's gradient, so it shows how many the merged model has counted."""
+    model = network(nn.Dropout(0.05))
+    model.odometer = nn.Parameter(torch.zeros(()))
+    return model, torch.optim.SGD(model.parameters(), 0.05, momentum=0.5)
+
+
+def odometer_loss(model, batch):
+    return loss_of(model, batch) - 0.01 * (model.odometer - model.odometer.detach())
+
+
+def ready_batches():
+    """It has loader processes and a scaler, draws outside its modules, and reads its gradients."""
+    model, optimizer = with_odometer()
+    scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
+    loader = DataLoader(NotedRows(1920), batch_size=None, shuffle=True, num_workers=1)
+    for _ in range(3):
+        for batch in loader:
+            optimizer.zero_grad()
+            jitter = 0.01 * torch.randn(())
+            loss = odometer_loss(model, batch) * (1 + jitter)
+            scaler.scale(loss).backward()
+            scaler.step(optimizer)
+            scaler.update()
+            norm = sum(parameter.grad.norm().item() for parameter in model.parameters())
+            machine.note(step=[loss.item(), jitter.item(), norm])
+    evaluate(model)
+    machine.note(odometer=model.odometer.item())
+
+
+def drawn_batches():
+    """Like nanoGPT, it has no loader, accumulates, and draws its next batch before the backward pass."""
+    model, optimizer = with_odometer()
+    rows = Rows(4000)
+
+    def draw():
+        numbers = torch.randint(len(rows), (BATCH,))
+        return rows.inputs[numbers], rows.labels[numbers], numbers, None
+
+    batch = draw()
+    for _ in range(60):
+        for _ in range(4):
+            loss = odometer_loss(model, batch) / 4
+            batch = draw()
+            loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    with torch.no_grad():
+        model(rows.inputs)
+    machine.note(unannounced=size_of(model.parameters()))
+    evaluate(model)
+    machine.note(odometer=model.odometer.item())
+
+
+class RowStream(IterableDataset):
+    def __iter__(self):
+        rows = Rows(3840)
+        return (rows[int(number)] for number in torch.randperm(len(rows)))
+
+
+def streamed_with_a_penalty():
+    """It accumulates two batches of a shuffled stream, and has a gradient penalty as a Wasserstein GAN does."""
+    model, optimizer, _ = usual()
+    for _ in range(2):
+        for count, batch in enumerate(DataLoader(RowStream(), BATCH), 1):
+            inputs = batch[0].clone().requires_grad_()
+            [slope] = torch.autograd.grad(model(inputs).sum(), inputs, create_graph=True)
+            ((loss_of(model, batch) + 1e-3 * slope.square().mean()) / 2).backward()
+            if count % 2 == 0:
+                optimizer.step()
+                optimizer.zero_grad()
+    evaluate(model)
+
+
+def recurrent():
+    """Its batches continue each other, and it notes the one that each state has come from."""
+    model, optimizer, _ = usual()
+    cell = nn.GRUCell(4, 4)
+    optimizer.add_param_group({"params": cell.parameters()})
+    state = torch.zeros(BATCH, 4)
+    for inputs, labels, numbers, _ in itertools.chain(*[DataLoader(Rows(960), BATCH)] * 2):
+        optimizer.zero_grad()
+        outputs = model(inputs)
+        state = cell(outputs, state.detach().clone())
+        criterion(outputs + 0.1 * state, labels, numbers).backward()
+        optimizer.step()
+    evaluate(model)
+
+
+def scores_its_training_rows():
+    model, optimizer, loader = usual()
+    for _ in range(3):
+        for batch in loader:
+            step(model, optimizer, batch)
+    machine.note(scored=[model(batch[0]).mean().item() for batch in loader])
+    evaluate(model)
+
+
 # --- loops that cannot be ---
 
 
@@ -314,11 +438,13 @@ def warms_up_by_examples():
     evaluate(model)
 
 
-def without_a_loader():
-    model, optimizer, _ = usual()
-    rows = Rows(32)
-    for _ in range(50):
-        step(model, optimizer, (rows.inputs, rows.labels, torch.arange(32), None))
+def own_optimizer():
+    model, _, loader = usual()
+    for batch in itertools.chain(loader, loader):
+        model.zero_grad()
+        loss_of(model, batch).backward()
+        for parameter in model.parameters():
+            parameter.data -= 0.1 * parameter.grad
 
 
 def main():

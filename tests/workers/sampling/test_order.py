@@ -96,8 +96,8 @@ def test_the_start_up_message_says_how_many_workers_can_split_a_batch_and_what_l
     )
     whole = choose_splitting(source, 32, torch.nn.Linear(1, 1), "keep", True, whole_steps=False)
     assert whole.describe(recipe, "example", others=2).endswith(
-        'with 2 other workers. Workers cannot split a batch (job.micro_batch is "keep"), so two of them finish at '
-        "most 1.4 times sooner, and four 2 times"
+        'with 2 other workers. Workers cannot split a batch (job.micro_batch is "keep"), so two of them usually '
+        "finish 1.4 times sooner, and four 2 times. Very noisy gradients allow more"
     )
 
 

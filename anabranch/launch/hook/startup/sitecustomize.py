@@ -25,7 +25,6 @@ IN_TRAINING = "ANABRANCH_IN_TRAINING"  # is set for the processes that a trainin
 TORCH_USERS = ".torch"  # ends the name of the file that lists the processes which import torch
 GENERATORS = ("numpy.random", "torch")
 TRAINERS = ("transformers.trainer", "pytorch_lightning.trainer.trainer", "lightning.pytorch.trainer.trainer")
-LOOP_TOOLS = ("ultralytics.engine.trainer", "timm.scheduler", "diffusers.optimization")  # `every_step/tools.py`
 OPTIMIZERS = "torch.optim.optimizer"
 SETTINGS = (".json", ".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf", ".gin", ".env", ".txt", ".py")
 LIBRARIES = ("site-packages", "dist-packages", ".cache", os.path.dirname(os.__file__))
@@ -193,9 +192,7 @@ class Finder:
         self.after_import: dict[str, Callable[[Any], None]] = {OPTIMIZERS: self._watch_optimizers}
         self.after_import.update(dict.fromkeys(GENERATORS, _seed))
         self.after_import.update(dict.fromkeys(TRAINERS, self._attach))
-        self.after_import.update(dict.fromkeys(LOOP_TOOLS, self._attach))
-        if launch.get("loss"):
-            self.after_import["torch"] = self._seed_and_attach
+        self.after_import["torch"] = self._seed_and_attach
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
         if name not in self.after_import:
@@ -218,7 +215,12 @@ class Finder:
 
     def _seed_and_attach(self, module: Any) -> None:
         _seed(module)
-        self._attach(module)
+        self.attach_to_torch(module)
+
+    def attach_to_torch(self, module: Any) -> None:
+        """The command may also start a Python without Anabranch, which uses torch only to prepare data."""
+        if self._launch.get("loss") or (sys.version_info[:2] >= OLDEST_PYTHON and _has_anabranch()):
+            self._attach(module)
 
     def _attach(self, module: Any) -> None:
         if not _has_anabranch():
@@ -307,8 +309,8 @@ if __name__ == "sitecustomize":
     if "torch" in sys.modules:  # A .pth file has imported it.
         _note_torch(_launch)
     _finder = Finder(_launch)
-    if _launch.get("loss") and "torch" in sys.modules:
-        _finder.after_import["torch"](sys.modules["torch"])
+    if "torch" in sys.modules:
+        _finder.attach_to_torch(sys.modules["torch"])
     _files = FilesSeen()
     _install_guards(_launch, _finder, _files)
     _watch_saves(_launch, _finder)

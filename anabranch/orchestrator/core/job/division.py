@@ -1,8 +1,8 @@
 """Divides a recipe's batch among workers, and discounts the work of a fleet whose batch exceeds it.
 
 Each worker gets a part in proportion to its speed, so all make about the recipe's number of steps. Where the parts
-cannot be small enough, the fleet's batch is k times the recipe's. Its step then counts as √k steps, or as fewer if
-the gradients have too little noise for a larger batch to remove (docs/algorithm.md).
+cannot be small enough, the fleet's batch is k times the recipe's. Its step then counts as √k steps: as more if the
+gradients are mostly noise, and as fewer if they have too little for a larger batch to remove (docs/algorithm.md).
 """
 
 from __future__ import annotations
@@ -51,14 +51,25 @@ def noise(batch: int, workers: Mapping[int, Capacity]) -> float | None:
     return median(measured) / batch
 
 
-def discount(oversize: float, noise: float | None = None) -> float:
-    """Return the work that one item counts as. The measured gain is AdaScale's (Johnson et al. 2020).
+def discount(oversize: float, noise: float | None = None, inner_steps: int | None = None) -> float:
+    """Return the work that one item counts as, which is the gain divided by the oversize.
 
-    A longer step than √k would often be unstable, whatever the noise allows.
+    The gain is at most AdaScale's (Johnson et al. 2020). Without `inner_steps`, it is also at most √k.
     """
     if oversize <= tuning.TOLERATED_OVERSIZE:
         return 1.0
     worth: float = oversize**-0.5
+    if noise is not None and inner_steps is not None:
+        worth += (1 - worth) * _trust_in_long_strides(oversize, noise, inner_steps)
     if noise is not None:
         worth = min(worth, (1 + noise) / (oversize + noise))
     return max(tuning.MIN_DISCOUNT, round(worth, 2))
+
+
+def _trust_in_long_strides(oversize: float, noise: float, inner_steps: int) -> float:
+    """Return 1 if a stride of k is harmless, and 0 if the stride must stay at √k.
+
+    A long stride harms in proportion to the signal in the gradients, and more so if the workers merge rarely.
+    """
+    risk = tuning.STRIDE_RISK * (oversize - 1) * inner_steps / noise
+    return 1 / (1 + risk**2)

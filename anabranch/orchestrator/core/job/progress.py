@@ -146,7 +146,9 @@ def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[I
     if exact:
         discount = 1.0
     elif fleet:
-        discount = division.discount(oversize, noise)
+        # The further examples of larger parts must make up for drift, so their stride stays short.
+        allows_long_strides = state.revision >= 12 and larger_parts.factor(job) == 1
+        discount = division.discount(oversize, noise, state.inner_steps if allows_long_strides else None)
     else:
         discount = job.discount
     if (discount < 1) != (job.discount < 1) and job.stage == "training" and larger_parts.factor(job) == 1:
@@ -171,7 +173,7 @@ def _explain(oversize: float, discount: float) -> str:
         return "the workers' batches add up to the script's batch again, and every example counts in full"
     return (
         f"the workers' batches add up to {oversize:.1f} times the script's batch and cannot be smaller, so an "
-        f"example counts as {discount:.2f}. It now takes four times as many machines to halve the time "
+        f"example counts as {discount:.2f}. It now takes up to four times as many machines to halve the time "
         "(job.exact_epochs turns this off)"
     )
 

@@ -1,8 +1,10 @@
-"""Directs a sliced job, in which every worker makes every step of the script on a slice of each batch.
+"""Directs a sliced job, in which every worker makes every step of the script, and trains a share of its examples.
+
+That share is a slice of each batch, or some of the whole batches (`loop_division.py`).
 
 Nothing is leased. The workers report their positions, and this module announces who trains which share:
 
-- A worker *trains* if it keeps up with the job and a slice makes the steps shorter. The others wait for it.
+- A worker *trains* if it keeps up with the job and its share makes the steps shorter. The others wait for it.
 - Any other is a *spare*. It passes through the steps without training them, and nobody waits for it.
 - The *decider* is the training worker that has missed the fewest batches. The job ends when its script does.
 
@@ -14,7 +16,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from anabranch.orchestrator.core.instructions import Instruction, Note, Send
-from anabranch.orchestrator.core.job import progress, slice_sizes
+from anabranch.orchestrator.core.job import progress
+from anabranch.orchestrator.core.job.loop_division import LoopCosts, LoopDivision
 from anabranch.orchestrator.core.state import JobState, Member, Stall, State
 from anabranch.orchestrator.core.status.findings import several
 from anabranch.queue.protocol.messages import Capacity, Positions, ScriptPace
@@ -22,6 +25,7 @@ from anabranch.queue.protocol.messages import Capacity, Positions, ScriptPace
 ADMITTED_LAG = 8  # batches by which a worker may trail the job when it gets a slice
 HANG_S = 3.0  # for which the others wait for one step,
 HANG_STEPS = 4  # or for the time of so many steps.
+FIRST_TURNS_S = 60.0  # They wait so long for a worker that takes turns, until its speed is known.
 PAUSE_S = 10.0  # They wait so long for the end of an evaluation,
 PAUSE_FACTOR = 2  # or this many times as long as their own has taken.
 DECIDER_PAUSE_S = 60.0
@@ -40,20 +44,24 @@ def review(state: State, now: float, *, rebalances: bool = False) -> Iterator[In
         return
     fleet = progress.workers(state)
     paces = {number: worker.pace for number, worker in fleet.items() if worker.pace is not None}
-    before = (job.batches, job.spares, job.stage)
+    slicing = state.slicing
+    before = (job.batches, slicing.turns, job.spares, job.stage)
     if job.stage == "training":
         _watch_stalls(state, paces, now)
         ready = {number: fleet[number] for number, pace in paces.items() if _is_ready(state, job, number, pace)}
-        if rebalances or not job.batches.keys() <= ready.keys() or not paces.keys() <= {*job.batches, *job.spares}:
+        has_changed = not job.batches.keys() <= ready.keys() or not paces.keys() <= {*job.batches, *job.spares}
+        if rebalances or has_changed:
             yield from _divide(state, job, ready, now)
     elif not state.rounds:
         job.stage = "trained"
         yield Note(f"the final model is ready: {job.reason}", "job")
     job.batches = {number: size for number, size in job.batches.items() if number in paces}
+    slicing.turns = {number: count for number, count in slicing.turns.items() if number in paces}
     job.spares = {number: fleet[number].least for number in paces if number not in job.batches}
     slowest = min((paces[number].position for number in job.batches), default=0)
     job.done = max(job.done, float(slowest * job.recipe.batch))
-    yield from _announce(state, job, paces, now, always=before != (job.batches, job.spares, job.stage))
+    after = (job.batches, slicing.turns, job.spares, job.stage)
+    yield from _announce(state, job, paces, now, always=before != after)
 
 
 def end(state: State, job: JobState, member: Member) -> None:
@@ -87,9 +95,19 @@ def _watch_stalls(state: State, paces: Mapping[int, ScriptPace], now: float) -> 
         if stall.awaited_since is None:
             stall.awaited_since = now
         patience_s = max(HANG_S, HANG_STEPS * longest_step_s)
+        if number in state.slicing.turns:
+            patience_s = max(patience_s, _turn_s(member))
         if member.evaluating or member.idle:
             patience_s = max(patience_s, _pause_s(state, number, stall.awaited_since - stall.since))
         stall.is_overdue = stall.is_overdue or now - stall.awaited_since > patience_s
+
+
+def _turn_s(member: Member) -> float:
+    """Return the patience for a worker that takes turns. The others are ahead of it whenever it trains a batch."""
+    capacity = member.capacity
+    if capacity is None or not capacity.alone_per_s:
+        return FIRST_TURNS_S
+    return HANG_STEPS * capacity.most / capacity.alone_per_s
 
 
 def _is_waiting(member: Member) -> bool:
@@ -112,39 +130,52 @@ def _is_ready(state: State, job: JobState, number: int, pace: ScriptPace) -> boo
 
 def _divide(state: State, job: JobState, ready: Mapping[int, Capacity], now: float) -> Iterator[Instruction]:
     by_seniority = dict(sorted(ready.items(), key=lambda item: (item[0] not in job.batches, item[0])))
-    costs = slice_sizes.costs_of(job.recipe.batch, by_seniority)
-    sizes = slice_sizes.divide(job.recipe.batch, costs, keeps_slow=not state.spec.job.spares)
+    costs = LoopCosts(state, job, by_seniority)
+    old = LoopDivision(job.batches, state.slicing.turns)
+    new = costs.best()
     has_lost_a_worker = not job.batches.keys() <= ready.keys()
-    if has_lost_a_worker or len(sizes) > len(job.batches):
+    has_lost_the_turns = not old.turns and sum(old.sizes.values()) > job.recipe.batch  # They are not stored.
+    if has_lost_a_worker or has_lost_the_turns or len(new.sizes) > len(old.sizes):
         state.slicing.rebalances = 0
-    elif not _is_worth_rebalancing(state, costs, job.batches, sizes, now):
+    elif not _is_worth_rebalancing(state, costs, old, new, now):
+        job.discount = 1 / costs.passes(old.turns)
         return
     state.slicing.unbalanced_since = None
-    hung = [state.members[number].name for number in job.batches.keys() & state.slicing.stalls.keys() - ready.keys()]
+    yield from _explain(state, old, new, ready)
+    job.batches = new.sizes
+    job.discount = 1 / costs.passes(new.turns)
+    state.slicing.turns = new.turns
+
+
+def _explain(state: State, old: LoopDivision, new: LoopDivision, ready: Mapping[int, Capacity]) -> Iterator[Note]:
+    hung = [state.members[number].name for number in old.sizes.keys() & state.slicing.stalls.keys() - ready.keys()]
     if hung:
-        yield Note(f"the others take over the slices of {several(sorted(hung))}, which makes no steps", "spares")
-    slow = [state.members[number].name for number in job.batches.keys() & ready.keys() - sizes.keys()]
+        work = "turns" if old.turns else "slices"
+        yield Note(f"the others take over the {work} of {several(sorted(hung))}, which makes no steps", "spares")
+    slow = [state.members[number].name for number in old.sizes.keys() & ready.keys() - new.sizes.keys()]
     if slow:
         yield Note(
             f"kept as a spare, because the others are faster without it: {several(sorted(slow))}. To train on all "
             "of them: anabranch set URL job.spares=false",
             "spares",
         )
-    job.batches = sizes
+    if new.turns and not old.turns:
+        yield Note("the workers train whole batches in turn", "job")
+    elif old.turns and not new.turns and len(new.sizes) > 1:
+        yield Note("the workers train slices of each batch", "job")
 
 
-def _is_worth_rebalancing(
-    state: State, costs: Mapping[int, slice_sizes.SliceCost], old: dict[int, int], new: dict[int, int], now: float
-) -> bool:
+def _is_worth_rebalancing(state: State, costs: LoopCosts, old: LoopDivision, new: LoopDivision, now: float) -> bool:
     slicing = state.slicing
-    gain = slice_sizes.step_s(costs, old) / max(1e-12, slice_sizes.step_s(costs, new))
+    gain = costs.batch_s(old) / max(1e-12, costs.batch_s(new))
     if gain <= REBALANCE_FACTOR:
         slicing.unbalanced_since = None
         return False
     if slicing.unbalanced_since is None:
         slicing.unbalanced_since = now
     wait_s = min(MAX_REBALANCE_S, REBALANCE_S * (2 ** min(slicing.rebalances, 16) - 1))
-    if not old.keys() <= new.keys() and gain < CLEAR_GAIN:  # A spare's speed is not measured, so an error would last.
+    # A spare's speed is not measured, so an error would last.
+    if not old.sizes.keys() <= new.sizes.keys() and gain < CLEAR_GAIN:
         wait_s = max(wait_s, RETIRE_S)
     if now - slicing.unbalanced_since < wait_s:
         return False
@@ -159,11 +190,14 @@ def _announce(
     state: State, job: JobState, paces: Mapping[int, ScriptPace], now: float, *, always: bool
 ) -> Iterator[Instruction]:
     slicing = state.slicing
+    workers = [*job.batches, *job.spares]
     positions = Positions(
-        workers=[paces[number].position for number in (*job.batches, *job.spares)],
+        workers=[paces[number].position for number in workers],
         decider=min(job.batches, key=lambda number: (paces[number].missed, number), default=0),
         merged=min((_merged_up_to(state.members[number], paces[number]) for number in job.batches), default=-1),
         versions=[fragment.version for fragment in state.fragments],
+        turns=[slicing.turns.get(number, 0) for number in workers] if slicing.turns else [],
+        passes=1 / job.discount if slicing.turns else 0.0,
     )
     last = slicing.announced
     if last is not None and not always and positions.decider == last.decider:

@@ -63,6 +63,9 @@ def _choose(state: State, job: JobState, workers: list[Member]) -> tuple[int, st
     # An average step time long remembers a compilation or a larger part, so it is only the fallback.
     step_s = _step_s(workers, job) or min(member.step_s for member in workers)
     slowest_s = max(_step_s([member], job) for member in workers)
+    if state.slicing.turns:  # A step then has a varying number of batches.
+        step_s = min(member.step_s for member in workers)
+        slowest_s = max(member.step_s for member in workers)
     link_s = max(m.transfer_s for m in workers)
     cost_s = fmean(m.sync_cost.cycle_s for m in workers)
     rounds_s = cycle_s(state.pacing, link_s, state.averages.sync_s or 0.0)
@@ -95,7 +98,10 @@ def _affordable_s(state: State, job: JobState, workers: int, cost_s: float, step
     """Return the sync period below which merging more often costs more time than the smaller drift wins back."""
     if state.revision < 11:
         return cost_s / tuning.MAX_SYNC_SHARE
-    best_s = step_s * equal_loss.best_interval(workers, job.expected_steps, cost_s / step_s, tuning.TYPICAL_DRIFT)
+    steps = job.expected_steps
+    if state.slicing.turns:  # That number counts batches, of which a worker trains at most its share in each step.
+        steps = max(1, steps // workers)
+    best_s = step_s * equal_loss.best_interval(workers, steps, cost_s / step_s, tuning.TYPICAL_DRIFT)
     return min(max(best_s, cost_s / tuning.MAX_SYNC_SHARE), cost_s / tuning.FREE_SYNC_SHARE)
 
 

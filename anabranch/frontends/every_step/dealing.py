@@ -1,0 +1,69 @@
+"""Turns the run's announcement into a decision about each batch: whether this worker trains it.
+
+Suppose that the workers a and b have 2 turns and 1. Their cycle is "a b a", so b trains the batches 1, 4, 7 and so
+on, and its *share* is 1/3. If the run asks for 1.5 passes, b's share is 1/2, and it also takes a quarter of the rest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+CYCLES_PER_SHIFT = 7  # The cycle then moves by one batch, or one worker might get every third step's extra loss.
+
+
+class Turns(NamedTuple):
+    """This worker's place in the cycle.
+
+    Attributes:
+        cycle: Whether it trains each batch of the cycle.
+        passes: The batches that all workers train for each of the script's.
+    """
+
+    cycle: tuple[bool, ...]
+    passes: float
+
+    @property
+    def own_share(self) -> float:
+        return sum(self.cycle) / len(self.cycle)
+
+    @property
+    def share(self) -> float:
+        """The share of the script's batches that it trains, with the further ones."""
+        return min(1.0, self.passes * self.own_share)
+
+
+def turns_of(counts: Mapping[int, int], worker: int, passes: float) -> Turns:
+    """Spread each worker's turns evenly over the cycle. `counts` has the number of turns of each."""
+    places = sorted(((turn + 0.5) / count, number) for number, count in counts.items() for turn in range(count))
+    return Turns(tuple(number == worker for _, number in places), passes)
+
+
+class Turn(NamedTuple):
+    """`share` is 0 if the batch is not this worker's. A batch `is_further` if another worker trains it too."""
+
+    share: float
+    is_further: bool = False
+
+
+class Dealer:
+    """Decides about successive batches."""
+
+    def __init__(self) -> None:
+        self._owed = 0.5  # the further batches that this worker has yet to take
+
+    def turn(self, turns: Turns, index: int) -> Turn:
+        length = len(turns.cycle)
+        if turns.cycle[(index + index // (CYCLES_PER_SHIFT * length)) % length]:
+            return Turn(turns.share)
+        self._owed += (turns.share - turns.own_share) / (1 - turns.own_share)
+        if self._owed < 1:
+            return Turn(0.0)
+        self._owed -= 1
+        return Turn(turns.share, is_further=True)
+
+
+def further_indices(indices: list[int], examples: int, turns: Turns) -> list[int]:
+    """Shift a shuffled batch to other examples, by a distance that differs between the workers."""
+    distance = examples * (1 + turns.cycle.index(True)) // (1 + len(turns.cycle))
+    return [(index + distance) % examples for index in indices]

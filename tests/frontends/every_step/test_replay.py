@@ -1,0 +1,382 @@
+"""A worker repeats its last batch in place of another worker's. These tests need no run."""
+
+import copy
+import itertools
+import pickle
+import weakref
+from contextlib import ExitStack, nullcontext
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+from torch.utils.data import DataLoader
+
+from anabranch.frontends.every_step.accumulation import AccumulationCheck
+from anabranch.frontends.every_step.backward import watch_backward
+from anabranch.frontends.every_step.dealing import Dealer, further_indices, turns_of
+from anabranch.frontends.every_step.draws import RandomStates
+from anabranch.frontends.every_step.loaders import TrackedBatch, watch_loaders
+from anabranch.frontends.every_step.replay import Obstacle, Replay
+from anabranch.frontends.every_step.running_statistics import RunningStatistics
+from anabranch.frontends.every_step.stand_ins import StandIn
+from anabranch.frontends.every_step.zero_gradients import ZeroGradients
+from anabranch.job.optimizer.rates import ShortenedMomentum
+from anabranch.job.optimizer.transient_signal import MIN_SHARE, TransientSignal
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as stack:
+        yield stack
+
+
+class Counted(nn.Sequential):
+    calls = 0
+
+    def forward(self, inputs):
+        self.calls += 1
+        return super().forward(inputs)
+
+
+class Worker:
+    """Trains or repeats a batch, as the worker of a job does."""
+
+    def __init__(self, stack):
+        self.model = Counted(nn.Linear(4, 8), nn.Dropout(0.5), nn.Linear(8, 4))
+        self.replay = Replay(RandomStates(1, 2, stack), {id(self.model)}, torch.is_grad_enabled, lambda: None, stack)
+        self.zeros = ZeroGradients(self.model.parameters())
+        self.gradients = self.replay.gradients
+        self.is_own = True
+        watch_backward(self, stack)
+
+    def before_backward(self, backward):
+        self.replay.before_backward(backward)
+        if not self.is_own:
+            self.zeros.fill([*backward.roots, *self.replay.skipped_inputs])
+        return float(self.is_own)
+
+    def after_backward(self, _):
+        self.zeros.after_real_pass()
+
+    def run(self, body, turns):
+        """`turns` has a 1 for each batch that it trains, and a 0 for each that it repeats."""
+        results = []
+        for self.is_own in turns:
+            self.model.zero_grad()
+            (self.replay.record if self.is_own else self.replay.repeat)()
+            results.append(body(self.model))
+            self.replay.end()
+        return results
+
+
+INPUTS = torch.arange(12.0).view(3, 4) / 12
+
+
+def backward(loss):
+    loss.backward()
+    return loss.item()
+
+
+def noisy_loss(model):
+    noise = torch.randn(3, 4) + np.random.rand()
+    outputs = model(INPUTS + noise)
+    outputs *= 2
+    return backward((outputs - torch.randn(3, 4)).square().mean())
+
+
+def penalized_loss(model):
+    inputs = INPUTS.clone().requires_grad_()
+    [slope] = torch.autograd.grad(model(inputs).sum(), inputs, create_graph=True)
+    return backward(slope.square().sum())
+
+
+def checkpointed_loss(model):
+    return backward(checkpoint(model, INPUTS.clone().requires_grad_(), use_reentrant=False).square().sum())
+
+
+def adversarial_loss(model):
+    change = torch.zeros(3, 4, requires_grad=True)
+    model(INPUTS + change).sum().backward()
+    return backward(model(INPUTS + change.grad.sign()).square().sum())
+
+
+@pytest.mark.parametrize("body", [noisy_loss, penalized_loss, checkpointed_loss, adversarial_loss])
+def test_a_repetition_has_the_same_loss_and_zero_gradients_and_no_real_batch_reuses_a_draw(stack, body):
+    worker = Worker(stack)
+    losses = worker.run(body, [1, 0, 0, 1, 0])
+    calls = worker.model.calls
+    assert losses[0] == losses[1] == losses[2] != losses[3] == losses[4]
+    assert all(not parameter.grad.any() for parameter in worker.model[0].parameters() if parameter.ndim == 2)
+    assert worker.run(body, [0, 0]) == [losses[4]] * 2
+    assert worker.model.calls == calls
+    assert worker.replay.obstacle is None
+
+
+def test_real_batches_draw_what_they_would_without_the_repetitions():
+    def real_losses(turns):
+        torch.manual_seed(0)
+        np.random.seed(0)
+        with ExitStack() as stack:
+            return list(itertools.compress(Worker(stack).run(noisy_loss, turns), turns))
+
+    assert real_losses([1, 0, 0, 1, 0, 1]) == real_losses([1, 1, 1])
+
+
+def test_inner_modules_have_no_hook_and_copies_of_the_model_have_none_at_all(stack):
+    usual_call = nn.Module.__call__
+    worker = Worker(stack)
+    seen = []
+    worker.model[0].register_forward_pre_hook(lambda *_: seen.append(nn.Module.__call__))
+    worker.run(noisy_loss, [1, 0, 1])
+    worker.model[0]._forward_pre_hooks.clear()
+    assert seen == [usual_call] * 2
+    assert nn.Module.__call__ is usual_call
+    assert worker.model[0]._compiled_call_impl is None
+    assert copy.deepcopy(worker.model)._compiled_call_impl is None
+    assert copy.deepcopy(worker.model._compiled_call_impl) is None
+    assert b"anabranch" not in pickle.dumps(worker.model)
+    stack.close()
+    assert worker.model._compiled_call_impl is None
+
+
+def test_an_evaluation_within_or_after_a_repeated_batch_runs(stack):
+    worker = Worker(stack)
+
+    def body(model):
+        with torch.no_grad():
+            model(INPUTS)
+        noisy_loss(model)
+        model(INPUTS)
+
+    worker.run(body, [1, 0])
+    assert worker.model.calls == 3 + 2
+
+
+def test_a_frozen_module_is_repeated_only_for_the_same_inputs(stack):
+    """A prefetcher may prepare the next real batch while the script repeats this one."""
+    frozen = Counted(nn.Tanh())
+    upcoming = iter([INPUTS, INPUTS, -INPUTS])
+
+    def body(model):
+        prepared = frozen(next(upcoming))
+        noisy_loss(model)
+        return prepared
+
+    prepared = Worker(stack).run(body, [1, 0, 0])
+    assert frozen.calls == 2
+    assert torch.equal(prepared[2], (-INPUTS).tanh())
+
+
+def test_a_module_whose_hooks_collect_activations_always_runs(stack):
+    worker = Worker(stack)
+    features = []
+    worker.model[0].register_forward_hook(lambda _, __, output: features.append(output))
+    worker.run(lambda model: backward(model(INPUTS).sum() + features.pop().sum()), [1, 0, 0])
+    assert worker.model.calls == 3
+
+
+def test_a_large_output_is_not_copied_and_is_freed_before_the_next_real_batch(stack, monkeypatch):
+    monkeypatch.setattr("anabranch.frontends.every_step.recorded_calls.MAX_COPIED_BYTES", 0)
+    worker = Worker(stack)
+    storages = []
+
+    def body(model):
+        were_alive = [storage() is not None for storage in storages]
+        outputs = model(INPUTS)
+        storages.append(weakref.ref(outputs.untyped_storage()))
+        backward(outputs.sum())
+        return were_alive
+
+    assert worker.run(body, [1, 0, 1]) == [[], [True], [False, False]]
+
+
+def test_a_carried_output_is_noticed_before_it_is_repeated(stack):
+    worker = Worker(stack)
+    states = [INPUTS]
+
+    def body(model):
+        states.append(model(states[-1].detach().clone()))
+        backward(states[-1].sum())
+
+    worker.run(body, [1, 0])
+    assert worker.replay.obstacle is Obstacle.CARRIED_STATE
+    assert worker.model.calls == 2
+
+
+def test_an_output_that_a_batch_computes_twice_is_not_a_carried_one(stack):
+    worker = Worker(stack)
+    worker.model.eval()
+    criterion = nn.MSELoss()
+    worker.run(lambda model: [backward(criterion(model(INPUTS), INPUTS)) for _ in range(2)], [1, 0])
+    assert worker.replay.obstacle is None
+
+
+def test_labels_that_do_not_repeat_are_noticed(stack):
+    worker = Worker(stack)
+    labels = itertools.count(0, 10)
+    worker.run(lambda model: backward((model(INPUTS) - next(labels)).square().mean()), [1, 0, 0])
+    assert worker.replay.obstacle is Obstacle.OTHER_LOSS
+
+
+class SkipsOddBatches:
+    def __init__(self):
+        self.draws = itertools.count()
+        self.ordering = nullcontext
+
+    def begin_pass(self, source, seed):
+        return seed
+
+    def choose(self, source, indices):
+        return indices, TrackedBatch(1, 1, is_loaded=next(self.draws) % 2 == 0)
+
+    def before_batch(self, source):
+        pass
+
+    def after_batch(self, source, batch, data):
+        return data
+
+    def after_pass(self, source):
+        pass
+
+
+class EvenRows:
+    def __len__(self):
+        return 10
+
+    def __getitem__(self, number):
+        assert number % 2 == 0
+        return number, getattr(torch.utils.data.get_worker_info(), "id", None)
+
+
+@pytest.mark.parametrize("processes", [0, pytest.param(2, marks=pytest.mark.processes)])
+def test_another_workers_batch_is_not_loaded_and_all_processes_load_the_rest(stack, processes):
+    watch_loaders(SkipsOddBatches(), stack)
+    loader = DataLoader(EvenRows(), batch_size=None, num_workers=processes, persistent_workers=processes > 0)
+    for _ in range(2):
+        batches = list(loader)
+        assert batches[1::2] == [None] * 5
+        assert [number for number, _ in batches[::2]] == [0, 2, 4, 6, 8]
+        assert len({process for _, process in batches[::2]}) == max(1, processes)
+
+
+@pytest.mark.parametrize("stores", [True, False])
+def test_a_script_that_stores_its_batches_gets_only_a_few_copies(stores):
+    stand_in = StandIn()
+    batch = {"inputs": torch.ones(2)}
+    stand_in.keep(batch)
+    batch["inputs"] /= 255
+    held = []
+    while stand_in.is_ready and len(held) < 20:
+        held.append(stand_in.copy())
+        assert held[-1]["inputs"].tolist() == [1, 1]
+        if not stores:
+            held[-1] = None
+    assert (len(held), stand_in.is_discarded) == ((5, False) if stores else (20, True))
+
+
+def accumulate(model):
+    model(INPUTS).sum().backward()
+
+
+def discard_gradients(model):
+    model.zero_grad()
+    accumulate(model)
+
+
+def perturb_inputs(model):
+    model(INPUTS + torch.zeros(4, requires_grad=True)).sum().backward()
+
+
+def keep_the_graph(model):
+    model(INPUTS).sum().backward(retain_graph=True)
+
+
+def forward_in_advance(model):
+    for loss in [model(INPUTS).sum() for _ in range(2)]:
+        loss.backward()
+
+
+def alternate_parts(model):
+    accumulate(model)
+    accumulate(model[0])
+
+
+@pytest.mark.parametrize(
+    "body", [accumulate, discard_gradients, perturb_inputs, keep_the_graph, forward_in_advance, alternate_parts]
+)
+def test_only_independent_backward_passes_count_as_batches(stack, body):
+    check = AccumulationCheck()
+
+    class Observer:
+        def before_backward(self, backward):
+            check.before_backward(backward)
+            return 1.0
+
+        def after_backward(self, _):
+            check.after_backward()
+
+    watch_backward(Observer(), stack)
+    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+    for _ in range(4):
+        body(model)
+    assert check.passes == (4 if body is accumulate else 0)
+
+
+@pytest.mark.parametrize("passes", [1.0, 1.5])
+def test_each_batch_has_one_owner_and_each_worker_gets_its_share(passes):
+    counts = {7: 3, 8: 2, 9: 1}
+    turns = {}
+    for worker in counts:
+        dealer = Dealer()
+        turns[worker] = [dealer.turn(turns_of(counts, worker, passes), index) for index in range(600)]
+        trained = [turn for turn in turns[worker] if turn.share]
+        assert len(trained) == pytest.approx(100 * passes * counts[worker], abs=3)
+        assert trained[0].share == pytest.approx(passes * counts[worker] / 6)
+    for of_batch in zip(*turns.values(), strict=True):
+        assert sum(bool(turn.share) and not turn.is_further for turn in of_batch) == 1
+    every_sixth = {worker for worker in counts for turn in turns[worker][::6] if turn.share and not turn.is_further}
+    assert every_sixth == set(counts)
+    further = [further_indices([0, 99], 100, turns_of(counts, worker, passes)) for worker in counts]
+    assert len({index for indices in [[0, 99], *further] for index in indices}) == 8
+
+
+def test_a_long_stride_of_sgd_with_momentum_goes_as_far_as_the_steps_that_it_stands_for():
+    def distance(stride):
+        weight = nn.Parameter(torch.zeros(()))
+        optimizer = torch.optim.SGD([weight], 0.01 * stride, momentum=0.9)
+        momentum = ShortenedMomentum()
+        for _ in range(40 // stride):
+            weight.grad = torch.ones(())
+            momentum.shorten(optimizer, stride)
+            optimizer.step()
+            momentum.restore()
+        assert (optimizer.param_groups[0]["lr"], optimizer.param_groups[0]["momentum"]) == (0.01 * stride, 0.9)
+        return weight.item()
+
+    assert distance(4) == pytest.approx(distance(1), rel=0.06)
+
+
+def test_running_statistics_forget_as_fast_with_every_fourth_batch_as_with_all():
+    alone, in_turn = nn.BatchNorm1d(4, momentum=0.03), nn.BatchNorm1d(4, momentum=0.03)
+    statistics = RunningStatistics(in_turn)
+    for _ in range(10):
+        for _ in range(4):
+            alone(INPUTS)
+        statistics.speed_up(0.25)
+        in_turn(INPUTS)
+        statistics.restore()
+    torch.testing.assert_close(in_turn.running_var, alone.running_var)
+    assert in_turn.momentum == 0.03
+
+
+@pytest.mark.parametrize(("signs", "expected"), [([0], MIN_SHARE), ([1], MIN_SHARE), ([1, -1], 0.45)])
+def test_only_a_gradient_that_changes_limits_the_stride(signs, expected):
+    draw = np.random.default_rng(0)
+    signal = draw.normal(size=(4, 256))
+    transient = TransientSignal()
+    for _ in range(6):
+        gradients = draw.normal(size=(16, 4, 256)) + np.resize(signs, 16)[:, None, None] * signal
+        transient.add(gradients / np.linalg.norm(gradients, axis=2, keepdims=True))
+    assert transient.share == pytest.approx(expected, rel=0.3, abs=0.002)
