@@ -39,7 +39,7 @@ def turns_of(counts: Mapping[int, int], worker: int, passes: float) -> Turns:
     return Turns(tuple(number == worker for _, number in places), passes)
 
 
-class Turn(NamedTuple):
+class DealtBatch(NamedTuple):
     """`share` is 0 if the batch is not this worker's. A batch `is_further` if another worker trains it too."""
 
     share: float
@@ -52,15 +52,15 @@ class Dealer:
     def __init__(self) -> None:
         self._owed = 0.5  # the further batches that this worker has yet to take
 
-    def turn(self, turns: Turns, index: int) -> Turn:
+    def turn(self, turns: Turns, index: int) -> DealtBatch:
         length = len(turns.cycle)
         if turns.cycle[(index + index // (CYCLES_PER_SHIFT * length)) % length]:
-            return Turn(turns.share)
+            return DealtBatch(turns.share)
         self._owed += (turns.share - turns.own_share) / (1 - turns.own_share)
         if self._owed < 1:
-            return Turn(0.0)
+            return DealtBatch(0.0)
         self._owed -= 1
-        return Turn(turns.share, is_further=True)
+        return DealtBatch(turns.share, is_further=True)
 
 
 def further_indices(indices: list[int], examples: int, turns: Turns) -> list[int]:

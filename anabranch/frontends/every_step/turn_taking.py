@@ -17,7 +17,7 @@ import torch
 
 from anabranch.frontends.every_step.backward import BackwardPass
 from anabranch.frontends.every_step.batches import BatchTracker
-from anabranch.frontends.every_step.dealing import Dealer, Turn, further_indices
+from anabranch.frontends.every_step.dealing import Dealer, DealtBatch, further_indices
 from anabranch.frontends.every_step.link import RunLink
 from anabranch.frontends.every_step.loaders import LoaderPass, TrackedBatch
 from anabranch.frontends.every_step.replay import Obstacle, Replay
@@ -72,12 +72,12 @@ class TurnTaking:
         news = self._link.news
         return self.obstacle is None and (news.turns is not None or not news.part)
 
-    def _turn(self, index: int) -> Turn:
+    def _turn(self, index: int) -> DealtBatch:
         news = self._link.news
         if not news.part:
-            return Turn(0.0)
+            return DealtBatch(0.0)
         if news.turns is None:
-            return Turn(1.0)
+            return DealtBatch(1.0)
         return self._dealer.turn(news.turns, index)
 
     # --- batches from a loader ----------------------------------------------------------------------------
