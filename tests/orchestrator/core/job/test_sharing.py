@@ -228,7 +228,9 @@ def test_a_slow_worker_counts_the_others_work_only_as_far_as_the_run_may_have_le
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("noise", "sooner", "is_said"), [(0.05, 1.04, True), (1, 1.6, False), (100, 2, False)])
+@pytest.mark.parametrize(
+    ("noise", "sooner", "is_said"), [(0.05, 1.04, True), (1, 1.6, False), (10, 2, False), (100, 3.5, False)]
+)
 def test_whole_batches_count_by_the_noise_that_they_remove(noise, sooner, is_said):
     """With as much noise as signal, four batches are worth 2 / 1.25 steps."""
     fleet = Fleet(100, 8)
