@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -19,19 +19,23 @@ Float32 = NDArray[np.float32]
 
 
 def layout_for(
-    spec: RunSpec, tensors: Sequence[tuple[str, Sequence[int]]], buffers: Mapping[str, Kind] | None = None
+    spec: RunSpec,
+    tensors: Sequence[tuple[str, Sequence[int]]],
+    buffers: Mapping[str, Kind] | None = None,
+    exact: Collection[str] = (),
 ) -> Layout:
     """Compute the layout of (name, shape) pairs, independently of their order.
 
     Tensors are sorted by name, because an `--init` file orders them differently from the model. `buffers` maps buffer
-    names to kinds; buffers come last. Tensors are never split, so there are at most as many fragments as tensors.
+    names to kinds. They come last, after the trained tensors that are `exact`. Tensors are never split, so there are
+    at most as many fragments as tensors.
     """
 
     def kind(name: str) -> Kind:
         return (buffers or {}).get(name) or ("embedding" if spec.merge.is_embedding(name) else "weights")
 
-    named = [TensorSpec(name, tuple(shape), kind(name)) for name, shape in tensors]
-    named.sort(key=lambda tensor: (tensor.is_buffer, tensor.name))
+    named = [TensorSpec(name, tuple(shape), kind(name), name in exact) for name, shape in tensors]
+    named.sort(key=lambda tensor: (tensor.is_buffer, tensor.is_exact, tensor.name))
     return plan_layout(named, min(spec.rounds.fragments, max(1, len(named))))
 
 

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from anabranch.merge._blocks import Float32
 from anabranch.merge.codecs import SHARING
 from anabranch.merge.fragments import Fragment
-from anabranch.merge.packed import PackedUpdate, Update
+from anabranch.merge.packed import PACKED_ABOVE, PackedUpdate, Update
 
 SAMPLE_ELEMENTS = 1 << 14  # elements: chance alone then gives cosines of 0.008
 MIN_FRAGMENT_ELEMENTS = 1 << 10  # minimum fragment size for meaningful cosines
@@ -34,6 +34,8 @@ class RecentDirection:
     def __init__(self, fragment: Fragment, seed: int) -> None:
         """`seed` selects the sample and must be kept from workers."""
         count = fragment.weights
+        if fragment.size > PACKED_ABOVE:  # A packed update is sampled by its int4 groups.
+            count = fragment.rounded
         self._runs: NDArray[np.intp] | None = None  # None: all
         ends = [stop for _, _, stop in fragment.segments if stop <= count]
         if count > SAMPLE_ELEMENTS:

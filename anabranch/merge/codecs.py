@@ -126,16 +126,20 @@ def decode(codec: Codec, buffer: bytes | bytearray | memoryview, size: int, exac
     return flat
 
 
-def scaled(codec: Codec, payload: memoryview, size: int, exact: int, factor: float) -> memoryview:
-    """Multiply an encoded vector by a `factor` between 0 and 1, except for its last `exact` elements.
+def scaled(
+    codec: Codec, payload: memoryview, size: int, exact: int, factor: float, exact_weights: int = 0
+) -> memoryview:
+    """Multiply an encoded vector by a `factor` between 0 and 1. Of its `exact` elements, only the first
+    `exact_weights` change, because the others are buffers.
 
     The integer codecs keep their codes, so the only new error is that of rounding the scales to bfloat16.
     """
     if codec not in ("int4", "int8"):
         flat = decode(codec, payload, size, exact).copy()
-        flat[: size - exact] *= np.float32(factor)
+        flat[: size - exact + exact_weights] *= np.float32(factor)
         return encode(codec, flat, exact)
     raw = np.frombuffer(payload, np.uint8).copy()
+    raw[raw.size - 4 * exact :].view("<f4")[:exact_weights] *= np.float32(factor)
     scales = raw[: 2 * -(-(size - exact) // SHARING)].view("<u2")
     with np.errstate(all="ignore"):  # A subnormal scale would make decoding the zeros of its group slow.
         smaller = np.maximum(widened(scales).astype(np.float64) * factor, np.finfo(np.float32).tiny)

@@ -8,7 +8,7 @@ import json
 import math
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import cast, get_args
 
@@ -26,11 +26,15 @@ _MAX_ELEMENTS = 1 << 44
 
 @dataclass(frozen=True)
 class TensorSpec:
-    """One float32 tensor of the model: its name, its shape, and its kind (see `MergeRules`)."""
+    """One float32 tensor of the model: its name, its shape, and its kind (see `MergeRules`).
+
+    A trained tensor `is_exact` if it is never rounded on the wire.
+    """
 
     name: str
     shape: tuple[int, ...]
     kind: Kind = "weights"
+    is_exact: bool = False
 
     @property
     def size(self) -> int:
@@ -44,7 +48,14 @@ class TensorSpec:
 
 @dataclass(frozen=True)
 class Fragment:
-    """Whole tensors that are synchronized together, in model order."""
+    """Whole tensors that are synchronized together, in model order. Its flat vector has three parts:
+
+    ```text
+    rounded weights │ exact weights │ buffers
+    ├── `rounded` ──┼──────── `exact` ───────┤
+    ├────────── `weights` ──────────┤
+    ```
+    """
 
     index: int
     tensors: tuple[TensorSpec, ...]
@@ -74,9 +85,18 @@ class Fragment:
             return self.buffers[0][1]
         return self.size
 
+    @cached_property
+    def rounded(self) -> int:
+        """Elements that a codec may round."""
+        return self.weights - sum(tensor.size for tensor in self.tensors if tensor.is_exact)
+
     @property
     def exact(self) -> int:
-        """Elements of buffers: always float32 on the wire, because a variance that was rounded may end below zero."""
+        """Elements that are float32 on the wire. Buffers are, because a variance that was rounded may be negative."""
+        return self.size - self.rounded
+
+    @property
+    def buffer_size(self) -> int:
         return self.size - self.weights
 
 
@@ -98,15 +118,25 @@ class Layout:
         return hashlib.sha256(text.encode("ascii")).hexdigest()
 
     def to_wire(self) -> dict[str, object]:
-        """For msgpack: `{"tensors": [[name, [dim, ...], kind], ...], "fragments": P}`."""
+        """For msgpack: `{"tensors": [[name, [dim, ...], kind], ...], "fragments": P}`.
+
+        A layout with exact tensors also has `"exact"`, the list of their names.
+        """
         tensors = [[tensor.name, list(tensor.shape), tensor.kind] for tensor in self.tensors]
-        return {"tensors": tensors, "fragments": len(self.fragments)}
+        wire: dict[str, object] = {"tensors": tensors, "fragments": len(self.fragments)}
+        if self.exact_names:
+            wire["exact"] = sorted(self.exact_names)
+        return wire
+
+    @cached_property
+    def exact_names(self) -> frozenset[str]:
+        return frozenset(tensor.name for tensor in self.tensors if tensor.is_exact)
 
     @staticmethod
     def from_wire(obj: object) -> Layout:
         """Validate the output of `to_wire` and plan its fragments. Raise MalformedMessage for the first problem."""
-        if not isinstance(obj, dict) or set(obj) != {"tensors", "fragments"}:
-            raise MalformedMessage("layout: must be a map with exactly the keys 'tensors' and 'fragments'")
+        if not isinstance(obj, dict) or set(obj) - {"exact"} != {"tensors", "fragments"}:
+            raise MalformedMessage("layout: must be a map with the keys 'tensors', 'fragments' and perhaps 'exact'")
         rows = obj["tensors"]
         fragments = obj["fragments"]
         if not isinstance(rows, list | tuple) or len(rows) > _MAX_TENSORS:
@@ -114,6 +144,8 @@ class Layout:
         if type(fragments) is not int:
             raise MalformedMessage(f"layout: 'fragments' must be an integer, not {type(fragments).__name__}")
         tensors = [_tensor_from_wire(position, row) for position, row in enumerate(rows)]
+        if "exact" in obj:
+            tensors = _with_exact(tensors, obj["exact"])
         if sum(tensor.size for tensor in tensors) > _MAX_ELEMENTS:
             raise MalformedMessage(f"layout: the model has more than {_MAX_ELEMENTS} elements")
         try:
@@ -136,6 +168,8 @@ class Layout:
                 return f"tensor {ours.name!r} has shape {ours.shape} here, {theirs.shape} in the run"
             if ours.kind != theirs.kind:
                 return f"tensor {ours.name!r} is of the kind {ours.kind!r} here, {theirs.kind!r} in the run"
+            if ours.is_exact != theirs.is_exact:
+                return f"tensor {ours.name!r} is rounded to bfloat16 either here or in the run"
         if there:
             return f"tensor {next(iter(there))!r} of the run does not exist here"
         if len(self.fragments) != len(other.fragments):
@@ -185,6 +219,9 @@ def _check_plan(tensors: Sequence[TensorSpec], fragments: int) -> None:
     late = _weights_after_buffers(tensors)
     if late is not None:
         raise SpecError(f"tensor {late.name!r}: comes after a buffer; buffers must be the last ones")
+    trained = [tensor.is_exact for tensor in tensors if not tensor.is_buffer]
+    if trained != sorted(trained):
+        raise SpecError("model: exact tensors must come after the rounded ones")
     for tensor in tensors:
         if any(dim < 1 for dim in tensor.shape):
             raise SpecError(
@@ -196,6 +233,14 @@ def _check_plan(tensors: Sequence[TensorSpec], fragments: int) -> None:
 def _weights_after_buffers(tensors: Sequence[TensorSpec]) -> TensorSpec | None:
     first = next((position for position, tensor in enumerate(tensors) if tensor.is_buffer), len(tensors))
     return next((tensor for tensor in tensors[first:] if not tensor.is_buffer), None)
+
+
+def _with_exact(tensors: list[TensorSpec], names: object) -> list[TensorSpec]:
+    trained = {tensor.name for tensor in tensors if not tensor.is_buffer}
+    if not isinstance(names, list | tuple) or not all(isinstance(name, str) and name in trained for name in names):
+        raise MalformedMessage("layout: 'exact' must be a list with names of its trained tensors")
+    exact = set(names)
+    return [replace(tensor, is_exact=tensor.name in exact) for tensor in tensors]
 
 
 def _tensor_from_wire(position: int, row: object) -> TensorSpec:

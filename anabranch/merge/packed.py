@@ -25,24 +25,26 @@ class PackedUpdate:
     def __init__(self, payload: bytes | memoryview, size: int, exact: int) -> None:
         self.size = size
         self.shape = (size,)
-        self._weights = size - exact
+        self._rounded = size - exact
         self._kernels = kernels_for(size)
-        cut = linear_bytes(self._weights, 4)
-        self._scales, self._codes = linear_parts(np.frombuffer(payload, np.uint8, cut), self._weights, 4)
-        self.buffers = np.frombuffer(payload, "<f4", exact, cut).copy()  # The copy is aligned.
+        cut = linear_bytes(self._rounded, 4)
+        self._scales, self._codes = linear_parts(np.frombuffer(payload, np.uint8, cut), self._rounded, 4)
+        self.tail = np.frombuffer(payload, "<f4", exact, cut).copy()  # The copy is aligned.
 
     def __getitem__(self, span: slice) -> Float32:
-        """Decode a range that lies within the weights or within the buffers."""
+        """Decode a range."""
         start, stop, _ = span.indices(self.size)
-        if start >= self._weights:
-            buffers: Float32 = self.buffers[start - self._weights : stop - self._weights]
-            return buffers
+        if start >= self._rounded:
+            values: Float32 = self.tail[start - self._rounded : stop - self._rounded]
+            return values
+        if stop > self._rounded:
+            return np.concatenate([self[start : self._rounded], self.tail[: stop - self._rounded]])
         return self.groups(slice(start // SHARING, -(-stop // SHARING)))[start % SHARING :][: stop - start]
 
     def briefly(self, start: int, stop: int) -> Float32:
         first = start // SHARING
         end = -(-stop // SHARING)
-        if start >= self._weights or (count := (end - first) * SHARING) > BLOCK:
+        if stop > self._rounded or (count := (end - first) * SHARING) > BLOCK:
             return self[start:stop]
         values = scratch(np.float32, count, "decoded")
         self._kernels.decode(self._scales[first:end], self._codes[first:end], values.reshape(-1, SHARING))
@@ -51,7 +53,7 @@ class PackedUpdate:
     def add_to(self, total: Float32, start: int, coefficient: np.float32) -> None:
         """Do `add_multiple` in one pass over the groups that lie wholly within the range."""
         stop = start + total.size
-        groups = slice(-(-start // SHARING), min(stop, self._weights) // SHARING)
+        groups = slice(-(-start // SHARING), min(stop, self._rounded) // SHARING)
         low = groups.start * SHARING
         high = groups.stop * SHARING
         ragged = [(start, stop)]  # the ranges that are not whole groups

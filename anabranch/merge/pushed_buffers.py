@@ -38,7 +38,7 @@ class BufferHistory:
         pushed_on: Sequence[int | None],
     ) -> dict[int, Update]:
         """Remember `theta`, and return replacements by position. `pushed_on` has each base, or None for an answer."""
-        if not fragment.exact:
+        if not fragment.buffers:
             return {}
         tail = slice(fragment.weights, fragment.size)
         now = theta[tail].copy()
@@ -69,7 +69,7 @@ def _towards(now: Float32, base: Float32, delta: Float32) -> Float32:
 def _with_tail(delta: Update, tail: Float32) -> Update:
     delta = copy(delta)
     if isinstance(delta, PackedUpdate):
-        delta.buffers = tail
+        delta.tail = np.concatenate([delta.tail[: -tail.size], tail])
     else:
         delta[-tail.size :] = tail
     return delta

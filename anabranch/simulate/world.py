@@ -132,8 +132,8 @@ class World:
         """Add a worker. `next_step` varies its step time; `up_s` and `down_s` are its transfer times."""
         ledger = Ledger(len(self.theta))
         settings = self.spec.workers
-        exact = [fragment.exact for fragment in self.layout.fragments]
-        learner = Learner(trainer.store, adoption_of(settings), ledger, settings.codec, lambda: self.now, exact)
+        fragments = self.layout.fragments
+        learner = Learner(trainer.store, adoption_of(settings), ledger, settings.codec, lambda: self.now, fragments)
         worker = SimulatedWorker(
             name, step_s, trainer, learner, next_step or (lambda: step_s), up_s, down_s, began=self.now
         )

@@ -112,8 +112,8 @@ def test_wire_round_trip(elements: list[int], fragments: int, embedding: bool) -
     [
         (None, "must be a map"),
         ([], "must be a map"),
-        ({"tensors": []}, "must be a map with exactly"),
-        (wire(extra=1), "must be a map with exactly"),
+        ({"tensors": []}, "must be a map with the keys"),
+        (wire(extra=1), "must be a map with the keys"),
         (wire(tensors="ab"), "'tensors' must be a list"),
         (wire(tensors=[]), "no tensors"),
         (wire(tensors=[["a", [1], "weights"]] * 70_000), "at most 65536"),

@@ -153,9 +153,9 @@ class LocalBackend(MergeBackend):
         old = await self.store.with_tensors(fragment, before[order.fragment])
         before[order.fragment] = old
         parts = await self._gather(fragment, [offer for offer, _ in order.parts])
-        if fragment.exact:
+        if fragment.buffers:
             await off_loop(
-                4 * fragment.exact * len(parts), self._restate_pushed_buffers, fragment, old.theta, order, parts
+                4 * fragment.buffer_size * len(parts), self._restate_pushed_buffers, fragment, old.theta, order, parts
             )
         weights = [weight for _, weight in order.parts]
         bounded = [offer.message.parcel > 0 for offer, _ in order.parts]

@@ -87,8 +87,8 @@ class Incarnation:
         self._state_reader = StateReader(connection, admission, len(layout.fragments))
 
         self.ledger = Ledger(len(layout.fragments))
-        exact = [fragment.exact for fragment in layout.fragments]
-        self.learner = Learner(store, adoption_of(spec.workers), self.ledger, spec.workers.codec, exact=exact)
+        adoption = adoption_of(spec.workers)
+        self.learner = Learner(store, adoption, self.ledger, spec.workers.codec, fragments=layout.fragments)
         self.learner.pushes_buffers = not re.match(r"0\.[0-7]\.", self.record.release)
         self.transfers = Transfers([fragment.size for fragment in layout.fragments])
         self.outbox = Outbox(

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from threading import Lock
 
 from anabranch.merge.codecs import Codec
+from anabranch.merge.fragments import Fragment
 from anabranch.queue.protocol import messages, records
 from anabranch.workers.member.updates.call_forecast import CallForecast
 from anabranch.workers.member.updates.ledger import Ledger, UnmergedWork
@@ -71,9 +72,9 @@ class Learner:
         ledger: Ledger,
         codec: Codec,
         clock: Callable[[], float] = time.monotonic,
-        exact: Sequence[int] = (),
+        fragments: Sequence[Fragment] = (),
     ) -> None:
-        """`exact` gives the number of trailing buffer elements in each fragment, which are not quantized."""
+        """Without `fragments`, all elements are quantized."""
         self.store = store
         self.packed: PackedParameters | None = None  # the store, if it quantizes and adopts on its device
         if codec == "int4" and isinstance(adoption, Rebase) and isinstance(store, PackedParameters) and store.packs:
@@ -82,7 +83,7 @@ class Learner:
         self._adoption = adoption
         self._codec: Codec = codec
         self._clock = clock
-        self._exact = exact
+        self._fragments = fragments
         self._lock = Lock()
         self._calls: deque[messages.Call] = deque()
         self._versions: dict[int, NewVersion] = {}  # newest per fragment
@@ -295,26 +296,25 @@ class Learner:
             if sent is not None:
                 end = delta.size - buffer_elements
                 delta[:end] -= sent[:end]
-            encoded = EncodedDelta(self._codec, delta, self._buffer_elements(fragment))
+            encoded = EncodedDelta(self._codec, delta, self._shape(fragment).exact)
         work = self.ledger.take_push(fragment)
         with self._lock:
             self._pushes.setdefault(fragment, []).append(encoded)
             digest = self._digests[fragment]
             loss = self._loss
         self.note("parcel", fragment, work.push, work.tokens, buffer_elements)
-        return Outgoing(fragment, 0, self.timeline, digest, work, loss, encoded, needed_again=True)
+        return replace(self._outgoing(fragment, 0, _Snapshot(work, digest, encoded), loss), needed_again=True)
 
-    def _buffer_elements(self, fragment: int) -> int:
-        """Count the fragment's trailing elements that are buffers, and so are not quantized."""
-        if not self._exact:
-            return 0
-        return self._exact[fragment]
+    def _shape(self, fragment: int) -> Fragment:
+        if not self._fragments:
+            return Fragment(fragment, ())
+        return self._fragments[fragment]
 
     def _buffers_in_pushes(self, fragment: int) -> int:
         """Count the trailing elements whose whole Δ is in every pushed update, and not only its new part."""
         if not self.pushes_buffers:
             return 0
-        return self._buffer_elements(fragment)
+        return self._shape(fragment).buffer_size
 
     def _pushed(self, fragment: int) -> list[EncodedDelta]:
         """List the pushed updates whose work is still in the parameters."""
@@ -448,16 +448,24 @@ class Learner:
         return self._outgoing(fragment, 0, snapshot, self._loss)
 
     def _outgoing(self, fragment: int, round_number: int, snapshot: _Snapshot, loss: float | None) -> Outgoing:
-        keeps = self._adoption.keeps
+        shape = self._shape(fragment)
         return Outgoing(
-            fragment, round_number, self.timeline, snapshot.base_digest, snapshot.work, loss, snapshot.encoded, keeps
+            fragment,
+            round_number,
+            self.timeline,
+            snapshot.base_digest,
+            snapshot.work,
+            loss,
+            snapshot.encoded,
+            needed_again=self._adoption.keeps,
+            exact_weights=shape.weights - shape.rounded,
         )
 
     def _take_snapshot(self, fragment: int) -> _Snapshot:
         if self.packed is not None:
             encoded = self.packed.quantize(fragment)
         else:
-            encoded = EncodedDelta(self._codec, self.store.snapshot(fragment), self._buffer_elements(fragment))
+            encoded = EncodedDelta(self._codec, self.store.snapshot(fragment), self._shape(fragment).exact)
         snapshot = _Snapshot(self.ledger.snapshot(fragment), self._digests[fragment], encoded)
         self.note("copied", fragment, snapshot.base_digest, snapshot.work.tokens)
         return snapshot

@@ -2,7 +2,7 @@
 
 An int4 group is 64 consecutive elements of the whole fragment with one scale, and a shard may begin or end inside a
 group. A rank's *cover* is the concatenation of all groups that its shards touch. It is encoded like a small fragment,
-so payloads are split and joined by copying groups. The cover of an unsharded model is the whole fragment.
+so payloads are split and joined by copying groups. The cover of an unsharded model is the rounded part.
 """
 
 from __future__ import annotations
@@ -61,7 +61,9 @@ class Cover:
         self.spans: dict[str, range] = {}
         groups = 0
         end = 0
-        for tensor, start, _ in fragment.segments[: len(fragment.segments) - len(fragment.buffers)]:
+        for tensor, start, _ in fragment.segments:
+            if tensor.is_buffer or tensor.is_exact:
+                continue
             run = run_of(tensor.shape, places[tensor.name])
             assert run is not None
             if run:
@@ -74,7 +76,7 @@ class Cover:
                 groups += high - low
                 self._runs.append(range(low, high))
             self.spans[tensor.name] = range(end - len(run), end)
-        self.size = sum(min(run.stop * SHARING, fragment.weights) - run.start * SHARING for run in self._runs)
+        self.size = sum(min(run.stop * SHARING, fragment.rounded) - run.start * SHARING for run in self._runs)
         self._find_shared_groups()
 
     def _find_shared_groups(self) -> None:
@@ -100,7 +102,7 @@ class Cover:
 
     def views(self, whole: Bytes, form: Form, *, buffers: bool) -> Iterator[Bytes]:
         """Yield the parts of the fragment's payload that together are the cover's payload."""
-        weights = self._fragment.weights
+        weights = self._fragment.rounded
         cut = encoded_bytes(form, weights)
         first_code = _SCALE_BYTES * -(-weights // SHARING)
         if form == "bf16":

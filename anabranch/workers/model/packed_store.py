@@ -24,9 +24,10 @@ from anabranch.workers.member.updates.packed import PackedParameters, PackedVers
 from anabranch.workers.member.versions.adoption import Float32
 from anabranch.workers.model.covers import Cover
 from anabranch.workers.model.devices import deferred_download, upload
+from anabranch.workers.model.exact_parameters import ExactParameters
 from anabranch.workers.model.int4 import Int4
 from anabranch.workers.model.optimizer_copies import Adopter
-from anabranch.workers.model.tensors import Buffer, local, share_in, trainable
+from anabranch.workers.model.tensors import Buffer, joined, local, share_in, trainable
 from anabranch.workers.model.torch_store import TorchStore, from_numpy
 
 CHUNK = 1 << 22  # elements on an accelerator; larger chunks need fewer kernel launches but more memory
@@ -68,6 +69,14 @@ class PackedStore(TorchStore, PackedParameters):
         self._home = trainable(model)[0][1].device
         places = {name: share_in(parameter) for name, parameter in trainable(model)}
         self._covers = [Cover(fragment, places) for fragment in layout.fragments]
+        self._rounded_parts = [
+            [(name, parameter) for name, parameter, _, _ in parts if name not in layout.exact_names]
+            for parts in self._parts
+        ]
+        self._exact = [
+            ExactParameters([(name, parameter) for name, parameter, _, _ in parts if name in layout.exact_names])
+            for parts in self._parts
+        ]
         self._halves: dict[int, torch.Tensor] = {}  # the bases that are on the device
         self._indices = {  # of the shared groups' elements and bytes
             i: (torch.from_numpy(cover.edges).to(self._home), torch.from_numpy(cover.shared_bytes).to(self._home))
@@ -98,6 +107,14 @@ class PackedStore(TorchStore, PackedParameters):
         super()._release()
         self._halves.clear()
         self._digests.clear()
+        for exact in self._exact:
+            exact.base = exact.base.cpu()
+
+    def _set_base(self, fragment: int, new: torch.Tensor) -> None:
+        super()._set_base(fragment, new)
+        shape = self._fragments[fragment]
+        exact = self._exact[fragment]
+        exact.base = exact.as_stored(new[shape.rounded : shape.weights].to("cpu", copy=True))
 
     @torch.no_grad()
     def quantize(self, fragment: int, sent: Sequence[EncodedDelta] = ()) -> EncodedDelta:
@@ -123,18 +140,28 @@ class PackedStore(TorchStore, PackedParameters):
                 edges.append(values.index_select(0, self._indices[fragment][0][first:end].to(device) - span.start))
             payload.write(span, values)
         if exact:
-            values = self._buffers[fragment].delta(torch.empty(exact, dtype=torch.float32, device=device))
-            if earlier and not self._buffers[fragment].pushed:
-                values -= self._floats([version.buffers for version in earlier])
-            payload.buffers.copy_(values.view(torch.uint8))
+            payload.buffers.copy_(self._exact_changes(fragment, earlier).view(torch.uint8))
         return payload, edges
+
+    def _exact_changes(self, fragment: int, earlier: list[Int4]) -> torch.Tensor:
+        """Return the part of Δ that stays in float32."""
+        device = self._device
+        weights = self._exact[fragment].size
+        values = torch.empty(self._fragments[fragment].exact, dtype=torch.float32, device=device)
+        if weights:
+            values[:weights] = self._exact[fragment].delta(device)
+        self._buffers[fragment].delta(values[weights:])
+        end = weights if self._buffers[fragment].pushed else len(values)
+        if earlier and end:
+            values[:end] -= self._floats([version.buffers for version in earlier])[:end]
+        return values
 
     def _changes(self, fragment: int, device: torch.device) -> Iterator[tuple[slice, torch.Tensor]]:
         """Yield each chunk of Δ in new memory."""
         cover = self._covers[fragment]
         if self._is_one_vector(fragment):
-            values = self._joined(fragment)
-            yield slice(0, cover.size), torch.sub(self._joined_bases[fragment].to(device), values, out=values)
+            values = self._joined_rounded(fragment)
+            yield slice(0, cover.size), torch.sub(self._rounded_base(fragment).to(device), values, out=values)
             return
         for span, pieces in self._chunks(fragment):
             allocate = torch.zeros if cover.shared.size else torch.empty  # Other ranks' elements are not written.
@@ -152,7 +179,18 @@ class PackedStore(TorchStore, PackedParameters):
         return CHUNK
 
     def _is_one_vector(self, fragment: int) -> bool:
-        return self._covers[fragment].size <= self._chunk_size and self._can_join(fragment, self._device)
+        fits = 0 < self._covers[fragment].size <= self._chunk_size
+        return fits and fragment in self._joined_bases and self._are_alike(fragment, self._device)
+
+    def _joined_rounded(self, fragment: int) -> torch.Tensor:
+        return joined(parameter for _, parameter in self._rounded_parts[fragment])
+
+    def _rounded_base(self, fragment: int) -> torch.Tensor:
+        base = self._joined_bases[fragment]
+        size = self._covers[fragment].size
+        if len(base) > size:  # A float32 method has set it.
+            return base[:size]
+        return base
 
     def _encode_shared(self, fragment: int, edges: list[torch.Tensor], raw: torch.Tensor) -> None:
         """Encode the shared groups again with all their elements, so that every rank has the same scale and codes."""
@@ -192,19 +230,42 @@ class PackedStore(TorchStore, PackedParameters):
         if fragment in self._joinable:
             self._joined_bases[fragment] = base
         self._bases |= {name: base[span.start : span.stop] for name, span in self._covers[fragment].spans.items()}
-        tail = steps[-1].buffers if steps else tail
         if len(tail):
-            attempt = self.placement.attempt
-            if applied:
-                merged = attempt(partial(self._floats, [version.buffers for version in applied]))
-            else:
-                merged = None
-            self._adopt_buffers(fragment, attempt(partial(self._floats, [tail])), merged, keep=applied is not None)
+            self._adopt_tail(fragment, steps[-1].buffers if steps else tail, applied)
         if fragment in self._halves:
             self._digests[fragment] = version.digest
 
+    def _adopt_tail(self, fragment: int, tail: torch.Tensor, applied: list[Int4] | None) -> None:
+        """Adopt the float32 part of a version, which has the exact parameters and then the buffers."""
+        attempt = self.placement.attempt
+        keep = applied is not None
+        cut = 4 * self._exact[fragment].size
+        if cut:
+            self._adopt_exact(fragment, tail[:cut], [version.buffers[:cut] for version in applied or ()], keep=keep)
+        if len(tail) > cut:
+            merged = None
+            if applied:
+                merged = attempt(partial(self._floats, [version.buffers[cut:] for version in applied]))
+            self._adopt_buffers(fragment, attempt(partial(self._floats, [tail[cut:]])), merged, keep=keep)
+
+    def _adopt_exact(self, fragment: int, raw: torch.Tensor, applied: list[torch.Tensor], *, keep: bool) -> None:
+        exact = self._exact[fragment]
+
+        def compute() -> tuple[torch.Tensor, torch.Tensor]:
+            place = self._home if self.placement.is_resident else torch.device("cpu")
+            version = raw.to(place, copy=True).view(torch.float32)
+            values = version
+            if keep:
+                values = exact.rebased(version, self._floats(applied) if applied else None, self._device)
+            return exact.as_stored(version), values
+
+        base, values = self.placement.attempt(compute)
+        self._put(exact.separated(values))
+        exact.base = base if self.placement.is_resident else base.cpu()
+        self._bases |= {name: piece for name, _, piece in exact.separated(exact.base)}
+
     def _floats(self, tails: list[torch.Tensor]) -> torch.Tensor:
-        """Sum the buffers of payloads, whose bytes are not aligned."""
+        """Sum the float32 parts of payloads, whose bytes are not aligned."""
         return _total(tail.to(self._device, copy=True).view(torch.float32) for tail in tails)
 
     def _placed(self, values: torch.Tensor) -> torch.Tensor:
@@ -231,7 +292,7 @@ class PackedStore(TorchStore, PackedParameters):
             if not self._is_one_vector(fragment):
                 return None
             new, merged = self._new_chunk(fragment, slice(0, len(base)), base, steps, applied)
-            values = self._joined(fragment).sub_(self._joined_bases[fragment].to(self._device)).add_(new)
+            values = self._joined_rounded(fragment).sub_(self._rounded_base(fragment).to(self._device)).add_(new)
             if merged is not None:
                 values.add_(merged)
             return values, new
@@ -240,7 +301,9 @@ class PackedStore(TorchStore, PackedParameters):
         if result is None:
             return False
         values, new = result
-        self._put(self._separated(fragment, values))
+        parts = self._rounded_parts[fragment]
+        pieces = values.split_with_sizes([parameter.numel() for _, parameter in parts])
+        self._put((name, parameter, piece) for (name, parameter), piece in zip(parts, pieces, strict=True))
         if fragment in self._halves:
             self._halves[fragment].copy_(new)
         return True
@@ -297,7 +360,7 @@ class PackedStore(TorchStore, PackedParameters):
         size = self._chunk_size
         cover = self._covers[fragment]
         chunks: dict[int, list[_Piece]] = {low: [] for low in range(0, max(cover.size, 1), size)}
-        for name, parameter, _, _ in self._parts[fragment]:
+        for name, parameter in self._rounded_parts[fragment]:
             start = cover.spans[name].start
             stop = cover.spans[name].stop
             last = max(stop - 1, 0)

@@ -15,7 +15,7 @@ from anabranch.spec import RunSpec, WorkersSpec
 from anabranch.workers.member.updates.packed import PackedVersion
 from anabranch.workers.model.covers import run_of
 from anabranch.workers.model.packed_store import PackedStore
-from anabranch.workers.model.tensors import layout_of, share_in, trainable
+from anabranch.workers.model.tensors import is_sharded, layout_of, share_in, trainable
 from anabranch.workers.model.torch_store import TorchStore
 
 log = logging.getLogger("anabranch.worker")
@@ -43,6 +43,8 @@ def can_pack(model: torch.nn.Module, layout: Layout) -> bool:
     if any(p.device != device or p.dtype == torch.float16 for p in parameters):
         return False
     if any(run_of(tuple(p.shape), share_in(p)) is None for p in parameters):
+        return False
+    if layout.exact_names and any(map(is_sharded, parameters)):  # Only an unsharded worker begins such a run.
         return False
     # Without the compiled kernels, quantizing is too slow for the training thread.
     if device.type == "cpu" and _largest(layout) < COMPILED_FROM:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -264,7 +264,9 @@ def names_in(layout: Layout) -> list[list[str]]:
     return [[tensor.name for tensor in fragment.tensors] for fragment in layout.fragments]
 
 
-def layout_of(spec: RunSpec, model: torch.nn.Module, buffers: Mapping[str, Buffer]) -> Layout:
+def layout_of(
+    spec: RunSpec, model: torch.nn.Module, buffers: Mapping[str, Buffer], exact: Collection[str] = ()
+) -> Layout:
     """Compute the layout of the model's trainable parameters and these buffers."""
     named = [*shapes(model), *((name, tuple(buffer.shape)) for name, buffer in buffers.items())]
-    return layout_for(spec, named, {name: buffer.kind for name, buffer in buffers.items()})
+    return layout_for(spec, named, {name: buffer.kind for name, buffer in buffers.items()}, exact)

@@ -70,7 +70,7 @@ class TorchStore:
         ]
         self._buffers = [
             FragmentBuffers(
-                [(buffers[t.name], slice(a - f.weights, b - f.weights)) for t, a, b in f.buffers], f.exact
+                [(buffers[t.name], slice(a - f.weights, b - f.weights)) for t, a, b in f.buffers], f.buffer_size
             )
             for f in layout.fragments
         ]
@@ -119,13 +119,23 @@ class TorchStore:
         """Whether only the check for non-finite weights makes an adoption wait, and may be left to a later one."""
         return False
 
+    def forget_checks(self) -> None:
+        """Drop what is known about finite weights, which holds only until the next step."""
+        self.known_finite.clear()
+        self.assumes_finite = False
+
     def _release(self) -> None:
         self._bases = {name: base.cpu() for name, base in self._bases.items()}
         self._joined_bases = {fragment: base.cpu() for fragment, base in self._joined_bases.items()}
 
     def _can_join(self, fragment: int, device: torch.device) -> bool:
         """Whether the parameters can be handled as one vector on `device`, with the same result."""
-        return fragment in self._joined_bases and all(
+        base = self._joined_bases.get(fragment)
+        has_whole_base = base is not None and len(base) == self._fragments[fragment].weights
+        return has_whole_base and self._are_alike(fragment, device)
+
+    def _are_alike(self, fragment: int, device: torch.device) -> bool:
+        return all(
             p.dtype == torch.float32 and p.device == device and not is_sharded(p)
             for _, p, _, _ in self._parts[fragment]
         )

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
@@ -43,6 +44,16 @@ class StepBoundary:
     on_warm_start: Callable[[], None]  # called when that state was loaded
     stage: ModelStage = field(default=ModelStage.FOLLOWING, init=False)
     _traced: Incarnation | None = field(default=None, init=False)  # the last incarnation in the diary
+    _is_held: bool = field(default=False, init=False)
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Leave the weights alone during this block, because the script may hold a graph that depends on them."""
+        self._is_held = True
+        try:
+            yield
+        finally:
+            self._is_held = False
 
     def joined(self, *, is_ahead: bool) -> None:
         if self.stage is not ModelStage.FINAL:
@@ -51,6 +62,10 @@ class StepBoundary:
     def run(self, step_s: float = 0.0) -> list[int]:
         """Return the fragments that have new weights. The next boundary is expected in `step_s`."""
         local = self.local
+        if self._is_held:
+            if local.store is not None:
+                local.store.forget_checks()
+            return []
         client = self.membership.client
         background = self.membership.background
         incarnation = client.current
@@ -72,9 +87,8 @@ class StepBoundary:
 
         adopted = incarnation.learner.boundary(client.vitals.loss, send, step_s)
 
-        if local.store is not None:  # What `DeviceReads` has found holds only until the next step.
-            local.store.known_finite.clear()
-            local.store.assumes_finite = False
+        if local.store is not None:
+            local.store.forget_checks()
         local.companion.adopted(adopted)
         if adopted:
             self.membership.report_soon()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import NamedTuple, Protocol
 
 from anabranch.merge.fragments import Layout
@@ -30,6 +31,7 @@ class Controls(NamedTuple):
     await_data: Callable[[bool], bool]  # runs a step boundary, given whether the worker is idle; False: stop waiting
     restart_clock: Callable[[], None]  # keeps the time since the last step out of the training time
     count_passed_step: Callable[[], None]  # counts that time as training, although it has changed no weight
+    holding_weights: Callable[[], AbstractContextManager[None]]  # as `StepBoundary.held`
     load_final: Callable[[float, Claim | None], None]  # loads the global or a published model within a time limit
     show_exact: Callable[[float], None]  # as `LocalModel.show_exact`, within a time limit
     weight_checks: WeightWatch

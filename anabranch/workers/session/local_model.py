@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -19,6 +20,7 @@ from anabranch.workers.member.incarnation import Incarnation
 from anabranch.workers.member.versions.adoption import ParameterStore
 from anabranch.workers.member.versions.final_model import final_fragments
 from anabranch.workers.member.versions.warm_start import StateStore, WarmStart
+from anabranch.workers.model import exact_parameters
 from anabranch.workers.model.comparison import compare
 from anabranch.workers.model.description import full_description
 from anabranch.workers.model.fingerprint import fingerprint, is_readable
@@ -49,6 +51,7 @@ class LocalModel:
     processor: object
     allow_differences: bool
     step: int | None = None  # of the checkpoint that the script has loaded
+    wants_exact_tensors: bool = False  # in a run whose model this worker supplies
     initial_step: int | None = None  # likewise for the worker whose model became the run's
     adopter: Adopter = field(default_factory=Adopter)
     # `prepare` fills this in place before the client reads it.
@@ -67,7 +70,7 @@ class LocalModel:
         if record.layout is not None:
             follow(selection, record.layout, record.description)
         self.buffers = buffers_of(selection, record.spec.merge)
-        layout = layout_of(record.spec, selection, self.buffers)
+        layout = layout_of(record.spec, selection, self.buffers, self._exact_names(record))
         if record.layout is not None and (difference := layout.first_difference(record.layout)) is not None:
             raise LayoutMismatch(f"this model differs from the run's: {difference}")
         check_exportable(unwrapped(selection), new_run=record.layout is None)
@@ -94,6 +97,13 @@ class LocalModel:
         self.store = own
         self._prepared = record, self.companion.store(own, layout)
         return self._prepared[1], layout
+
+    def _exact_names(self, record: RunRecord) -> Collection[str]:
+        if record.layout is not None:
+            return record.layout.exact_names
+        if self.wants_exact_tensors and record.schema >= exact_parameters.SCHEMA:
+            return exact_parameters.choose_exact(self.selection)
+        return ()
 
     def compare(self, record: RunRecord) -> None:
         compare(self.selection, self.description, record.description, allow=self.allow_differences)

@@ -88,6 +88,7 @@ class Session(Participation):
         diary: Records a training trace for `anabranch replay train`.
         measures: Internal functions with which this member evaluates the run's checkpoints.
         head_start: Internal. The session may begin while the initial model is uploaded, because a job follows.
+        exact_tensors: Internal. If this model becomes the run's, its small tensors are never rounded.
 
     Raises:
         UsageError: An argument is invalid.
@@ -122,6 +123,7 @@ class Session(Participation):
         allow_differences: bool = False,
         step: int | None = None,
         head_start: bool = False,
+        exact_tensors: bool = False,
     ) -> None:
         optimizers = optimizers_of(optimizer)
         if warm_start and len(optimizers) != 1:
@@ -140,7 +142,7 @@ class Session(Participation):
         # A task's model is rebuilt for samples and replays, which know only its trainable parameters.
         selection = companion.selection or select(model, optimizers, also_sync, shares=not task)
         lenient = allowed(allow_differences)
-        local = LocalModel(selection, optimizers, companion, offload_base, processor, lenient, step)
+        local = LocalModel(selection, optimizers, companion, offload_base, processor, lenient, step, exact_tensors)
         self._local = local
 
         if not isinstance(url, RunUrl):
@@ -364,6 +366,7 @@ class Session(Participation):
             await_data=self._await_data,
             restart_clock=self._timer.restart_step,
             count_passed_step=lambda: self._timer.count_passed_step(self._client.vitals),
+            holding_weights=self._boundary.held,
             load_final=self._boundary.load_final,
             show_exact=partial(self._local.show_exact, self._client),
             weight_checks=self._weight_checks,

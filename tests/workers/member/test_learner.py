@@ -35,8 +35,8 @@ class Bench:
         self.store = NumpyStore(layout)
         self.ledger = Ledger(len(layout.fragments))
         policy = POLICIES[adoption]() if isinstance(adoption, str) else adoption
-        exact = [fragment.exact for fragment in layout.fragments]
-        self.learner = Learner(self.store, policy, self.ledger, codec, clock=lambda: self.now, exact=exact)
+        fragments = layout.fragments
+        self.learner = Learner(self.store, policy, self.ledger, codec, clock=lambda: self.now, fragments=fragments)
         self.sent: list[Outgoing | DeclinedCall] = []
 
     def offer(self, version: int, fragment: int = 0, *, digest: bytes = b"", value: float | None = None) -> None:

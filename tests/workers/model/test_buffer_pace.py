@@ -30,7 +30,7 @@ class Worker:
         self.layout = layout_of(SPEC, model, buffers)
         self.store, self.seed = kind(model, self.layout, buffers), seed
         self.exact = self.layout.fragments[0].exact
-        self.learner = Learner(self.store, Rebase(), Ledger(1), "int4", exact=[self.exact])
+        self.learner = Learner(self.store, Rebase(), Ledger(1), "int4", fragments=self.layout.fragments)
         self.random = torch.Generator().manual_seed(seed)
 
     def step(self):

@@ -91,6 +91,7 @@ class Outgoing:
     encoded: EncodedDelta
     needed_again: bool
     kept: bool = True
+    exact_weights: int = 0  # the elements of the float32 part that are not buffers
 
     def payload(self) -> memoryview:
         """Return Δ without its steps' rate boost. The worker still subtracts all of Δ when it adopts the merge."""
@@ -99,7 +100,7 @@ class Outgoing:
         data = encoded.data()
         if boost == 1:
             return data
-        return scaled(encoded.codec, data, encoded.size, encoded.exact, 1 / boost)
+        return scaled(encoded.codec, data, encoded.size, encoded.exact, 1 / boost, self.exact_weights)
 
     def message(self, incarnation: int, claim: messages.Claim) -> messages.Contribution:
         """Build the message for the uploaded payload `claim`."""
