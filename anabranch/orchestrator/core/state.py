@@ -41,8 +41,8 @@ DROPPED_KEPT = 1000
 
 #: Revision of the decision rules. A leader always uses the newest; a journal is replayed under the revision that
 #: recorded it. Revision 1 is every release before 0.3.0, 2 is 0.3.0, 3 is 0.4.0, 4 is 0.5.0, 5 is 0.5.1, 6 is
-#: 0.6.0, 7 is 0.7.0, 8 is 0.8.0, 9 is 0.8.1 to 0.10.0, 10 is 0.11.0 and 11 is 0.12.0 to 0.15.0.
-REVISION = 12
+#: 0.6.0, 7 is 0.7.0, 8 is 0.8.0, 9 is 0.8.1 to 0.10.0, 10 is 0.11.0, 11 is 0.12.0 to 0.15.0 and 12 is 0.16.0.
+REVISION = 13
 ASSUMED_STEPS = 1000  # at least, of a job whose length is unknown
 
 Closed = Literal["all arrived", "grace expired"]
@@ -436,6 +436,8 @@ class FragmentState:
     stride: float = 0.0  # median norm per step
     lengths: dict[int, tuple[float, float]] = field(default_factory=dict)  # both values for each worker's newest Δ
     opened_at: float | None = None  # when its last round opened
+    merged_with: frozenset[int] = frozenset()  # the workers that trained in the job at its last merge
+    left_out: dict[int, int] = field(default_factory=dict)  # by incarnation: its merges in a row without that worker
 
 
 @dataclass(frozen=True)

@@ -56,7 +56,12 @@ JOB_END_NOT_STORED = {
     "transient": "workers evaluate the parts that they lack",
     "has_little_gain": "the new leader says it again",
 }
-FRAGMENT_NOT_STORED = {"in_hand": "its inbox entries are read again", "opened_at": "set by its next round"}
+FRAGMENT_NOT_STORED = {
+    "in_hand": "its inbox entries are read again",
+    "opened_at": "set by its next round",
+    "merged_with": "set by its next merge",
+    "left_out": "counted again",
+}
 ROUND_NOT_STORED = {
     "stage": "it collects again",
     "quorum_at": "contributions are read again",

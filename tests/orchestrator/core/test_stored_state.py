@@ -244,6 +244,8 @@ def a_fragment() -> FragmentState:
         stride=0.125,
         lengths={7: (0.25, 0.0625)},
         opened_at=3.0,
+        merged_with=frozenset({7}),
+        left_out={8: 2},
     )
 
 
@@ -482,7 +484,7 @@ def test_of_a_member_exactly_what_is_named_does_not_survive() -> None:
             "evaluating "
             "changed removed unmarked committing unmerged_since spares_fit_at slicing failure joiners",
         ),
-        (stored_state.FRAGMENT_NOT_STORED, "in_hand opened_at"),
+        (stored_state.FRAGMENT_NOT_STORED, "in_hand opened_at merged_with left_out"),
         (stored_state.ROUND_NOT_STORED, "stage quorum_at grace_s closed closed_at parts"),
         (
             stored_state.MEMBER_NOT_STORED,

@@ -2,6 +2,7 @@
 
 from anabranch.orchestrator.core.instructions import Merge
 from anabranch.orchestrator.core.job import progress
+from anabranch.orchestrator.core.rounds import job_share
 from anabranch.orchestrator.core.status.view import view
 from anabranch.queue.protocol.messages import (
     ANY_DATASET,
@@ -63,6 +64,11 @@ class SlicedJob:
             for name in names:
                 self.positions[name] += 1
                 self.report(name)
+
+    def settle(self):
+        """Act as if every fragment had been merged since the last worker joined."""
+        for fragment in self.bench.state.fragments:
+            job_share.merged(self.bench.state, fragment)
 
     def merge(self, **steps):
         """Only these workers answer a round, each with so many steps. Return the steps by which the model moves."""

@@ -135,7 +135,10 @@ def _divide(state: State, job: JobState, ready: Mapping[int, Capacity], now: flo
     new = costs.best()
     has_lost_a_worker = not job.batches.keys() <= ready.keys()
     has_lost_the_turns = not old.turns and sum(old.sizes.values()) > job.recipe.batch  # They are not stored.
-    if has_lost_a_worker or has_lost_the_turns or len(new.sizes) > len(old.sizes):
+    has_refused_slices = state.revision >= 13 and any(
+        size < ready[number].least for number, size in old.sizes.items() if number in ready
+    )
+    if has_lost_a_worker or has_lost_the_turns or has_refused_slices or len(new.sizes) > len(old.sizes):
         state.slicing.rebalances = 0
     elif not _is_worth_rebalancing(state, costs, old, new, now):
         job.discount = 1 / costs.passes(old.turns)

@@ -9,7 +9,16 @@ from anabranch.orchestrator.core.events import MergeFinished
 from anabranch.orchestrator.core.instructions import Commit, Drop, Instruction, Merge, Send, SetTimer
 from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.core.members import agreement
-from anabranch.orchestrator.core.rounds import credit, eligibility, outcomes, short_interval, standstill, weighting
+from anabranch.orchestrator.core.rounds import (
+    credit,
+    eligibility,
+    job_share,
+    outcomes,
+    short_interval,
+    slow_adopters,
+    standstill,
+    weighting,
+)
 from anabranch.orchestrator.core.rounds.grace import average
 from anabranch.orchestrator.core.rounds.stages import OVER
 from anabranch.orchestrator.core.state import Closed, Round, State
@@ -113,7 +122,7 @@ def _close(state: State, round_: Round, how: Closed, now: float) -> Iterator[Ins
         round_.parts,
         last=progress.ends_on_a_slow_link(state),
         averaged=credit.averages(state),
-        share=credit.share_of_batch(state, round_.parts),
+        share=job_share.of_round(state, fragment, round_.parts),
     )
 
 
@@ -200,6 +209,8 @@ def merged(state: State, event: MergeFinished, now: float) -> Iterator[Instructi
     }
     yield Send(round_.reason, message, "merged" if round_.parts else "abandoned", {"weights": weights, **lasted})
     credit.merged(state, fragment, round_.parts)
+    job_share.merged(state, fragment)
+    slow_adopters.merged(state, fragment, round_)
     yield from agreement.merged(state, round_)
     yield from weighting.choose(state)
 

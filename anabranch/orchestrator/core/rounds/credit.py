@@ -16,13 +16,13 @@ from anabranch.merge.average import token_weight
 from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.instructions import Instruction, Note
 from anabranch.orchestrator.core.members import datasets
+from anabranch.orchestrator.core.rounds import job_share
 from anabranch.orchestrator.core.rounds.grace import average
 from anabranch.orchestrator.core.state import FragmentState, Member, State
 
 MIN_WORKERS_FOR_MEDIAN = 3  # Fewer workers have no meaningful median.
 WARM_UP_STEPS = 50  # steps before which learning-rate warm-up may still grow a worker's Δ a hundredfold
 MAX_NORM_RATIO = 10.0  # multiple of the median norm
-TURNS_OF_A_SPARE = 1 / 32  # The late update of a worker that has lost its turns counts as so many.
 MAX_WEIGHT_GROWTH = 2.0  # Weight grows gradually: at most this multiple of the worker's past weight or the median.
 
 
@@ -153,36 +153,6 @@ def averages(state: State) -> bool:
     return state.job is not None and state.job.recipe.averaged
 
 
-def _is_sliced(state: State) -> bool:
-    return state.job is not None and state.job.recipe.sliced
-
-
-def _part(state: State, incarnation: int) -> float:
-    """Return a worker's slice or its turns. One without either hardly counts, since the others have taken over."""
-    assert state.job is not None
-    if state.slicing.turns:
-        return state.slicing.turns.get(incarnation, TURNS_OF_A_SPARE)
-    return state.job.batches.get(incarnation, 1)
-
-
-def share_of_batch(state: State, parts: Sequence[tuple[Offer, float]]) -> float:
-    """Return the share of a sliced job's examples that the senders train, and 1 in any other run.
-
-    Every worker's update covers the same steps. If a round merged one of them in full, and a later round another,
-    these steps would count twice. A quarantined worker, or one in push mode, never delivers its whole share, so the
-    others make up for it.
-    """
-    if state.job is None or not _is_sliced(state):
-        return 1.0
-    workers = [member for number, member in state.members.items() if number in state.job.batches]
-    delivering = [worker for worker in workers if not (worker.distant or worker.standing.aside)]
-    expected = sum(_part(state, worker.incarnation) for worker in delivering)
-    arrived = sum(_part(state, offer.message.incarnation) for offer, weight in parts if weight)
-    if 0 < arrived < expected:
-        return arrived / expected
-    return 1.0
-
-
 def weights(state: State, offers: Sequence[Offer]) -> list[float]:
     """The weights by `merge.weighting`; zero for a quarantined worker. A pushed update may hold the tokens of many
     versions, so its token weight is capped at that of the heaviest answer."""
@@ -221,12 +191,8 @@ def _weight(state: State, offer: Offer, sizes: Mapping[int, float]) -> float:
         return 0.0
     match state.spec.merge.weighting:
         case "auto" | "tokens":
-            if averages(state) and state.slicing.turns:
-                return _part(state, incarnation)
-            if averages(state) and _is_sliced(state):  # An update with more steps is longer already.
-                return offer.tokens / max(1, offer.message.steps)
             if averages(state):
-                return float(offer.tokens)
+                return job_share.weight(state, offer)
             return token_weight(offer.tokens, offer.message.steps)
         case "dataset":
             return sizes[incarnation]

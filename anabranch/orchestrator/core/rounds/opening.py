@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from anabranch.orchestrator.core.instructions import Instruction, Note, Send, SetTimer
 from anabranch.orchestrator.core.members import distance
-from anabranch.orchestrator.core.rounds import closing, eligibility, short_interval
+from anabranch.orchestrator.core.rounds import closing, eligibility, short_interval, slow_adopters
 from anabranch.orchestrator.core.rounds.grace import average
 from anabranch.orchestrator.core.rounds.stages import OVER
 from anabranch.orchestrator.core.state import ROUNDS_KEPT, FragmentState, Member, Round, State, keep
@@ -119,7 +119,7 @@ def _next_fragment(state: State, now: float) -> tuple[FragmentState, list[Member
         fragment = state.fragments[(state.next_fragment + offset) % count]
         if fragment.index in in_flight:
             continue
-        if short_interval.awaits_workers(fragment, state, now):
+        if short_interval.awaits_workers(fragment, state, now) or slow_adopters.are_awaited(fragment, state, now):
             return None  # Workers take their snapshots in the order of the cycle.
         called = eligibility.callable_for(fragment, state, now)
         if called and len(eligibility.counting(fragment, state) | eligibility.counted(called)) >= wanted:

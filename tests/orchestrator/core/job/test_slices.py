@@ -7,7 +7,7 @@ import pytest
 from anabranch.orchestrator.core import stored_state
 from anabranch.orchestrator.core.job import slice_sizes
 from anabranch.orchestrator.core.job.slice_sizes import SliceCost
-from anabranch.orchestrator.core.rounds import credit
+from anabranch.orchestrator.core.rounds import job_share
 from anabranch.orchestrator.core.status.view import view
 from anabranch.queue.protocol.messages import (
     JobRecipe,
@@ -138,23 +138,42 @@ def test_eight_steps_count_as_eight_in_whichever_rounds_they_arrive(rounds):
     job.speeds = {"a": 300.0, "b": 100.0}
     job.run(1, "a", "b")
     assert job.slices == {"a": 48, "b": 16}
+    job.settle()
     assert sum(job.merge(**steps) for steps in rounds) == pytest.approx(8)
+
+
+def test_the_steps_that_a_worker_has_made_alone_are_not_halved_when_another_joins():
+    job = SlicedJob("a")
+    job.settle()
+    job.join("b")
+    assert job.merge(a=8, b=1) > 7
+
+
+def test_the_workers_take_turns_at_once_when_they_refuse_slices():
+    job = SlicedJob("a", "b", accumulation=1)
+    job.run(1, "a", "b")
+    assert job.slices == {"a": 32, "b": 32}
+    job.least = BATCH
+    job.run(1, "a", "b")
+    assert job.turns == {"a": 1, "b": 1}
 
 
 def test_the_others_make_up_for_a_worker_that_is_quarantined_or_in_push_mode():
     job = SlicedJob("a", "b", "c", "d")
     members = {member.name: member for member in job.bench.state.members.values()}
+    job.settle()
     parts = [(job.bench.offer("a"), 1.0)]
-    assert credit.share_of_batch(job.bench.state, parts) == 1 / 4
+    assert job_share.of_round(job.bench.state, job.bench.state.fragments[0], parts) == 1 / 4
     members["c"].standing.aside = True
     members["d"].distant = True
-    assert credit.share_of_batch(job.bench.state, parts) == 1 / 2
+    assert job_share.of_round(job.bench.state, job.bench.state.fragments[0], parts) == 1 / 2
 
 
 def test_the_late_update_of_a_worker_whose_slice_was_taken_over_hardly_counts():
     job = SlicedJob("a", "b")
     job.run(5, "a")
     assert job.slices == {"a": 64}
+    job.settle()
     assert job.merge(b=4) == 4 / 64
 
 

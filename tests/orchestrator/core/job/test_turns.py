@@ -81,6 +81,7 @@ def test_each_update_counts_by_its_workers_turns_in_whichever_round_it_arrives(r
     job = whole_batches("a", "b")
     job.speeds = {"a": 400.0, "b": 200.0}
     job.run(2, "a", "b")
+    job.settle()
     assert sum(job.merge(**steps) for steps in rounds) == pytest.approx(8 * 2 / 3 + 4 / 3)
 
 
