@@ -28,6 +28,7 @@ from anabranch.workers.common.patching import replace, wrap, wrap_class
 log = logging.getLogger("anabranch.worker")
 
 FEW_BATCHES = 2
+_COUNTERS = ("step", "epoch")  # A checkpoint callback monitors one of these to keep the newest checkpoints.
 _SUFFIX = re.compile(r"(_epoch)?(/dataloader_idx_\d+)?$")  # that Lightning adds to a logged name
 
 # A scheduler's own attributes would end up in its `state_dict`.
@@ -58,6 +59,8 @@ class Monitors:
         self.is_for_job = True  # Lightning also validates when only this machine stops.
         self._key = ""
         self._ranks_saver = False  # whether the run ranks its checkpoints as the first ModelCheckpoint does
+        self._is_monitor_validated = False  # That callback's metric comes from a validation, and not from training.
+        self._validation_losses: dict[int, float | None] = {}  # by step, until the callback ranks that step
         self._saved_at = -1  # the step at which the last checkpoint was due
         self._saved: dict[str, int] = {}  # the step of each checkpoint, by path
         self._provisional: set[str] = set()  # the checkpoints that were saved without the final model
@@ -73,6 +76,8 @@ class Monitors:
         for monitor in monitors:
             wrap(stack, monitor, "on_validation_end", self._monitor)
             wrap(stack, monitor, "on_train_epoch_end", self._monitor_epoch)
+        if self._savers and self._savers[0].monitor:
+            wrap(stack, self._savers[0], "_save_topk_checkpoint", self._rank_by_training_metric)
         self._schedulers = [
             c.scheduler for c in trainer.lr_scheduler_configs if isinstance(c.scheduler, ReduceLROnPlateau)
         ]
@@ -140,13 +145,38 @@ class Monitors:
         else:
             metrics = worker.agree(self._key, metrics, comparable_only=True)
             self._replace_metrics(metrics)
-        if self._is_ranked():
-            score = metrics.get(monitor) if monitor in validated else None
-            self._ranks_saver |= score is not None
-            losses = (metrics.get(name) for name in validated if name.startswith("val") and name.endswith("loss"))
-            if score and saver and saver.mode == "max":  # For the run, lower is better.
-                score = -score
-            worker.evaluation.report(self._step(), next(losses, None), score)
+        self._is_monitor_validated |= monitor in validated
+        if not self._is_ranked():
+            return
+        losses = (metrics.get(name) for name in validated if name.startswith("val") and name.endswith("loss"))
+        loss = next(losses, None)
+        if monitor in everything and not self._is_monitor_validated and monitor not in _COUNTERS:
+            self._validation_losses = {self._step(): loss}
+        else:
+            self._report(loss, metrics.get(monitor) if monitor in validated else None)
+
+    def _report(self, loss: float | None, score: float | None) -> None:
+        self._ranks_saver |= score is not None
+        if score and self._savers[0].mode == "max":  # For the run, lower is better.
+            score = -score
+        self._worker.evaluation.report(self._step(), loss, score)
+
+    def _rank_by_training_metric(self, original: Callable[..., None], trainer: Any, metrics: dict[str, Any]) -> None:
+        """Let the run keep its best model also where the script chooses that by a training loss, as GluonTS does."""
+        monitor = self._savers[0].monitor
+        is_for_job = self.is_for_job and not self._is_before_the_job
+        if is_for_job and not self._is_monitor_validated and monitor not in _COUNTERS:
+            step = self._step()
+            key = f"monitored metric at {self._worker.to_job_step(step)}"
+            score = self._worker.known(key)
+            if score is None and monitor in metrics:
+                self._worker.evaluation.begin(step)
+                score = self._worker.agree(key, float(metrics[monitor]))
+                self._report(self._validation_losses.pop(step, None), score)
+            if score is not None:
+                self._ranks_saver = True
+                metrics[monitor] = torch.tensor(score)
+        original(trainer, metrics)
 
     def _monitored_metrics(self) -> dict[str, Any]:
         return {name: value for name, value in self._trainer.callback_metrics.items() if name in self._monitored}

@@ -44,6 +44,7 @@ class Module(lightning.LightningModule):
     def training_step(self, batch, index):
         if self.hparams.fails and index == 2:
             raise ArithmeticError("boom")
+        self.log("train_loss", 1.0 + abs(self.current_epoch - 2), on_step=False, on_epoch=True, batch_size=2)
         return self.net(batch["inputs"]).square().mean()
 
     def validation_step(self, batch, index):
@@ -133,9 +134,9 @@ async def test_a_launched_train_leaves_nothing_in_the_trainer(run_url, run_name,
     assert "eval_loss" in trainer.evaluate()
 
 
-def fit_for_the_best(url, folder, **options):
+def fit_for_the_best(url, folder, monitor="val_loss", **options):
     """Return the best checkpoint."""
-    saver = ModelCheckpoint(folder, monitor="val_loss")
+    saver = ModelCheckpoint(folder, monitor=monitor)
     shared = [AnabranchCallback(url, share_job=True)] if url else []
     trainer_of(folder, saver, *shared, **options).fit(Module(), *loaders())
     return torch.load(saver.best_model_path, weights_only=False)
@@ -167,6 +168,19 @@ async def test_the_best_checkpoint_gets_the_runs_weights_and_keeps_its_step(run_
         late = await asyncio.to_thread(fit_for_the_best, run.url, tmp_path / "late")
     assert progress_in(first) == progress_in(alone) == (1, 2 * STEPS, 2, [2 * STEPS] * 2)
     assert progress_in(late) == (1, 2 * STEPS, 2, []), "It had not trained by then."
+    assert first["state_dict"]["net.bias"] == late["state_dict"]["net.bias"] == 7
+
+
+@pytest.mark.usefixtures("best_is_marked")
+@pytest.mark.parametrize("validations", [0, 1])
+async def test_all_workers_get_one_best_checkpoint_by_the_training_loss(run_url, run_name, tmp_path, validations):
+    fit = partial(fit_for_the_best, monitor="train_loss", limit_val_batches=validations)
+    async with bench(run_url, spec_of(run_name), checkpoints=str(tmp_path / "run")) as run:
+        first = await asyncio.to_thread(fit, run.url, tmp_path / "first")
+        late = await asyncio.to_thread(fit, run.url, tmp_path / "late")
+        scores = {one.step: one.result[2] for one in run.state.job_end.evaluations if one.result}
+    assert min(scores, key=scores.get) == 3 * STEPS
+    assert first["global_step"] == late["global_step"] == 3 * STEPS
     assert first["state_dict"]["net.bias"] == late["state_dict"]["net.bias"] == 7
 
 
