@@ -26,6 +26,7 @@ from anabranch._util.signals import calling_in_loop
 from anabranch.errors import AnabranchError, ServerError, UsageError
 from anabranch.launch.ssh import ending
 from anabranch.launch.ssh.context import LaunchContext, opened
+from anabranch.launch.ssh.display import time_report
 from anabranch.launch.ssh.display.machine_states import MachineStates, keep_showing
 from anabranch.launch.ssh.display.screen import Screen
 from anabranch.launch.ssh.display.status_page import announce
@@ -104,6 +105,7 @@ class Controller:
         self._display: asyncio.Task[None] | None = None  # runs until the end, and so shows the fetching too
         self._signal = ""  # the name of one that has come, until it is handled
         self._was_stopped = False  # by the user
+        self._fetching_at: float | None = None
         self._status_without_results = EXIT_ERROR
         self._error: AnabranchError | None = None  # is raised once the files are here
 
@@ -130,7 +132,21 @@ class Controller:
             await asyncio.gather(*(machine.close() for machine in self._machines.values()))
         if self._error is not None:
             raise self._error
+        if status == 0:
+            self._report_times()
         return status
+
+    def _report_times(self) -> None:
+        """Say where the time went, if this launcher has seen the whole launch."""
+        if self._attaches or self._fetching_at is None:
+            return
+        times = time_report.LaunchTimes(
+            started_at=self._launch.screen.started_at,
+            training_at=self._job.first_step_at,
+            fetching_at=self._fetching_at,
+            ended_at=time.monotonic(),
+        )
+        self._notify(time_report.describe(times, self._job.merged_tokens))
 
     async def _run_stages(self) -> int:
         methods = {
@@ -294,6 +310,7 @@ class Controller:
         self._plan.exit_status = self._status_without_results
 
     async def _fetch(self) -> _Stage | int:
+        self._fetching_at = time.monotonic()
         await end_tasks(*self._background)
         finished = self._pool.workers_with_results()
         if finished:
@@ -320,4 +337,4 @@ class Controller:
         if self._plan.state != "finished" or self._was_stopped:
             return self._status_without_results
         self._error = None
-        return EXIT_ERROR if retrieval.has_held_back else 0
+        return EXIT_ERROR if retrieval.is_incomplete else 0

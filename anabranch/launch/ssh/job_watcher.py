@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -28,6 +29,7 @@ class JobWatcher:
         self.merged_tokens: dict[str, float] = {}  # of each of this launch's workers that has joined
         self.live_workers: set[str] = set()  # those that are in the run now
         self.is_trained = False
+        self.first_step_at: float | None = None  # by `time.monotonic`
         self._launch = launch
         self._hosting = hosting
 
@@ -61,6 +63,8 @@ class JobWatcher:
         progress = status.get("progress") or 0.0
         has_steps = bool((status.get("job") or {}).get("step"))  # An unchanged loop has no known length.
         if progress or has_steps:
+            if self.first_step_at is None and progress < 1:
+                self.first_step_at = time.monotonic()
             self.is_trained = progress >= 1
             self._launch.note_progress(status)
             self._launch.screen.progress(None if self.is_trained else status)

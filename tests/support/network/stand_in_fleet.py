@@ -17,6 +17,7 @@ import errno
 import json
 import math
 import shutil
+import time
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
@@ -75,6 +76,7 @@ class Box:
 
 class Screen:
     def __init__(self) -> None:
+        self.started_at = time.monotonic()
         self.lines = []
         self.notify = self.lines.append
         self.output = self.lines.append

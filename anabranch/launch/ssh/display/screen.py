@@ -54,6 +54,7 @@ class Screen:
     """Redraws the machines and the progress bar in a terminal. Any other output gets a summary at intervals."""
 
     def __init__(self) -> None:
+        self.started_at = time.monotonic()  # The command creates its screen before it plans the launch.
         self._console = plain_console(stderr=True, highlight=False, soft_wrap=True)
         self._live = Live(console=self._console, transient=True, redirect_stdout=False, auto_refresh=False)
         self._loss = RecentLoss()
