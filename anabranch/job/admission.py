@@ -17,6 +17,7 @@ from anabranch.job.optimizer.fixed_scaling import can_boost
 from anabranch.job.optimizer.rates import RateComparison
 from anabranch.job.optimizer.response import OptimizerResponse, response_of
 from anabranch.job.optimizer.scaling import Scaling
+from anabranch.job.remedies import how_to_set
 from anabranch.job.selection import choice_of
 from anabranch.job.splitting import Splitting, choose_splitting, split_by_groups
 from anabranch.job.verification import check_joined, check_order
@@ -142,7 +143,7 @@ class Admission:
             raise UsageError(
                 f"{groups.reuse} optimizer steps train on each generation, and this trainer has its own code for "
                 "that: let steps_per_generation × num_iterations divide gradient_accumulation_steps. If it treats "
-                "each prompt's completions apart from the others, start the host with --set job.micro_batch=divide"
+                f"each prompt's completions apart from the others, {how_to_set('job.micro_batch', 'divide')}"
             )
         return groups if counts_prompts else None
 

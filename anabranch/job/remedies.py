@@ -14,6 +14,12 @@ from anabranch.errors import AnabranchError
 from anabranch.workers.model.devices import is_out_of_memory
 
 
+def how_to_set(key: str, value: str) -> str:
+    """Return the advice for changing a setting of the host, which a user of `launch --on` does not start."""
+    variable = "ANABRANCH_" + key.upper().replace(".", "__")
+    return f"put {variable}={value} before `anabranch launch`, or give a host of your own --set {key}={value}"
+
+
 @dataclass
 class Suspects:
     """How the current step differs from the script alone."""
@@ -40,7 +46,7 @@ class Suspects:
         if self.new_batch_size:
             return (
                 f"anabranch: this was the script's first micro-batch of {self.new_batch_size} examples. If it needs "
-                "a fixed size, start the host with --set job.micro_batch=keep, or do not pass divisible=True"
+                f"a fixed size, do not pass divisible=True, or {how_to_set('job.micro_batch', 'keep')}"
             )
         return ""
 

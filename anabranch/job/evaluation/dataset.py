@@ -27,6 +27,7 @@ from anabranch.job.evaluation import meeting
 from anabranch.job.evaluation.costs import MAX_RESULT_BYTES, DatasetCost
 from anabranch.job.evaluation.parts import EvaluationParts
 from anabranch.job.facts import JobFacts
+from anabranch.job.remedies import how_to_set
 from anabranch.workers.model.fingerprint import is_readable, sample
 from anabranch.workers.model.host_memory import available_bytes
 from anabranch.workers.sampling.held_out import HeldOut
@@ -214,7 +215,7 @@ def _restore(snapshot: StateSnapshot, obstacle: str) -> None:
     if remaining:
         raise UsageError(
             f"the evaluation cannot be divided, because {obstacle}. It cannot be repeated either, because "
-            f"{remaining} cannot be restored: start the host with --set job.divide_evaluation=false"
+            f"{remaining} cannot be restored: {how_to_set('job.divide_evaluation', 'false')}"
         )
 
 

@@ -14,6 +14,7 @@ import torch
 from torch.nn.utils import clip_grad
 
 from anabranch.errors import UsageError
+from anabranch.job.remedies import how_to_set
 from anabranch.workers.common.torch_versions import has_torch
 
 _limits: list[ClippingLimit] = []  # of the optimizers of running jobs
@@ -51,8 +52,8 @@ def _wrap_torch() -> None:
     original = getattr(clip_grad, "_clip_grads_with_norm_", None)
     if original is None:
         raise UsageError(
-            f"torch {torch.__version__} clips gradients in an unknown way: install torch 2.13, or start the host "
-            "with --set job.scale_clipping=false"
+            f"torch {torch.__version__} clips gradients in an unknown way: install torch 2.13, or "
+            + how_to_set("job.scale_clipping", "false")
         )
 
     def clip(
