@@ -82,6 +82,9 @@ Alike = Annotated[
 OwnGpu = Annotated[
     str, typer.Option("--own-gpu", help="The one GPU that the launcher has chosen for this worker.", hidden=True)
 ]
+Starting = Annotated[
+    int, typer.Option("--starting", help="The number of workers that the launcher is starting.", hidden=True)
+]
 Placeholders = Annotated[
     bool, typer.Option("--placeholders", help="Some of the project's files were not uploaded.", hidden=True)
 ]
@@ -137,6 +140,7 @@ class _WorkerOptions:
     own_folder: OwnFolder
     alike: Alike
     own_gpu: OwnGpu
+    starting: Starting
     placeholders: Placeholders
     writers_before: list[str]
 
@@ -183,6 +187,7 @@ def launch(
     own_folder: OwnFolder = "",
     alike: Alike = False,
     own_gpu: OwnGpu = "",
+    starting: Starting = 0,
     placeholders: Placeholders = False,
     writer_before: WriterBefore = None,
 ) -> None:
@@ -213,6 +218,7 @@ def launch(
         own_folder=own_folder,
         alike=alike,
         own_gpu=own_gpu,
+        starting=starting,
         placeholders=placeholders,
         writers_before=writer_before or [],
     )
@@ -361,6 +367,7 @@ def _passed_to_program(worker: _WorkerOptions) -> dict[str, Any]:
         "own_folder": worker.own_folder,
         "are_alike": worker.alike,
         "own_gpu": worker.own_gpu,
+        "starting": worker.starting,
         "has_placeholders": worker.placeholders,
         "writers_before": worker.writers_before,
     }

@@ -72,13 +72,13 @@ def optimizer_settings(optimizers: Sequence[Any]) -> dict[str, str]:
     return settings
 
 
-def group_settings(optimizers: Sequence[Any]) -> dict[str, str]:
+def group_settings(optimizers: Sequence[Any], *, with_rates: bool = True) -> dict[str, str]:
     """Describe what is usually set for each parameter group. A schedule or a checkpoint may change these values."""
     groups = [group for optimizer in map(inner, optimizers) for group in optimizer.param_groups]
     decays = {_shown(group["weight_decay"]) for group in groups if group.get("weight_decay")}
     rates = dict.fromkeys(_shown(group.get("initial_lr", group.get("lr"))) for group in groups)
     settings = {"weight decay": ", ".join(sorted(decays)) or "0"}
-    if len(rates) > 1:
+    if with_rates and len(rates) > 1:
         settings["learning rate per group"] = ", ".join(rates)
     return settings
 

@@ -33,6 +33,7 @@ from anabranch.workers.sampling.generators import seeded
 log = logging.getLogger("anabranch.worker")
 
 READ_BUDGET_S = 3.0
+QUICK_READ_SHARE = 0.15  # A quick summary takes this share of that time.
 MIN_EXAMPLES = 8  # examples, which are read however long they take
 SAMPLED_EXAMPLES = 512  # examples that pass through a table's transform, once the whole table has been read
 MAX_FIELDS = 8  # of floats that are kept apart, so that large inputs do not hide a changed label
@@ -170,17 +171,18 @@ class Content:
 
 
 def summary_of(
-    dataset: Any, captured: CapturedValues, arrays: Mapping[str, Any], *, is_drawn: bool
+    dataset: Any, captured: CapturedValues, arrays: Mapping[str, Any], *, is_drawn: bool, is_quick: bool = False
 ) -> DatasetSummary:
     """`captured` is the dataset's state, and `arrays` are those of the rest of the script. The examples of a dataset
     that `is_drawn` are random batches."""
     summary = DatasetSummary()
-    deadline = time.monotonic() + READ_BUDGET_S
+    budget_s = READ_BUDGET_S * (QUICK_READ_SHARE if is_quick else 1)
+    deadline = time.monotonic() + budget_s
     is_stored = type(dataset) in (list, tuple, range, TensorDataset)  # Reading it runs none of the script's code.
     is_safe = is_stored or can_be_undone(captured)
     try:
         with undone(captured) if is_safe and not is_stored else nullcontext():
-            table = _table(dataset, deadline - READ_BUDGET_S / 4)
+            table = _table(dataset, deadline - budget_s / 4)
             if table is not None:
                 summary.add("the table", table)
             if is_drawn or not is_safe:
@@ -196,7 +198,7 @@ def summary_of(
                 if is_safe and not is_drawn and time.monotonic() < deadline:
                     _add_first_format(dataset, summary)
                 if is_safe and not is_drawn and len(dataset) <= MAX_SORTED_EXAMPLES:
-                    _add_rows_in_any_order(dataset, summary, min(deadline, time.monotonic() + READ_BUDGET_S / 10))
+                    _add_rows_in_any_order(dataset, summary, min(deadline, time.monotonic() + budget_s / 10))
                 if isinstance(dataset[0], int | np.integer):
                     _add_indexed(arrays, len(dataset), summary)
     except Exception as error:  # A custom sampler may use other keys, or avoid examples that cannot be read.

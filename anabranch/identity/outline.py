@@ -27,7 +27,7 @@ from anabranch.identity.dataset import Content, DatasetSummary, summary_of
 from anabranch.identity.inputs import inputs_of
 from anabranch.identity.machine import short_digest
 from anabranch.identity.script import Script
-from anabranch.identity.source_code import SourceCode
+from anabranch.identity.source_code import PARSED_BYTES, QUICKLY_PARSED_BYTES, SourceCode
 from anabranch.identity.trials.probe import probed_loss
 from anabranch.launch.hook.options import LaunchOptions, launched
 from anabranch.queue.protocol.host import OUTLINE_REVISION, Input, Outline
@@ -52,13 +52,17 @@ def outline_of(
     """Rank 0 calls this alone. `batches` are the first ones of a stream, if they were read."""
     loader = plain_loader(script.loader)
     ranks = rank_and_size()[1]
-    source = SourceCode()
+    # An unchanged loop is compared only with the other workers of its job, and never gets an earlier job's result.
+    source = SourceCode(parsed_bytes=QUICKLY_PARSED_BYTES if script.is_sliced else PARSED_BYTES)
     micro = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None) or 1
     local = {"micro-batch": micro, "accumulation": script.accumulation, "loader processes": loader.num_workers}
     local["devices"] = ranks * script.devices
     inputs = inputs_of(sys.argv[1:], source.texts, local | dict(script.local))
     description = described(model)
     launch = launched() or LaunchOptions("")
+    weights = _weights(model, script.precision)
+    if not script.has_own_weights:
+        weights |= {"trained": {}, "weights": ""}
     return Outline(
         revision=OUTLINE_REVISION,
         steps=max(1, script.steps),
@@ -79,7 +83,7 @@ def outline_of(
         draw=launch.draw,
         draw_group=launch.draw_group,
         seeds_its_model=script.seeds_its_model,
-        **_weights(model, script.precision),
+        **weights,
         **_behavior(script, model, optimizers, batches),
     )
 
@@ -87,7 +91,8 @@ def outline_of(
 def _settings(script: Script, optimizers: Sequence[Any]) -> dict[str, str]:
     settings = optimizer_settings(optimizers) | dict(script.settings)
     if not script.start:  # A checkpoint has changed these.
-        settings |= group_settings(optimizers)
+        # An unchanged loop joins at the first step that its scaler allows, which differs between machines.
+        settings |= group_settings(optimizers, with_rates=not script.is_sliced)
     for name, value in script.options.items():
         settings.setdefault(name, value)
     if script.is_seeded:
@@ -158,6 +163,7 @@ def _behavior(
         type(module).__name__ for module in model.modules() if type(module).__module__.startswith("torch.nn.modules")
     ]
     digests["the model's layers"] = f"!{short_digest(str(layers))}"
+    launch = launched() or LaunchOptions("")
     unchecked = []
     if not (captured.is_complete and of_data.is_complete):
         unchecked.append("all of the script's objects")
@@ -168,7 +174,8 @@ def _behavior(
             summary.add(probed, Content(batches[:1]))
         unchecked.append("the whole stream")
     else:
-        summary = summary_of(dataset, of_data, captured.arrays, is_drawn=script.draws is not None)
+        is_quick = script.is_sliced and bool(launch.own_folder)  # One launcher has sent the project to all workers.
+        summary = summary_of(dataset, of_data, captured.arrays, is_drawn=script.draws is not None, is_quick=is_quick)
         order = BatchOrder(loader, 1)
         count = min(PROBED_EXAMPLES, order.micro)
         probed = f"{count} examples"
@@ -186,9 +193,8 @@ def _behavior(
         return loader.collate_fn(examples if loader.batch_sampler is not None else examples[0])
 
     loss = None
-    launch = launched()
-    are_alike = launch is not None and launch.are_alike  # The probe takes seconds, and tells nothing.
-    if script.loss is not None and rank_and_size()[1] == 1 and not are_alike:  # A loss may need all ranks.
+    # The probe takes seconds, and tells nothing if the workers are alike. A loss may need all ranks.
+    if script.loss is not None and rank_and_size()[1] == 1 and not launch.are_alike:
         loss = probed_loss(model, script.loss, batch, captured.including(of_data))
     return {
         "examples": None if is_stream(loader) else len(dataset),

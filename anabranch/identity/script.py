@@ -31,6 +31,7 @@ class Script:
     # Only the comparison with a job uses these (`outline.py`):
     is_seeded: bool = True  # The seed is the same in every process.
     seeds_its_model: bool = False  # with a seed that may not be `seed`
+    has_own_weights: bool = True  # Otherwise it takes those of the job, whatever it has loaded.
     devices: int = 1  # among which each rank divides its micro-batch
     options: Mapping[str, str] = field(default_factory=dict)  # further settings that the list of jobs shows
     configuration: Mapping[str, str] = field(default_factory=dict)  # those that it does not show

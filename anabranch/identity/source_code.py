@@ -18,7 +18,8 @@ from anabranch.identity.machine import MACHINE_OPTIONS, PATH, SCRIPT, is_locatio
 from anabranch.identity.notebook_cells import notebook_code
 from anabranch.launch.hook.options import files_seen
 
-PARSED_BYTES = 1 << 20  # of a package. A larger one, such as a library's clone, is compared byte by byte.
+PARSED_BYTES = 1 << 20  # A package that is larger, such as a library's clone, is compared byte by byte.
+QUICKLY_PARSED_BYTES = 1 << 17  # This limit applies where every worker waits for the comparison.
 
 _OURS = (str(Path(__file__).parents[1]) + os.sep, sysconfig.get_path("stdlib") + os.sep, "<frozen")
 _OF_LIBRARIES = {"site-packages", "dist-packages", ".cache", "unsloth_compiled_cache"}
@@ -46,7 +47,7 @@ class SourceCode:
         texts: The string constants, among which are the names of the environment variables that the code reads.
     """
 
-    def __init__(self, files: dict[str, str] | None = None) -> None:
+    def __init__(self, files: dict[str, str] | None = None, parsed_bytes: int = PARSED_BYTES) -> None:
         """The default is the modules that this process has imported."""
         self.digests: dict[str, str] = {}
         self.texts: set[str] = set()
@@ -55,7 +56,7 @@ class SourceCode:
             self.digests = {
                 name: short_digest("\0".join(self._words(code))) for name, code in notebook_code().items()
             }
-        large = _large_packages(files)
+        large = _large_packages(files, parsed_bytes)
         waiting = list(files.items())
         for name, file in waiting:
             tree = None if name.partition(".")[0] in large else _parsed(file)
@@ -133,11 +134,11 @@ def _imported() -> dict[str, str]:
     return {name: file for name, file in own.items() if file not in written and os.path.isfile(file)}
 
 
-def _large_packages(files: dict[str, str]) -> set[str]:
+def _large_packages(files: dict[str, str], parsed_bytes: int = PARSED_BYTES) -> set[str]:
     sizes = Counter[str]()
     for name, file in files.items():
         sizes[name.partition(".")[0]] += len(_content(file))
-    return {package for package, size in sizes.items() if size > PARSED_BYTES}
+    return {package for package, size in sizes.items() if size > parsed_bytes and package != SCRIPT}
 
 
 def _content(file: str) -> bytes:

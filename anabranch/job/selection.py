@@ -112,7 +112,7 @@ def join_job(
         raise answer
     assert answer is not None
     # The collectives of further ranks could time out while an evaluation waits for the upload.
-    options |= {"name": answer.name, "head_start": ranks is None and not script.is_sliced}
+    options |= {"name": answer.name, "head_start": ranks is None and not script.is_sliced, "exact_tensors": True}
     session = start_session(answer.url, model, optimizer, **options)
     _choices[session] = choice
     return session

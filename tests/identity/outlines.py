@@ -42,7 +42,7 @@ def unsealed(
     model = model or network()
     source = SimpleNamespace(digests={"the script": "0"}, texts=set(environment))
     with (
-        patch("anabranch.identity.outline.SourceCode", lambda: source),
+        patch("anabranch.identity.outline.SourceCode", lambda parsed_bytes: source),
         patch.object(sys, "argv", ["train.py", *words.split()]),
         patch.object(sys, "_current_frames", dict),
         patch.dict(os.environ, environment),

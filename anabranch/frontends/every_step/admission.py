@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sized
+from dataclasses import replace
 from typing import Any, NamedTuple, NoReturn
 
 import torch
@@ -27,6 +28,8 @@ from anabranch.workers.model.selection import declared_names
 from anabranch.workers.session.controls import Controls
 from anabranch.workers.session.participation import Participation
 
+LEAD_TIMEOUT_S = 3600.0  # The lead worker's model may have to cross a slow link.
+
 
 class Admitted(NamedTuple):
     """A worker's place in a sliced job. `responses` is None if the job scales its steps by fixed factors."""
@@ -41,8 +44,13 @@ class Admitted(NamedTuple):
     seed: int  # the same on all workers
 
 
-def admit(trained: Trained, source: LoaderPass | None, batch: int, loss: str, pace: ScriptPace) -> Admitted:
-    """`source` is None for a loop without a loader, and `loss` is "" unless the batches may be sliced.
+def admit(
+    trained: Trained, source: LoaderPass | None, batch: int, loss: str, pace: ScriptPace, *, follows_lead: bool
+) -> Admitted:
+    """Join the script's job.
+
+    `source` is None for a loop without a loader, and `loss` is "" unless the batches may be sliced. A worker
+    `follows_lead` if its script has loaded other weights than the lead worker's, with which the job must begin.
 
     Raises `UsageError` if the script cannot be a worker, and `SystemExit` if it comes too late.
     """
@@ -53,10 +61,13 @@ def admit(trained: Trained, source: LoaderPass | None, batch: int, loss: str, pa
         )
     if with_launch_options(own_data=False)["own_data"]:
         raise UsageError("--own-data: all workers of an unchanged loop need the same data, so use `anabranch.share`")
-    script = _script_of(trained, source, batch, loss)
+    script = replace(_script_of(trained, source, batch, loss), has_own_weights=not follows_lead)
+    options: dict[str, Any] = {"also_sync": _frozen_for_now(trained)}
+    if follows_lead:
+        options |= {"can_init": False, "timeout_s": LEAD_TIMEOUT_S}
     note_unfinished(is_unfinished=True)
     with writing_weights(trained.model.parameters()):
-        session = join_job(None, trained.model, trained.optimizers, script, also_sync=_frozen_for_now(trained))
+        session = join_job(None, trained.model, trained.optimizers, script, **options)
         try:
             return _enter(session, trained, script, source, pace)
         except BaseException as error:
@@ -140,6 +151,11 @@ def _enter(
         show(
             f"the steps of {type(uncorrected).__name__} cannot be scaled, so the workers can only divide each step's "
             "examples, by accumulation or with --loss. They may learn more slowly per step than one. Compare the loss"
+        )
+    if any(getattr(module, "sparse", False) is True for module in trained.model.modules()):
+        show(
+            "the noise of sparse gradients is not measured, so an optimizer such as Adagrad gets no correction for "
+            "a share of each step's examples. The workers may learn more slowly per step than one. Compare the loss"
         )
     facts = JobFacts(controls)
     check_joined(session, script, choice_of(session), facts, own, status, {})

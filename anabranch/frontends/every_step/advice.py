@@ -7,7 +7,7 @@ import sys
 import time
 from contextlib import ExitStack, suppress
 
-from anabranch.frontends.every_step.link import JobNews
+from anabranch.frontends.every_step.link import LoopStatus
 from anabranch.frontends.every_step.replay import Obstacle
 from anabranch.frontends.every_step.slices import SliceLimits
 from anabranch.frontends.every_step.speed import BatchTimes
@@ -66,10 +66,10 @@ class Advice:
         else:
             show(f"joined the run as {name}. The workers train the script's whole batches in turn")
 
-    def after_training(self, news: JobNews, speed: BatchTimes) -> None:
+    def after_training(self, status: LoopStatus, speed: BatchTimes) -> None:
         self._behind = None
         self._level_since = None
-        if news.turns is None:
+        if status.turns is None:
             return
         self._steps_in_turn += 1
         if self._steps_in_turn < SETTLED_STEPS:
@@ -81,10 +81,10 @@ class Advice:
                 f"{speed.repeat_s / speed.batch_s:.0%} of the time of training it. The script spends its time "
                 "outside its modules and backward passes",
             )
-        if news.turns.passes > MANY_PASSES:
+        if status.turns.passes > MANY_PASSES:
             self._once(
                 "passes",
-                f"the workers now train {news.turns.passes:.1f} times the script's batches, because longer steps "
+                f"the workers now train {status.turns.passes:.1f} times the script's batches, because longer steps "
                 "would harm this model. They gain less time, but the model is not affected",
             )
 
@@ -95,11 +95,11 @@ class Advice:
             "the backward passes, which saves less time",
         )
 
-    def after_passing(self, position: int, news: JobNews) -> None:
+    def after_passing(self, position: int, status: LoopStatus) -> None:
         """Call this after a step that this worker has passed as a spare."""
-        lag = news.position - position
+        lag = status.position - position
         now = time.monotonic()
-        if lag > 0 or news.part or not news.others:
+        if lag > 0 or status.part or not status.others:
             self._level_since = None
         elif self._level_since is None:
             self._level_since = now

@@ -25,7 +25,6 @@ class BatchTracker:
         batch: The last batch that was used.
         replayed: The steps in a row that have reused batches which the script has kept, as in `itertools.cycle`.
         skipped_slices: The slices and copies that the script has received since its last backward pass.
-        has_scored_a_pass: Whether a whole pass had slices or copies, and no backward pass.
     """
 
     def __init__(self) -> None:
@@ -34,7 +33,8 @@ class BatchTracker:
         self.batch: TrackedBatch | None = None
         self.replayed = 0
         self.skipped_slices = 0
-        self.has_scored_a_pass = False
+        self._has_scored_a_pass = False
+        self._altered_pass: LoaderPass | None = None  # the last one with a slice or a copy
         self._recent: dict[int, LoaderPass] = {}  # that have delivered since the last backward pass, the latest last
         self._has_stepped = False  # since then
         self._step: list[TrackedBatch] = []
@@ -69,6 +69,13 @@ class BatchTracker:
     def has_loader(self) -> bool:
         """Whether the script's steps take their batches from a loader."""
         return self.source is not None and self._steps_without_batch <= MAX_STEPS_PER_BATCH
+
+    @property
+    def has_batch_boundaries(self) -> bool:
+        """Whether the training thread asks a loader for each batch, and so shows when it is done with the last."""
+        source = self.source
+        is_in_this_thread = source is not None and source.thread == threading.get_ident()
+        return is_in_this_thread and self.has_loader and not self.replayed
 
     @property
     def takes_one_at_a_time(self) -> bool:
@@ -108,11 +115,20 @@ class BatchTracker:
             return 0
         return max(0, self._received_slices - (source.read_ahead or 0))
 
+    @property
+    def has_scored_batches(self) -> bool:
+        """Whether a pass had slices or copies, and no backward pass. A script may look at a single batch."""
+        source = self._altered_pass
+        if source is None or source.used or source.thread != threading.get_ident():
+            return self._has_scored_a_pass
+        return self._has_scored_a_pass or len(source.unused) > 1 + (source.read_ahead or 0)
+
     def receive(self, source: LoaderPass, batch: TrackedBatch | None) -> None:
         """The batch is None at the end of a pass."""
         if batch is None and not source.used and any(map(_is_altered, source.unused)):
-            self.has_scored_a_pass |= len(source.unused) > (source.read_ahead or 0)
+            self._has_scored_a_pass |= len(source.unused) > (source.read_ahead or 0)
         if batch is not None and _is_altered(batch):
+            self._altered_pass = source
             self.skipped_slices += 1
             self._received_slices += batch.size < batch.whole
         elif not torch.is_grad_enabled() and not self.is_for_training(source):

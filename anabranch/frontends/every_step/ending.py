@@ -1,79 +1,192 @@
-"""Ends a worker's part in a sliced job. The job is over when the script of the worker that decides is."""
+"""Ends a worker's part in the job of an unchanged loop. The job is over when the lead worker's script is."""
 
 from __future__ import annotations
 
 import math
-import signal
-import threading
 import time
 from contextlib import ExitStack
-from types import FrameType
+from typing import NoReturn
 
-from anabranch.frontends.every_step.link import RunLink
-from anabranch.job.facts import JobFacts
-from anabranch.workers.common.notice import ShutdownNotice
+from anabranch.frontends.every_step.admission import Admitted
+from anabranch.frontends.every_step.catching_up import CatchUp
+from anabranch.frontends.every_step.interruptions import Interruptions
+from anabranch.frontends.every_step.loaders import TrackedBatch
+from anabranch.frontends.every_step.pauses import Pauses
+from anabranch.job.departure import UNFINISHED
+from anabranch.job.selection import note_finish
+from anabranch.launch.hook.options import ask_to_start_again, note_about_files, note_lead, note_unfinished
+from anabranch.workers.common.notes import show
+from anabranch.workers.model.comparison import ALLOW_VARIABLE, allowed
 
 ASK_AGAIN_S = 3.0
-LAST_POSITION = "last step"  # the fact
+MAX_FINAL_LAG = 8  # A worker still makes so many batches after the job has ended.
+_LAST_POSITION_FACT = "last step"
+_LAST_WEIGHTS_FACT = "checksum of the last weights"
 
 
-class Interruptions:
-    """Notes the signals that a script gets. One that exits after a signal must not end the job for the others."""
+class JobEnding:
+    """Closes the session and `stack`, in one of `finish`, `leave`, `abandon` and `close`.
 
-    def __init__(self, notice: ShutdownNotice, stack: ExitStack) -> None:
-        self._notice = notice
-        stack.enter_context(notice.watching())
-        is_main = threading.current_thread() is threading.main_thread()
-        if is_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-            signal.signal(signal.SIGINT, self._interrupt)  # A script may catch `KeyboardInterrupt`, and exit with 0.
-            stack.callback(self._restore_interrupt)
+    Attributes:
+        is_open: Whether the worker is still in its job.
+        has_other_weights_than_lead: Whether its script has finished with other weights than the lead worker's.
+    """
 
-    def _interrupt(self, number: int, frame: FrameType | None) -> None:
-        self._notice.received = self._notice.received or number
-        signal.default_int_handler(number, frame)
-
-    def _restore_interrupt(self) -> None:
-        is_main = threading.current_thread() is threading.main_thread()
-        if is_main and signal.getsignal(signal.SIGINT) == self._interrupt:
-            signal.signal(signal.SIGINT, signal.default_int_handler)
+    def __init__(self, admitted: Admitted, catch_up: CatchUp, pauses: Pauses, stack: ExitStack) -> None:
+        self.is_open = True
+        self.has_other_weights_than_lead = False
+        self._session = admitted.session
+        self._link = admitted.link
+        self._facts = admitted.facts
+        self._catch_up = catch_up
+        self._pauses = pauses
+        self._stack = stack
+        self._interruptions = Interruptions(admitted.session.notice, stack)
 
     @property
     def signal_name(self) -> str | None:
-        return self._notice.signal_name
+        return self._interruptions.signal_name
+
+    def reason_to_leave(self, position: int) -> str:
+        """Say why the script must not train on from this position, or return ""."""
+        if self._link.status.stage == "training":
+            return self._session.stopped or ""
+        last = self._facts.known(_LAST_POSITION_FACT)
+        if last is None or not 0 <= last - position <= MAX_FINAL_LAG:
+            return _ended_elsewhere(last)
+        return ""
+
+    def finish(self, position: int, *, has_seen_result: bool, problem_of_files: str) -> None:
+        """Wait for the job's end, after the script has made its last step and its work is merged.
+
+        Raises:
+            SystemExit: The job does not end here, or the script's files are not its result.
+        """
+        if position < self._link.status.position:
+            self.start_again_if_last(f"it has ended after {position:,} batches, as by an early stop")
+        checksum = self._pauses.checksum()
+        workers = 1 + len(self._link.status.others)
+        problem = self._await_end(position, checksum)
+        if problem:
+            self.leave(self._session.stopped or problem, contribute=False)
+        note_lead(is_lead=self._link.status.is_lead)
+        if problem_of_files and not allowed(False):
+            show(f"{problem_of_files}. To accept such a checkpoint, set {ALLOW_VARIABLE}=1")
+            self.leave("its last checkpoint may be outdated, but the host has the final model", contribute=False)
+        self.has_other_weights_than_lead = self._facts.known(_LAST_WEIGHTS_FACT) not in (None, checksum)
+        self._catch_up.expected_workers = workers
+        self._announce_end(position, has_seen_result=has_seen_result)
+        self.close("done", contribute=False)
+        note_finish()
+        note_unfinished(is_unfinished=False)
+
+    def _await_end(self, position: int, checksum: int) -> str:
+        """Return "" if the job ends at this position, or else the reason.
+
+        Any other worker waits for the lead worker, because it takes over if that one fails.
+        """
+        link = self._link
+        asked_at = -math.inf
+        is_doubtful = self._catch_up.may_have_stopped_early and not allowed(False)
+
+        def is_decided() -> bool:
+            nonlocal asked_at
+            status = link.status
+            if status.stage != "training":
+                return True
+            if not status.is_lead:
+                return max(status.position, status.lead_position or 0) > position
+            if is_doubtful:
+                return True
+            have_arrived = all(other >= position for other in status.others.values())
+            if have_arrived and time.monotonic() - asked_at > ASK_AGAIN_S:
+                self._facts.propose(_LAST_WEIGHTS_FACT, checksum)
+                self._facts.agree(_LAST_POSITION_FACT, position)
+                link.ask_to_end()
+                asked_at = time.monotonic()
+            return False
+
+        link.wait_without_training(is_decided)
+        if link.status.stage == "training" and link.status.is_lead and is_doubtful:
+            show(
+                "the script has ended just after this worker had caught up. Its evaluations of that time have shown "
+                "no progress, so it may have stopped earlier than alone. If it has made all of its steps, its last "
+                f"files are right. To accept such an end, set {ALLOW_VARIABLE}=1"
+            )
+            return "it may have stopped too early"
+        if link.status.stage == "training":
+            return f"this script has ended after {position:,} batches, and the job continues"
+        last = self._facts.known(_LAST_POSITION_FACT)
+        if last != position:
+            return _ended_elsewhere(last)
+        return ""
+
+    def _announce_end(self, position: int, *, has_seen_result: bool) -> None:
+        message = f"the job is finished at batch {position:,}"
+        if not has_seen_result:
+            message += ". The script has neither evaluated nor saved its model since its last step"
+        if self.has_other_weights_than_lead:
+            message += ". This script has then loaded other weights than the lead worker's, which count"
+        if self._catch_up.missed_pauses:
+            message += (
+                ". This worker has missed evaluations or saves while it caught up. Its logs of that time are not "
+                "the job's, and any best checkpoint is only the best of the later ones"
+            )
+            note_about_files(message)
+        show(message)
+
+    def start_again_if_last(self, decision: str) -> None:
+        """Call this when the script departs from the job. If its missed pauses may explain that, and no other worker
+        can finish the job, only training from the beginning gives the script's own result.
+
+        Raises:
+            SystemExit: The launcher will start the script again.
+        """
+        if not self._catch_up.missed_pauses:
+            return
+        link = self._link
+        before = link.status.position
+
+        def is_clear() -> bool:
+            status = link.status
+            return status.stage != "training" or not status.others or status.position > before
+
+        if link.wait_without_training(is_clear) and link.status.stage == "training" and not link.status.others:
+            ask_to_start_again()
+            self.leave(
+                f"{decision}. It has seen later weights than alone while it caught up, and no other worker is left, "
+                "so the job is trained again. To use the script's own option for resuming instead, press Ctrl-C",
+                contribute=False,
+            )
+
+    def abandon(self, reason: str, batch: TrackedBatch | None, *, is_repeating: bool) -> None:
+        """Leave after an error or a signal, and say how the current batch may have caused an error."""
+        message = f"this worker leaves the job ({reason})"
+        has_failed = not self.signal_name
+        if has_failed and batch is not None and batch.size < batch.whole:
+            message += (
+                f". Its last batch had {batch.size:,} of the {batch.whole:,} examples that the script has alone"
+            )
+        elif has_failed and is_repeating:
+            message += (
+                ". It was passing through another worker's batch, for which its modules return recorded outputs "
+                "and its gradients are zero. If the script cannot do that, use `anabranch.share`"
+            )
+        self.close(reason, contribute=False)
+        show(message)
+
+    def leave(self, reason: str, *, contribute: bool) -> NoReturn:
+        show(f"this script ends without the job's result ({reason})")
+        self.close(reason, contribute=contribute)
+        raise SystemExit(UNFINISHED)
+
+    def close(self, reason: str, *, contribute: bool) -> None:
+        if self.is_open:
+            self.is_open = False
+            self._stack.close()
+            self._session.close(reason, contribute=contribute, final_s=0)
 
 
-def await_end(link: RunLink, facts: JobFacts, position: int) -> str:
-    """Call this when the script has made its last step. Returns "" if the job ends there too, or else the reason.
-
-    A worker that does not decide waits, because it takes over if the other one fails.
-    """
-    asked_at = -math.inf
-
-    def is_decided() -> bool:
-        nonlocal asked_at
-        news = link.news
-        if news.stage != "training":
-            return True
-        if not news.decides:
-            return max(news.position, news.decider or 0) > position
-        have_arrived = all(other >= position for other in news.others.values())
-        if have_arrived and time.monotonic() - asked_at > ASK_AGAIN_S:
-            facts.agree(LAST_POSITION, position)
-            link.ask_to_end()
-            asked_at = time.monotonic()
-        return False
-
-    link.set_idle(is_idle=True)
-    link.set_evaluating(is_evaluating=False)
-    link.wait(is_decided, adopts=False)
-    if link.news.stage == "training":
-        return f"this script has ended after {position:,} batches, and the job continues"
-    last = facts.known(LAST_POSITION)
-    if last != position:
-        return ended_elsewhere(last)
-    return ""
-
-
-def ended_elsewhere(last: int | None) -> str:
+def _ended_elsewhere(last: int | None) -> str:
     after = "" if last is None else f" after {last:,} batches"
-    return f"the worker that decides has ended the job{after}, and has its files"
+    return f"the lead worker has ended the job{after}, and has its files"

@@ -10,7 +10,12 @@ import torch
 
 def nodes_of(tensors: Iterable[torch.Tensor]) -> Iterator[Any]:
     """Yield each node of the graph once. The node of a leaf has that tensor as its `variable`."""
-    waiting = [tensor.grad_fn for tensor in tensors if tensor.grad_fn is not None]
+    return nodes_behind([tensor.grad_fn for tensor in tensors if tensor.grad_fn is not None])
+
+
+def nodes_behind(nodes: Iterable[Any]) -> Iterator[Any]:
+    """Yield these nodes, and those that they depend on."""
+    waiting = list(nodes)
     seen = set(waiting)
     while waiting:
         node = waiting.pop()

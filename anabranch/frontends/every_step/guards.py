@@ -6,54 +6,42 @@ What one worker finds stops all of them.
 from __future__ import annotations
 
 from anabranch.frontends.every_step.batches import BatchTracker
-from anabranch.frontends.every_step.declaration import Contradiction, LossCheck
-from anabranch.frontends.every_step.link import JobNews
+from anabranch.frontends.every_step.link import LoopStatus
 from anabranch.frontends.every_step.schedule import ScheduleCheck
 from anabranch.frontends.every_step.stand_ins import MAX_HELD_COPIES
 from anabranch.job.facts import JobFacts
 from anabranch.job.refusal import refuse
 
-MAX_SKIPPED_SLICES = 8  # in a row
-REPLAYED_STEPS = 4  # So many in a row show that the script has kept its batches.
-_CONTRADICTION = "contradiction of the declared loss"  # the facts
-_SKIPPED = "skipped slices"
-_COUNTED = "schedule that counts examples"
+MAX_SKIPPED_SLICES = 8  # A script may skip so many slices or copies in a row, as for a loss that is not finite.
+REPLAYED_STEPS = 4  # So many steps in a row without a new batch show that the script has kept its batches.
+_SKIPPED_FACT = "skipped slices"
+_COUNTED_FACT = "schedule that counts examples"
 
 
 class Guards:
-    """Its methods raise `UsageError`, unless the user has allowed differences."""
+    """Checks the script after each step and pause, and raises `UsageError` unless differences are allowed."""
 
     def __init__(self, facts: JobFacts, batches: BatchTracker, loss: str) -> None:
-        self.loss_check = LossCheck(loss)
         self.schedule_check = ScheduleCheck()
         self._facts = facts
         self._batches = batches
         self._loss = loss
         self._replayed_with: set[int] | None = None  # the workers that have kept the other slices
 
-    def after_step(self, news: JobNews) -> None:
-        self._check_declaration()
+    def after_step(self, status: LoopStatus) -> None:
         self._check_schedule()
-        self._check_kept_slices(news)
+        self._check_kept_slices(status)
         self._stop_if_skipped()
-
-    def _check_declaration(self) -> None:
-        if self.loss_check.contradiction is not None:
-            self._facts.agree(_CONTRADICTION, list(self.loss_check.contradiction))
-            self.loss_check.contradiction = None
-        found = self._facts.known(_CONTRADICTION)
-        if found is not None:
-            refuse(Contradiction(*found).describe(self._loss))
 
     def _check_schedule(self) -> None:
         if self.schedule_check.follows_examples:
-            self._facts.agree(_COUNTED, True)
+            self._facts.agree(_COUNTED_FACT, True)
             self.schedule_check.follows_examples = False
-        if self._facts.known(_COUNTED):
+        if self._facts.known(_COUNTED_FACT):
             refuse(
                 "the script's learning rate changes in proportion to the examples of each step. A worker has only a "
                 "slice of each batch, so this schedule would advance more slowly than alone. Let it count steps, or "
-                "add the configured batch size to its counter"
+                "leave out --loss"
             )
 
     def check_skipped_slices(self, *, is_last_chance: bool = False) -> None:
@@ -63,21 +51,26 @@ class Guards:
         if (
             batches.skipped_slices > MAX_SKIPPED_SLICES
             or batches.refused_slices > excused
-            or batches.has_scored_a_pass
+            or batches.has_scored_batches
         ):
-            self._facts.agree(_SKIPPED, True)
+            self._facts.agree(_SKIPPED_FACT, True)
         self._stop_if_skipped()
 
     def _stop_if_skipped(self) -> None:
-        if self._facts.known(_SKIPPED):
-            refuse(
-                "the script has taken training batches without a backward pass, and a worker had only its own share "
-                "of their examples. If it evaluates on its training loader, do that within torch.no_grad(). If it "
-                "skips batches that are smaller than its batch size, or ends the epoch at one, use drop_last=True "
-                "instead"
+        if not self._facts.known(_SKIPPED_FACT):
+            return
+        problem = (
+            "the script has taken training batches without a backward pass, and a worker had only its own share of "
+            "their examples. If it evaluates on its training loader, put that whole loop within torch.no_grad()"
+        )
+        if self._loss:
+            problem += (
+                ". If it skips batches that are smaller than its batch size, or ends the epoch at one, use "
+                "drop_last=True instead, or leave out --loss"
             )
+        refuse(problem)
 
-    def _check_kept_slices(self, news: JobNews) -> None:
+    def _check_kept_slices(self, status: LoopStatus) -> None:
         source = self._batches.source
         if self._batches.replayed < REPLAYED_STEPS or source is None:
             self._replayed_with = None
@@ -88,8 +81,8 @@ class Guards:
                     "loaded only some of them. Iterate over the loader again instead"
                 )
             has_slices = any(batch.size < batch.whole for batch in source.used)
-            self._replayed_with = set(news.others) if has_slices else set()
-        elif news.stage == "training" and not self._replayed_with <= news.others.keys():
+            self._replayed_with = set(status.others) if has_slices else set()
+        elif status.stage == "training" and not self._replayed_with <= status.others.keys():
             refuse(
                 "another worker has dropped out, and this one cannot take over its examples, because the script "
                 "keeps the batches of its first pass, as itertools.cycle does. Iterate over the loader again instead"

@@ -22,16 +22,17 @@ from anabranch.frontends.every_step import other_optimizers
 from anabranch.frontends.every_step.accumulation import AccumulationCheck
 from anabranch.frontends.every_step.backward import BackwardPass, outside_graphs, watch_backward
 from anabranch.frontends.every_step.batches import BatchTracker
+from anabranch.frontends.every_step.catching_up import CatchUp
 from anabranch.frontends.every_step.failures import ScriptFailures
 from anabranch.frontends.every_step.loaders import LoaderPass, TrackedBatch, watch_loaders
 from anabranch.frontends.every_step.registry import Registry
 from anabranch.frontends.every_step.tools import known_loss
 from anabranch.launch.hook import other_front_ends, trainers
-from anabranch.launch.hook.options import launched
+from anabranch.launch.hook.options import launched, starts_again
 from anabranch.workers.common.notes import show
 
 if TYPE_CHECKING:
-    from anabranch.frontends.every_step.worker import SliceWorker
+    from anabranch.frontends.every_step.worker import LoopWorker
 
 SHORT_JOB_STEPS = 3
 MAX_SHORT_JOBS = 3  # in a row
@@ -54,7 +55,7 @@ def hand_over() -> None:
 
 
 class _UnchangedLoop:
-    """Passes the script's actions on to the `SliceWorker` of the current job. It observes loaders and autograd."""
+    """Passes the script's actions on to the `LoopWorker` of the current job. It observes loaders and autograd."""
 
     def __init__(self, declared_loss: str) -> None:
         self._declared_loss = declared_loss
@@ -62,7 +63,7 @@ class _UnchangedLoop:
         self._registry = Registry(self._stack)
         self._failures = ScriptFailures(self._stack)
         self._batches = BatchTracker()
-        self._worker: SliceWorker | None = None
+        self._worker: LoopWorker | None = None
         self._is_active = True
         self._has_joined = False
         self._has_used_a_loader = False  # in an earlier job
@@ -71,6 +72,8 @@ class _UnchangedLoop:
         self._other_optimizer = other_optimizers.OtherOptimizerCheck()
         self._short_jobs = 0
         self._failure: BaseException | None = None
+        self._catch_up = CatchUp()
+        self._follows_lead = False  # The script has ended its last job with other weights than the lead worker.
 
     def attach(self) -> None:
         watch_loaders(self, self._stack)
@@ -82,8 +85,9 @@ class _UnchangedLoop:
         threading._register_atexit(self._at_exit)  # type: ignore[attr-defined]
 
     def _after_fork(self) -> None:
+        self._catch_up = CatchUp()  # A child of `multiprocessing` runs the exit handlers too.
         if self._worker is not None:  # A loader's process has inherited the job.
-            self._worker.is_open = False
+            self._worker.ending.is_open = False
             self._worker = None
             self._is_active = False
 
@@ -102,7 +106,7 @@ class _UnchangedLoop:
     def _is_watching(self) -> bool:
         return self._is_active and not self._is_left_alone
 
-    def _current(self) -> SliceWorker | None:
+    def _current(self) -> LoopWorker | None:
         """Return the worker, if this is the thread that trains."""
         worker = self._worker
         if worker is not None and worker.is_open and self._is_active and threading.current_thread() is worker.thread:
@@ -139,7 +143,7 @@ class _UnchangedLoop:
         else:
             with self._handling():
                 worker.check_skipped_slices()
-            may_train = worker.may_train_now()
+            may_train = worker.mode.may_train_now()
         if may_train and not source.is_stream:  # A stream's seed may decide its order too.
             return secrets.randbits(62)
         return seed
@@ -253,7 +257,7 @@ class _UnchangedLoop:
 
     def _begin_job(self, optimizer: torch.optim.Optimizer) -> None:
         from anabranch.frontends.every_step.admission import admit
-        from anabranch.frontends.every_step.worker import SliceWorker
+        from anabranch.frontends.every_step.worker import LoopSetup, LoopWorker
         from anabranch.queue.protocol.messages import ScriptPace
 
         batches = self._batches
@@ -276,9 +280,9 @@ class _UnchangedLoop:
         self._has_joined = True
         self._has_used_a_loader |= source is not None
         pace = ScriptPace(position=batches.position, accumulation=max(1, accumulation))
-        admitted = admit(trained, source, batch_size, loss, pace)
-        post_hook = outside_graphs(self._after_step)
-        self._worker = SliceWorker(admitted, trained, batches, loss, post_hook, accumulated_passes=passes)
+        admitted = admit(trained, source, batch_size, loss, pace, follows_lead=self._follows_lead)
+        loop = LoopSetup(trained, batches, self._catch_up, loss, not self._declared_loss, passes)
+        self._worker = LoopWorker(admitted, loop, outside_graphs(self._after_step))
         self._worker.before_step(optimizer)
 
     def _finish_job(self) -> None:
@@ -293,10 +297,17 @@ class _UnchangedLoop:
                 "begins a new job, so several workers cannot train it"
             )
         worker.finish(continues=True)
+        self._follows_lead = worker.ending.has_other_weights_than_lead
         self._worker = None
 
     def _at_exit(self) -> None:
         """An exception here would not change the exit status, so `anabranch launch` does that."""
+        try:
+            self._end_last_job()
+        finally:
+            self._catch_up.settle_files(restores=not starts_again())
+
+    def _end_last_job(self) -> None:
         worker = self._worker
         if worker is None:
             return
@@ -306,7 +317,7 @@ class _UnchangedLoop:
         if not worker.is_open:
             return
         self._is_active = False
-        reason = worker.interruptions.signal_name or self._failures.reason(worker.thread)
+        reason = worker.ending.signal_name or self._failures.reason(worker.thread)
         try:
             if self._failure is not None or reason:
                 worker.abandon(reason or type(self._failure).__name__)
@@ -316,4 +327,4 @@ class _UnchangedLoop:
             pass
         except AnabranchError as error:
             show(str(error))
-            worker.close(type(error).__name__, contribute=False)
+            worker.ending.close(type(error).__name__, contribute=False)

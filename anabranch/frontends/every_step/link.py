@@ -18,7 +18,7 @@ SCHEMA_WITH_TURNS = 12
 POLL_S = 0.005
 
 
-class JobNews(NamedTuple):
+class LoopStatus(NamedTuple):
     """The run's last announcement, as it concerns this worker. All positions count batches.
 
     Attributes:
@@ -26,8 +26,9 @@ class JobNews(NamedTuple):
         offset: The items of the workers before it.
         turns: Its turns, if the workers train whole batches in turn.
         others: The position of each other worker that trains, by incarnation.
+        spares: The position of each other worker that does not.
         position: The batches that the slowest training worker has completed.
-        decider: The position of the worker that decides, or None if there is none.
+        lead_position: The position of the lead worker, or None if there is none.
     """
 
     stage: JobStage = "training"
@@ -36,67 +37,72 @@ class JobNews(NamedTuple):
     offset: int = 0
     turns: Turns | None = None
     others: dict[int, int] = {}  # noqa: RUF012 (never changed)
+    spares: dict[int, int] = {}  # noqa: RUF012 (never changed)
     position: int = 0
-    decides: bool = False
-    decider: int | None = None
+    is_lead: bool = False
+    lead_position: int | None = None
     merged: int = -1
     versions: tuple[int, ...] = ()
 
 
-def news_of(status: JobStatus, incarnation: int) -> JobNews:
-    position = int(status.done / status.recipe.batch)
-    positions = status.positions
+def status_of(job: JobStatus, incarnation: int) -> LoopStatus:
+    position = int(job.done / job.recipe.batch)
+    positions = job.positions
     if positions is None:
-        return JobNews(status.stage, position=position)
+        return LoopStatus(job.stage, position=position)
     training = {}
+    spares = {}
     part = 0
     offset = 0
-    workers = zip(status.incarnations, status.batches, status.gains, positions.workers, strict=True)
+    workers = zip(job.incarnations, job.batches, job.gains, positions.workers, strict=True)
     for number, size, gain, at in workers:
         if gain:
             training[number] = at
+        elif number != incarnation:
+            spares[number] = at
         if gain and number == incarnation:
             part = size
         elif gain and number < incarnation:
             offset += size
-    counts = {number: count for number, count in zip(status.incarnations, positions.turns, strict=False) if count}
+    counts = {number: count for number, count in zip(job.incarnations, positions.turns, strict=False) if count}
     takes_turns = incarnation in counts and len(counts) > 1
-    return JobNews(
-        stage=status.stage,
-        is_admitted=incarnation in status.incarnations,
+    return LoopStatus(
+        stage=job.stage,
+        is_admitted=incarnation in job.incarnations,
         part=part,
         offset=offset,
         turns=turns_of(counts, incarnation, positions.passes) if takes_turns else None,
         others={number: at for number, at in training.items() if number != incarnation},
+        spares=spares,
         position=position,
-        decides=positions.decider == incarnation,
-        decider=training.get(positions.decider),
+        is_lead=positions.decider == incarnation,
+        lead_position=training.get(positions.decider),
         merged=positions.merged,
         versions=tuple(positions.versions),
     )
 
 
 class RunLink:
-    """Only `news` may be read outside the training thread."""
+    """Only `status` may be read outside the training thread."""
 
     def __init__(self, controls: Controls) -> None:
         self._controls = controls
         self._client = controls.client
-        self._latest: tuple[JobStatus | None, int, JobNews] = (None, 0, JobNews())
+        self._latest: tuple[JobStatus | None, int, LoopStatus] = (None, 0, LoopStatus())
 
     @property
-    def news(self) -> JobNews:
-        status = self._client.job
+    def status(self) -> LoopStatus:
+        job = self._client.job
         incarnation = self._client.incarnation
-        seen, seen_by, news = self._latest
-        if status is None or (status is seen and incarnation == seen_by):
-            return news
-        if status.positions is None and incarnation == seen_by:  # A new leader has not heard all workers yet.
-            news = news._replace(stage=status.stage)
+        seen, seen_by, status = self._latest
+        if job is None or (job is seen and incarnation == seen_by):
+            return status
+        if job.positions is None and incarnation == seen_by:  # A new leader has not heard all workers yet.
+            status = status._replace(stage=job.stage)
         else:
-            news = news_of(status, incarnation)
-        self._latest = (status, incarnation, news)
-        return news
+            status = status_of(job, incarnation)
+        self._latest = (job, incarnation, status)
+        return status
 
     @property
     def can_take_turns(self) -> bool:
@@ -137,7 +143,7 @@ class RunLink:
         seed = incarnation.record.spec.seed
         feed = DataFeed(examples, ANY_DATASET, seed, incarnation.ledger, wake, JobRequest(recipe, capacity))
         background.call_soon(partial(client.feed, feed))
-        self.wait(lambda: self.news.is_admitted or self.news.stage != "training" or feed.refusal is not None)
+        self.wait(lambda: self.status.is_admitted or self.status.stage != "training" or feed.refusal is not None)
         if feed.refusal is not None:
             raise DatasetMismatch(feed.refusal.text_without_placeholders)
 
@@ -171,6 +177,12 @@ class RunLink:
         finally:
             self.set_idle(is_idle=was_idle)
         return True
+
+    def wait_without_training(self, is_over: Callable[[], bool]) -> bool:
+        """Like `wait`, for a script that will make no further step. Its weights stay as they are."""
+        self.set_idle(is_idle=True)
+        self.set_evaluating(is_evaluating=False)
+        return self.wait(is_over, adopts=False)
 
     def ask_to_end(self) -> None:
         incarnation = self._client.current

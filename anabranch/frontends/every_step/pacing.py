@@ -8,32 +8,34 @@ from collections.abc import Iterable
 
 import torch
 
-from anabranch.frontends.every_step.link import JobNews, RunLink
+from anabranch.frontends.every_step.catching_up import CatchUp
+from anabranch.frontends.every_step.link import LoopStatus, RunLink
 from anabranch.frontends.every_step.loaders import TrackedBatch
 from anabranch.frontends.every_step.slices import SliceLimits
 from anabranch.frontends.every_step.speed import BatchTimes
-from anabranch.frontends.every_step.steps import SlicedSteps
+from anabranch.frontends.every_step.steps import ScaledSteps
 from anabranch.job.step_clock import StepClock
 from anabranch.queue.protocol.messages import Capacity, ScriptPace
 
 MIN_LEAD_STEPS = 4  # A worker may lead the others by so many of its own steps.
-NEWS_S = 0.5  # It may also lead by the batches of this time, in which it hears of the others.
-MAX_NEWS_BATCHES = 48  # At most so many of those batches count.
+REPORT_DELAY_S = 0.5  # It may also lead by the batches of this time, in which it hears of the others.
+MAX_REPORT_BATCHES = 48  # At most so many of those batches count.
 RETRY_S = 20.0  # A spare's speed is measured again after this time, which doubles with each attempt.
 
 
 class Pacing:
-    """Call `begin_step` and `end_step` around each step, and then `report` and `await_others`.
-
-    Attributes:
-        missed: The batches that this worker has passed as a spare.
-    """
+    """Call `begin_step` and `end_step` around each step, and then `report` and `await_others`."""
 
     def __init__(
-        self, link: RunLink, limits: SliceLimits, steps: SlicedSteps, accelerators: Iterable[torch.device]
+        self,
+        link: RunLink,
+        limits: SliceLimits,
+        steps: ScaledSteps,
+        catch_up: CatchUp,
+        accelerators: Iterable[torch.device],
     ) -> None:
         self.speed = BatchTimes(limits.batch)
-        self.missed = 0
+        self._catch_up = catch_up
         self._link = link
         self._limits = limits
         self._steps = steps
@@ -48,8 +50,8 @@ class Pacing:
 
     @property
     def _is_slicing(self) -> bool:
-        news = self._link.news
-        return bool(news.others) and news.turns is None
+        status = self._link.status
+        return bool(status.others) and status.turns is None
 
     def discard_step_time(self) -> None:
         self._clock.discard()
@@ -73,10 +75,10 @@ class Pacing:
 
     def _note_role(self, step_length: int, *, has_trained: bool) -> None:
         now = time.monotonic()
-        if has_trained or self._link.news.part:
+        if has_trained or self._link.status.part:
             self._trained_at = now
             return
-        self.missed += step_length
+        self._catch_up.missed_batches += step_length
         if now - self._trained_at > self._retry_s:
             self.speed.forget()
             self._trained_at = now
@@ -85,8 +87,8 @@ class Pacing:
     def report(self, position: int, *, can_slice: bool) -> None:
         limits = self._limits
         speed = self.speed
-        part = self._link.news.part or limits.least
-        pace = ScriptPace(position=position, missed=self.missed, overhead=speed.overhead)
+        part = self._link.status.part or limits.least
+        pace = ScriptPace(position=position, missed=self._catch_up.missed_batches, overhead=speed.overhead)
         if self._link.can_take_turns:
             pace = pace.model_copy(update={"accumulation": self._steps.accumulation, "repeat_s": speed.repeat_s})
         capacity = Capacity(
@@ -105,20 +107,20 @@ class Pacing:
         link = self._link
 
         def may_continue() -> bool:
-            news = link.news
-            if news.stage != "training" or (news.part and not news.others):
+            status = link.status
+            if status.stage != "training" or (status.part and not status.others):
                 return True
-            return min(news.others.values(), default=news.position) >= position - self._allowed_lead(news)
+            return min(status.others.values(), default=status.position) >= position - self._allowed_lead(status)
 
         if not may_continue():
             link.wait(may_continue)
 
-    def _allowed_lead(self, news: JobNews) -> float:
-        if not news.part:  # A spare would pass the batches that it may soon be asked to train.
+    def _allowed_lead(self, status: LoopStatus) -> float:
+        if not status.part:  # A spare would pass the batches that it may soon be asked to train.
             return 0
-        share = 1.0 if news.turns is None else news.turns.own_share
+        share = 1.0 if status.turns is None else status.turns.own_share
         own_step = self._step_length * max(1.0, 1 / share / self._steps.accumulation)
-        news_batches: float = MAX_NEWS_BATCHES
+        report_batches: float = MAX_REPORT_BATCHES
         if self.speed.batch_s:
-            news_batches = min(news_batches, NEWS_S / self.speed.seconds(news.part) / share)
-        return MIN_LEAD_STEPS * own_step + news_batches
+            report_batches = min(report_batches, REPORT_DELAY_S / self.speed.seconds(status.part) / share)
+        return MIN_LEAD_STEPS * own_step + report_batches

@@ -1,7 +1,7 @@
 """Gives the model the merged weights whenever the script evaluates or saves, since any such moment may be its last.
 
-The worker waits until all others have reached the same position and their work is merged. For an evaluation, it then
-shows the rounded global weights that it holds anyway. For a save, it downloads the exact ones.
+The worker waits until all others have reached the same position and their work is merged. It trains on rounded
+global weights, so it then downloads the rest of their bits.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from anabranch.workers.session.controls import Controls
 
 log = logging.getLogger("anabranch.worker")
 
-SILENCE_S = 300.0  # without news from the run, after which the script continues with its own weights
+SILENCE_S = 300.0  # After so long without an announcement, the script continues with its own weights.
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by their bytes
 
 
@@ -39,11 +39,12 @@ def writing_weights(parameters: Iterable[torch.Tensor]) -> Iterator[None]:
 
 
 class Pauses:
-    """Call `begin` at each sign, and `end` before the next optimizer step.
+    """Call `begin` at each trigger, and `end` before the next optimizer step.
 
     Attributes:
         is_paused: Whether a pause has begun, and not ended.
         is_merged: Whether the model has got the merged weights in this pause.
+        is_missed: Whether the job had passed this pause already, so that those weights are later ones.
         waited_s: The time that all pauses have taken from the script.
     """
 
@@ -52,40 +53,56 @@ class Pauses:
         assert controls.layout is not None
         self.is_paused = False
         self.is_merged = False
+        self.is_missed = False
         self.waited_s = 0.0
         self._controls = controls
         self._link = link
         self._store = controls.store
         self._fragments = range(len(controls.layout.fragments))
+        self._has_rounded_weights = any(fragment.rounded for fragment in controls.layout.fragments)
         self._is_exact = False
-        self._checksums: list[list[int]] = []  # of the weights that this pause has written
+        self._written: list[int] = []  # the checksums of the weights that this pause has written
+        self._unmerged: int | None = None  # that of the weights before
 
     def begin(self, position: int, *, exact: bool) -> None:
-        """Weights that the script has put into the model, such as their moving average, stay as they are."""
+        """Merge the workers' work into the model, unless the script has put other weights there, as an average."""
         began = time.monotonic()
         self.is_paused = True
-        if not self.is_merged and not self._controls.weight_checks.script_has_replaced_weights():
-            self._link.set_evaluating(is_evaluating=False)
-            with writing_weights(self._store.parameters):
+        with writing_weights(self._store.parameters):
+            if not self.is_merged and not self._controls.weight_checks.script_has_replaced_weights():
+                self._link.set_evaluating(is_evaluating=False)
                 self._merge(position)
-        if exact and self.is_merged and not self._is_exact and not self.has_other_weights():
-            with writing_weights(self._store.parameters):
-                self._show_exact()
+            self.is_missed = self.is_missed or (not self._is_exact and self._link.status.position > position)
+            if self.is_merged:
+                self._show_merged(exact=exact and not self.is_missed)
         self._link.set_evaluating(is_evaluating=True)
         self.waited_s += time.monotonic() - began
 
+    def _show_merged(self, *, exact: bool) -> None:
+        checksum = self.checksum()
+        if checksum == self._unmerged and checksum not in self._written:  # The script has restored a backup.
+            self._is_exact = False
+            self.show_base()
+        elif checksum not in self._written:
+            return
+        if exact and not self._is_exact:
+            self._is_exact = True
+            if self._has_rounded_weights:
+                self._show_exact()
+
     def has_other_weights(self) -> bool:
-        """Whether the script has changed the merged weights."""
-        return self.is_merged and self._checksum() not in self._checksums
+        """Whether the script has replaced the merged weights, other than by a backup from just before the merge."""
+        return self.is_merged and self.checksum() not in (self._unmerged, *self._written)
 
     def end(self) -> None:
-        if self._is_exact:
+        if self.is_merged:
             with writing_weights(self._store.parameters):
                 self.show_base()
         self.is_paused = False
         self.is_merged = False
+        self.is_missed = False
         self._is_exact = False
-        self._checksums.clear()
+        self._written.clear()
         self._link.set_evaluating(is_evaluating=False)
 
     def show_base(self) -> None:
@@ -96,7 +113,7 @@ class Pauses:
 
     def _merge(self, position: int) -> None:
         link = self._link
-        latest = link.news
+        latest = link.status
         heard_at = time.monotonic()
 
         def is_silent() -> bool:
@@ -104,15 +121,16 @@ class Pauses:
 
         def is_merged_or_futile() -> bool:
             nonlocal latest, heard_at
-            news = link.news
-            if news is not latest:
-                latest = news
+            status = link.status
+            if status is not latest:
+                latest = status
                 heard_at = time.monotonic()
-            is_reached = news.merged >= position or news.position > position or news.decider is None
-            if link.has_weights and (news.stage == "trained" or (is_reached and not link.has_unmerged_work)):
+            is_reached = status.merged >= position or status.position > position or status.lead_position is None
+            if link.has_weights and (status.stage == "trained" or (is_reached and not link.has_unmerged_work)):
                 return True
             return self._controls.client.paused or is_silent()
 
+        self._unmerged = self.checksum()
         link.wait(is_merged_or_futile)
         if link.has_unmerged_work or not link.has_weights:
             log.warning("the run has not merged the last steps, so the script continues with its own weights")
@@ -120,23 +138,22 @@ class Pauses:
         link.wait(lambda: link.has_versions(latest.versions) or is_silent())
         self.show_base()
         self.is_merged = True
-        self._checksums.append(self._checksum())
+        self._written.append(self.checksum())
 
     def _show_exact(self) -> None:
-        self._is_exact = True
         try:
             self._controls.show_exact(RESULT_TIMEOUT_S)
         except AnabranchError as error:
             log.warning("the script gets the merged weights rounded to bfloat16, because %s", error)
             self.show_base()
         self._controls.weight_checks.after_adoption()
-        self._checksums.append(self._checksum())
+        self._written.append(self.checksum())
 
     @torch.no_grad()
-    def _checksum(self) -> list[int]:
+    def checksum(self) -> int:
         """Sum the bits as integers, which gives the same result after the script has moved its model to the CPU."""
         sums = []
         for parameter in self._store.parameters:
             integers = _INTEGERS[min(8, parameter.element_size())]
             sums.append(parameter.view(integers).sum(dtype=integers).long())
-        return torch.stack([one.to(sums[0].device) for one in sums]).tolist()
+        return hash(tuple(torch.stack([one.to(sums[0].device) for one in sums]).tolist()))

@@ -10,6 +10,7 @@ from weakref import WeakValueDictionary
 
 import torch
 from torch.nn.modules import module as module_hooks
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from anabranch.workers.common.patching import replace
 
@@ -22,6 +23,7 @@ class Trained(NamedTuple):
         roots: Those outermost modules.
         holders: The roots, and any part of them that has all parameters of an optimizer, as within a wrapper.
         parts: All modules that have any of those parameters.
+        has_plateau_scheduler: Whether the script has made a `ReduceLROnPlateau`.
     """
 
     model: torch.nn.Module
@@ -29,6 +31,7 @@ class Trained(NamedTuple):
     roots: list[torch.nn.Module]
     holders: list[torch.nn.Module]
     parts: list[torch.nn.Module]
+    has_plateau_scheduler: bool = False
 
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
@@ -41,10 +44,12 @@ class Registry:
     def __init__(self, stack: ExitStack) -> None:
         self._modules: WeakValueDictionary[int, torch.nn.Module] = WeakValueDictionary()
         self._optimizers: WeakValueDictionary[int, torch.optim.Optimizer] = WeakValueDictionary()
+        self._plateau_optimizers: WeakValueDictionary[int, torch.optim.Optimizer] = WeakValueDictionary()
         stack.enter_context(module_hooks.register_module_module_registration_hook(self._note_module))
         stack.enter_context(module_hooks.register_module_parameter_registration_hook(self._note_module))
         restore_module = torch.nn.Module.__setstate__
         construct_optimizer = torch.optim.Optimizer.__init__
+        construct_scheduler = ReduceLROnPlateau.__init__
 
         @wraps(restore_module)
         def noting_setstate(module: torch.nn.Module, state: Any) -> None:  # Copies register nothing.
@@ -56,6 +61,12 @@ class Registry:
             construct_optimizer(optimizer, *args, **named)
             self._optimizers[id(optimizer)] = optimizer
 
+        @wraps(construct_scheduler)
+        def noting_scheduler(scheduler: ReduceLROnPlateau, *args: Any, **named: Any) -> None:
+            construct_scheduler(scheduler, *args, **named)
+            self._plateau_optimizers[id(scheduler.optimizer)] = scheduler.optimizer
+
+        replace(stack, ReduceLROnPlateau, "__init__", noting_scheduler)
         replace(stack, torch.nn.Module, "__setstate__", noting_setstate)
         replace(stack, torch.optim.Optimizer, "__init__", noting_init)
 
@@ -88,7 +99,8 @@ class Registry:
         roots = _outermost(owners)
         holders = [module for module, held in owners if any(group <= held for group in groups)]
         parts = [module for module, _ in owners]
-        return Trained(self._as_one(roots, optimizers), optimizers, roots, [*roots, *holders], parts)
+        model = self._as_one(roots, optimizers)
+        return Trained(model, optimizers, roots, [*roots, *holders], parts, len(self._plateau_optimizers) > 0)
 
     def _as_one(self, roots: list[torch.nn.Module], optimizers: list[torch.optim.Optimizer]) -> torch.nn.Module:
         if len(roots) == 1:

@@ -1,9 +1,11 @@
-"""Lets BatchNorm's running statistics forget as fast as they do alone, although a worker sees only some batches."""
+"""Lets BatchNorm's running statistics keep up with the weights, although a worker sees only some batches."""
 
 from __future__ import annotations
 
 import torch
 from torch.nn.modules.batchnorm import _NormBase
+
+HARMLESS_LAG = 32  # Statistics may trail the weights by so many of the script's batches. A shorter lag adds noise.
 
 
 class RunningStatistics:
@@ -23,9 +25,10 @@ class RunningStatistics:
             return
         for layer in self._layers:
             if isinstance(layer.momentum, float):
-                raised = 1 - (1 - layer.momentum) ** batches
-                self._changes.append((layer, layer.momentum, raised))
-                layer.momentum = raised
+                raised = 1 - (1 - min(layer.momentum, 1 / HARMLESS_LAG)) ** batches
+                if raised > layer.momentum:
+                    self._changes.append((layer, layer.momentum, raised))
+                    layer.momentum = raised
 
     def restore(self) -> None:
         for layer, own, raised in self._changes:

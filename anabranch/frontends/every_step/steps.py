@@ -27,7 +27,7 @@ NOISE_REST_STEPS = 32  # These loops have many short steps, for which sampling t
 REMEMBERED_STEPS = 4  # The accumulation of the next step is estimated from so many.
 
 
-class SlicedSteps:
+class ScaledSteps:
     """A step begins with its first real backward pass, and ends once the optimizers have stepped.
 
     Attributes:
@@ -54,7 +54,7 @@ class SlicedSteps:
         self._step.install(stack, scales_clipping=scales_clipping, noises=noises)
         self._part = WHOLE
         self._accumulations: deque[int] = deque(maxlen=REMEMBERED_STEPS)  # the batches of the last steps
-        self._dropped: list[tuple[torch.Tensor, torch.Tensor | None]] = []  # the gradients of a void step
+        self._dropped: list[tuple[torch.Tensor, torch.Tensor | None]] = []  # the gradients of a no-op step
         self._stepping: set[int] = set()  # the optimizers that have ever stepped
         known = set(map(id, synchronized))
         self._local: dict[int, list[torch.Tensor]] = {}  # the parameters of each optimizer that stay on this worker
@@ -93,7 +93,8 @@ class SlicedSteps:
         """Return the factor on the loss of a batch, for a worker that trains this share of the batches."""
         return min(1 / share, self._expected_batches)
 
-    def begin(self, batch: TrackedBatch, rate: float) -> None:
+    def begin(self, batch: TrackedBatch) -> None:
+        """Begin a real step. A late worker's rate has no warm-up, which would lose its share of the progress."""
         assert batch.share
         self.has_begun = True
         whole = batch.whole * self._expected_batches
@@ -102,7 +103,7 @@ class SlicedSteps:
         for scaling in self._scalings:
             scaling.batch = whole
             factors.append(scaling.next(items, 1.0, whole))
-        self._part = BatchPart(items, whole, rate, factors)
+        self._part = BatchPart(items, whole, factors=factors)
         self._step.begin(self._part)
 
     def set_stride(self, optimizer: torch.optim.Optimizer, share: float, batches: int) -> None:
@@ -118,23 +119,28 @@ class SlicedSteps:
         factors = [replace(one, rate=stride * one.rate, stride=stride) for one in self._part.factors]
         self._step.set_factors(factors)
 
-    def void(self, optimizer: torch.optim.Optimizer) -> None:
+    def make_no_op(self, optimizer: torch.optim.Optimizer) -> None:
         """Keep the optimizer's next step from changing the weights or its state."""
         if not self.has_begun:
             self.has_begun = True
             self._step.begin()
-        self._step.void()
+        self._step.make_no_op()
         self._dropped = [(parameter, parameter.grad) for parameter in parameters_of(optimizer)]
 
     def after_step(self) -> None:
-        """The script may read its gradients after a void step too."""
+        """The script may read its gradients after a no-op step too."""
         for parameter, gradient in self._dropped:
             parameter.grad = gradient
         self._dropped = []
 
+    def end_failed_step(self) -> None:
+        """Count an optimizer's step that has raised an error as made. Call this where no step can be running."""
+        if self._step.end_failed():
+            self.after_step()
+
     @property
-    def is_void(self) -> bool:
-        return self._step.is_void
+    def is_no_op(self) -> bool:
+        return self._step.is_no_op
 
     @property
     def is_stepping(self) -> bool:

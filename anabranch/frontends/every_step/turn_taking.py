@@ -69,16 +69,16 @@ class TurnTaking:
 
     @property
     def _needs_record(self) -> bool:
-        news = self._link.news
-        return self.obstacle is None and (news.turns is not None or not news.part)
+        status = self._link.status
+        return self.obstacle is None and (status.turns is not None or not status.part)
 
     def _turn(self, index: int) -> DealtBatch:
-        news = self._link.news
-        if not news.part:
+        status = self._link.status
+        if not status.part:
             return DealtBatch(0.0)
-        if news.turns is None:
+        if status.turns is None:
             return DealtBatch(1.0)
-        return self._dealer.turn(news.turns, index)
+        return self._dealer.turn(status.turns, index)
 
     # --- batches from a loader ----------------------------------------------------------------------------
 
@@ -87,15 +87,15 @@ class TurnTaking:
 
     def choose(self, source: LoaderPass, indices: Any, batch: TrackedBatch) -> Any:
         """Decide about a training batch that is about to be loaded, and return its indices."""
-        news = self._link.news
+        status = self._link.status
         position = self._tracker.position + len(source.unused) + len(source.drawn)
         # A spare that has caught up may get turns before this batch arrives.
-        if not self._can_replace(source) or (not news.part and position >= news.position):
+        if not self._can_replace(source) or (not status.part and position >= status.position):
             return indices
         turn = self._turn(position)
         batch.share = turn.share
-        if turn.is_further and source.is_shuffled and news.turns is not None:
-            return further_indices(indices, len(source.dataset), news.turns)
+        if turn.is_further and source.is_shuffled and status.turns is not None:
+            return further_indices(indices, len(source.dataset), status.turns)
         is_full = source.batch_size in (None, batch.whole)
         if not turn.share and is_full and source.can_skip and self.obstacle is None:
             batch.is_loaded = not source.stand_in.is_discarded
@@ -182,13 +182,13 @@ class TurnTaking:
     def before_backward(self, backward: BackwardPass, loaded: list[TrackedBatch]) -> TrackedBatch:
         """Return the batch of this pass. `loaded` has the loader's batches that it is the first to use."""
         if self.batch is None:  # Nothing has announced this batch, so every worker trains it.
-            self.batch = TrackedBatch(1, 1, 1.0 if self._link.news.part else 0.0)
+            self.batch = TrackedBatch(1, 1, 1.0 if self._link.status.part else 0.0)
             self._has_used_batch = False
         batch = self.batch
         if loaded and batch is not loaded[-1]:
             batch.whole = loaded[-1].whole
             batch.size = loaded[-1].size
-        if any(one.is_copy for one in loaded):
+        if any(one.is_copy for one in loaded) and not self._tracker.replayed:  # A stored copy is data like any other.
             batch.share = 0.0
         if not self._has_used_batch:
             self._has_used_batch = True

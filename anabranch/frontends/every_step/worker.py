@@ -1,245 +1,268 @@
-"""`SliceWorker`, one process's part in the job of an unchanged loop."""
+"""`LoopWorker`, one process's part in the job of an unchanged loop."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 
 from anabranch.frontends.every_step import ending
 from anabranch.frontends.every_step.admission import Admitted
 from anabranch.frontends.every_step.advice import Advice, warn_of_a_shared_folder
+from anabranch.frontends.every_step.arrivals import Arrivals
 from anabranch.frontends.every_step.backward import BackwardPass
 from anabranch.frontends.every_step.batches import BatchTracker
+from anabranch.frontends.every_step.catching_up import CatchUp
 from anabranch.frontends.every_step.decisions import RateCheck, share_plateau_metrics
 from anabranch.frontends.every_step.draws import RandomStates
 from anabranch.frontends.every_step.guards import Guards
-from anabranch.frontends.every_step.link import JobNews
 from anabranch.frontends.every_step.loaders import LoaderPass, TrackedBatch
+from anabranch.frontends.every_step.modes import ScriptMode
 from anabranch.frontends.every_step.pacing import Pacing
-from anabranch.frontends.every_step.pauses import Pauses
+from anabranch.frontends.every_step.pauses import Pauses, writing_weights
 from anabranch.frontends.every_step.registry import Trained, parameters_of
 from anabranch.frontends.every_step.replay import Replay
-from anabranch.frontends.every_step.signs import SAVING_SIGNS, Habits, Rhythm, Sign, watch_signs
+from anabranch.frontends.every_step.saves import SaveHistory
+from anabranch.frontends.every_step.slice_check import SliceCheck, SliceObstacle
 from anabranch.frontends.every_step.slices import Slicer
-from anabranch.frontends.every_step.steps import SlicedSteps
+from anabranch.frontends.every_step.slower_optimizers import SlowerOptimizers
+from anabranch.frontends.every_step.steps import ScaledSteps
+from anabranch.frontends.every_step.sync_triggers import (
+    EVALUATING,
+    OUTSIDE_STEPS,
+    SyncPredictor,
+    SyncTrigger,
+    TriggerFilter,
+    watch_triggers,
+)
 from anabranch.frontends.every_step.turn_taking import TurnTaking
 from anabranch.frontends.every_step.zero_gradients import ZeroGradients
-from anabranch.job.departure import UNFINISHED
-from anabranch.job.selection import note_finish
-from anabranch.launch.hook.options import note_decider, note_unfinished
-from anabranch.workers.common.notes import show
+from anabranch.launch.hook.options import note_lead
 
-MAX_FINAL_LAG = 8  # batches that a worker still makes after the job has ended
+MAX_HELD_STEPS = 16  # Updates are exchanged after so many steps, even if the script may still hold a graph.
 
 
-class SliceWorker:
-    """`hooks.py` reports the script's actions, which come in this order for each step:
+class LoopSetup(NamedTuple):
+    """What is known about a loop at its first step.
+
+    Attributes:
+        loss: "mean" or "sum" if its batches may be sliced, and otherwise "".
+        is_known_tool: Whether that comes from `tools.py`, and not from the user.
+        accumulated_passes: The independent backward passes of that step, or 0.
+    """
+
+    trained: Trained
+    batches: BatchTracker
+    catch_up: CatchUp
+    loss: str
+    is_known_tool: bool
+    accumulated_passes: int
+
+
+class LoopWorker:
+    """Trains this worker's share of an unchanged loop. `hooks.py` reports the script's actions in this order:
 
     1. `before_batch`, `deliver` and `after_batch`, when the script takes a batch from a loader. `choose` has seen its
        indices then or earlier.
     2. `before_backward` and `after_backward`, once or several times.
-    3. `before_step` and `after_step`, for each optimizer. The step then ends, and updates are exchanged.
+    3. `before_step` and `after_step`, for each optimizer. The step then ends, and updates are exchanged. A script
+       with several steps per batch, such as a GAN, may still hold a graph, so that waits for its next batch.
 
-    `notice` interrupts the steps for an evaluation or a save. `finish` or `leave` ends this worker's part.
+    `on_trigger` interrupts the steps for an evaluation or a save. `finish` or `abandon` ends this worker's part.
 
     Attributes:
-        thread: The thread that trains. Others may call only `choose` and `is_training_batch`.
-        steps: The number of steps so far.
+        thread: The thread that trains. Others may call only `choose`.
+        steps: The number of steps so far. Several on one batch count as one.
         must_restart: Whether the script has loaded other weights, from which only a new job can continue.
     """
 
-    def __init__(
-        self,
-        admitted: Admitted,
-        trained: Trained,
-        batches: BatchTracker,
-        loss: str,
-        post_hook: Callable[..., None],
-        *,
-        accumulated_passes: int,
-    ) -> None:
-        """`post_hook` is added to the optimizers, after those that scale their steps. `TurnTaking` explains
-        `accumulated_passes`."""
-        session = admitted.session
-        controls = admitted.controls
-        assert controls.store is not None
+    def __init__(self, admitted: Admitted, loop: LoopSetup, post_hook: Callable[..., None]) -> None:
+        """`post_hook` is added to the optimizers, after those that scale their steps."""
         self.thread = threading.current_thread()
-        self.loss = loss
         self.steps = 0
         self.must_restart = False
-        self.is_open = True
         self._admitted = admitted
         self._link = admitted.link
-        self._batches = batches
-        self._trained = trained
+        self._batches = loop.batches
+        self._loss = loop.loss
+        self._catch_up = loop.catch_up
+        self._catch_up.begin_job()
         self._stack = ExitStack()
-        self._slicer = Slicer(admitted.limits)
-        self._guards = Guards(admitted.facts, batches, loss)
-        self._pauses = Pauses(controls, admitted.link)
-        self._habits = Habits()
-        self._rhythm = Rhythm(batches.position - len(batches.step_batches))
-        self._rate_check = RateCheck(admitted.facts)
-        self._advice = Advice(admitted.limits)
+        self._position = loop.batches.position - len(loop.batches.step_batches)  # at the end of the last step
         self._last_loss: torch.Tensor | None = None
-        self._trains_in_eval_mode = False
         self._has_paused = False  # since the last step
-        self._is_after_pass = False  # Nothing has followed the end of a pass yet.
-        self._is_evaluating = False  # The script has paused, and has not trained a batch since.
-        self._position = batches.position - len(batches.step_batches)  # at the end of the last step
-        self._decides = False
-        self.optimizers = SlicedSteps(
-            trained.optimizers,
-            admitted.responses,
-            controls.store.parameters,
-            self._stack,
-            scales_clipping=admitted.scales_clipping,
+        self._is_lead = False
+        self._has_several_steps_per_batch = len(loop.trained.optimizers) > 1
+        self._held_steps = 0  # These have ended without an exchange of updates.
+        self.mode = ScriptMode(loop.trained.roots, loop.batches)
+        self._attach_to_steps(loop, post_hook)
+        self._attach_to_pauses(loop)
+        self._prepare_slices(loop)
+        self.ending = ending.JobEnding(admitted, self._catch_up, self._pauses, self._stack)
+        self._advice = Advice(admitted.limits)
+        self._advice.announce(admitted.session.name, loop.loss)
+        warn_of_a_shared_folder(self._stack)
+        note_lead(is_lead=False)
+
+    def _attach_to_steps(self, loop: LoopSetup, post_hook: Callable[..., None]) -> None:
+        admitted = self._admitted
+        trained = loop.trained
+        stack = self._stack
+        store = admitted.controls.store
+        assert store is not None
+        self._parameters = store.parameters
+        self.optimizers = ScaledSteps(
+            trained.optimizers, admitted.responses, store.parameters, stack, scales_clipping=admitted.scales_clipping
         )
         for optimizer in trained.optimizers:
-            self._stack.enter_context(optimizer.register_step_post_hook(post_hook))
-        self._pacing = Pacing(admitted.link, admitted.limits, self.optimizers, controls.store.accelerators)
-        self.draws = RandomStates(admitted.seed, session.data_seed, self._stack, controls.store.accelerators)
-        on_inference = partial(self.notice, Sign.INFERENCE)
-        self.replay = Replay(self.draws, set(map(id, trained.parts)), self.may_train_now, on_inference, self._stack)
+            stack.enter_context(optimizer.register_step_post_hook(post_hook))
+        self._pacing = Pacing(admitted.link, admitted.limits, self.optimizers, loop.catch_up, store.accelerators)
+        self.draws = RandomStates(admitted.seed, admitted.session.data_seed, stack, store.accelerators)
+        on_inference = partial(self.on_trigger, SyncTrigger.INFERENCE)
+        self.replay = Replay(self.draws, set(map(id, trained.parts)), self.mode.may_train_now, on_inference, stack)
         self._turns = TurnTaking(
-            admitted.link, batches, self.replay, trained.model, self._stack, accumulated_passes=accumulated_passes
+            admitted.link, loop.batches, self.replay, trained.model, stack, accumulated_passes=loop.accumulated_passes
         )
+        self._slower_optimizers = SlowerOptimizers(trained.optimizers)
         self._zeros = ZeroGradients(one for optimizer in trained.optimizers for one in parameters_of(optimizer))
-        self.interruptions = ending.Interruptions(session.notice, self._stack)
-        watch_signs(trained, self.notice, self._stack)
-        share_plateau_metrics(admitted.facts, self.optimizers.knows, self._stack)
-        self._advice.announce(session.name, loss)
-        warn_of_a_shared_folder(self._stack)
-        self._note_mode()
-        note_decider(decides=False)
+
+    def _attach_to_pauses(self, loop: LoopSetup) -> None:
+        admitted = self._admitted
+        self._pauses = Pauses(admitted.controls, admitted.link)
+        self._arrivals = Arrivals(admitted.link, loop.catch_up.expected_workers)
+        self._trigger_filter = TriggerFilter()
+        self._sync_predictor = SyncPredictor(self._position)
+        self._rate_check = RateCheck(admitted.facts)
+        watch_triggers(loop.trained, self, self._stack)
+        share_plateau_metrics(admitted.facts, self.optimizers.knows, loop.catch_up, self._stack)
+
+    def _prepare_slices(self, loop: LoopSetup) -> None:
+        admitted = self._admitted
+        loss = loop.loss if admitted.limits.least < admitted.limits.batch else ""
+        self._slicer = Slicer(admitted.limits)
+        self._guards = Guards(admitted.facts, loop.batches, loss)
+        self._slice_check = SliceCheck(admitted.facts, loop.trained.model, loss, is_known_tool=loop.is_known_tool)
+        self._saves = SaveHistory(self._position)
+        self._watches_saves = bool(loss) and not loop.is_known_tool  # These tools choose by their validations.
+        if loop.trained.has_plateau_scheduler and not loop.is_known_tool:
+            self._slice_check.refuse(SliceObstacle.PLATEAU_SCHEDULER)
+
+    @property
+    def is_open(self) -> bool:
+        return self.ending.is_open
 
     # --- batches ------------------------------------------------------------------------------------------
 
-    def is_training_batch(self, source: LoaderPass) -> bool:
-        """The script may also evaluate on its training loader, in evaluation mode or without gradients."""
-        return self._batches.is_for_training(source) and self.may_train_now()
-
-    def may_train_now(self) -> bool:
-        if not torch.is_grad_enabled():
-            return False
-        return self._trains_in_eval_mode or any(root.training for root in self._trained.roots)
-
-    def _note_mode(self) -> None:
-        self._trains_in_eval_mode = not any(root.training for root in self._trained.roots)
-
     def choose(self, source: LoaderPass, indices: Any, batch: TrackedBatch) -> Any:
         """Return the indices to load, and note in `batch` what this worker does with it."""
-        if not self.is_training_batch(source):
+        if not self.mode.is_training_batch(source):
             return indices
-        news = self._link.news
-        if not news.part or news.turns is not None:
+        status = self._link.status
+        if not status.part or status.turns is not None:
             return self._turns.choose(source, indices, batch)
         batch.share = 1.0
-        if not news.others or not self._may_slice(source, batch) or self._guards.loss_check.wants_whole_batch():
+        if not status.others or not self._may_slice(source, batch) or self._slice_check.wants_whole_batch():
             return indices
-        own = indices[self._slicer.slice_of(batch.whole, news.offset, news.part)]
+        own = indices[self._slicer.slice_of(batch.whole, status.offset, status.part)]
         batch.size = len(own)
         return own
 
     def _may_slice(self, source: LoaderPass, batch: TrackedBatch) -> bool:
-        limits = self._admitted.limits
-        if limits.least == limits.batch or not source.has_indices or not self._batches.may_slice:
+        if not source.has_indices or not self._batches.may_slice:
             return False
         # An epoch's short last batch stays whole, because each of its slices would be another shape.
         is_short = source.batch_size not in (None, batch.whole)
-        return not is_short and (limits.splits_own_batches or not source.has_own_batches)
+        return not is_short and (self._admitted.limits.splits_own_batches or not source.has_own_batches)
 
     def before_batch(self, source: LoaderPass) -> None:
-        if not self.is_training_batch(source):
-            self.notice(Sign.OTHER_LOADER)
+        self.optimizers.end_failed_step()
+        if not self._batches.is_for_training(source) or not self.mode.may_train_now():
+            self.on_trigger(SyncTrigger.OTHER_LOADER)
             return
-        self._is_after_pass = False
-        self._is_evaluating = False
+        if self.mode.is_undecided(source):
+            self._turns.before_batch()
+            return
+        self.mode.note_training()
         self._end_pending_step()
         self._turns.before_batch()
         if self._pauses.is_paused and not self._pauses.has_other_weights():
             self._resume()
+        if self._held_steps and not (self._pauses.is_paused or self.must_restart or self.optimizers.is_stepping):
+            self._admitted.session.skip()
+            self._keep_pace()
+            self._pacing.begin_step()
         self.draws.use_own()
 
     def deliver(self, source: LoaderPass, batch: TrackedBatch, data: Any) -> Any:
         """Return what the script gets for a batch that was loaded."""
-        if not self.is_training_batch(source):
+        if not self.mode.is_training_batch(source):
             return data
-        return self._turns.deliver(source, batch, data)
+        delivered = self._turns.deliver(source, batch, data)
+        self._slice_check.after_loading(delivered)
+        return delivered
 
     def after_batch(self, source: LoaderPass) -> None:
-        if self.is_training_batch(source):
+        if self.mode.is_training_batch(source):
             self._turns.after_batch(source)
 
     def after_pass(self, source: LoaderPass) -> None:
         self.after_batch(source)
         if self._batches.is_for_training(source) and not source.unused:
             self.draws.use_common()
-            self._is_after_pass = not self._has_paused
+            self.mode.is_after_pass = not self._has_paused
 
     def check_skipped_slices(self) -> None:
         self._guards.check_skipped_slices()
 
-    # --- steps --------------------------------------------------------------------------------------------
+    # --- backward passes ----------------------------------------------------------------------------------
 
     def before_backward(self, backward: BackwardPass, loaded: list[TrackedBatch]) -> float:
         """Return the factor on the loss, or 0 to skip the pass. `loaded` has the batches that it uses first."""
-        if self._is_evaluation(loaded):
+        self.optimizers.end_failed_step()
+        if not self.replay.repeated_calls and self.mode.is_evaluation(loaded):
             return 1.0
-        self._is_after_pass = False
-        self._is_evaluating = False
+        self.mode.note_training()
         self.draws.use_own()
         is_first = not self._turns.has_used_batch or self._turns.batch is None
         batch = self._turns.before_backward(backward, loaded)
         if is_first:
-            self._note_mode()
+            self.mode.note_first_backward()
+        self._slower_optimizers.before_backward()
         if not batch.share:
             self._zeros.fill([*backward.roots, *self.replay.skipped_inputs])
             return 0.0
         if backward.loss is None:  # The gradient that it passes on has the factor already.
             return 1.0
+        self._slice_check.before_backward(batch, backward, is_first=is_first)
         if is_first:
-            self._observe_loss(batch, backward.loss)
+            self._last_loss = backward.loss.clone()  # A CUDA graph reuses the memory of its outputs.
+            if self._loss == "sum":
+                self._last_loss /= batch.size
         if not self.optimizers.has_begun:
-            self.optimizers.begin(batch, self._admitted.session.warmup_factor)
+            self.optimizers.begin(batch)
         factor = self.optimizers.gradient_factor(batch.share)
-        if self.loss == "sum":  # A slice's sum is scaled up to the whole batch's, since the updates are averaged.
+        if self._loss == "sum":  # A slice's sum is scaled up to the whole batch's, since the updates are averaged.
             factor *= batch.whole / batch.size
         return factor
 
-    def _is_evaluation(self, loaded: list[TrackedBatch]) -> bool:
-        """An evaluation may need real gradients, as for a saliency map or an attack."""
-        if not self._is_evaluating or self.replay.repeated_calls:
-            return False
-        source = self._batches.source
-        if source is not None and self._batches.step_batches and not self._batches.is_for_training(source):
-            return True
-        is_in_eval_mode = not self._trains_in_eval_mode and not any(root.training for root in self._trained.roots)
-        return is_in_eval_mode or (self._batches.has_loader and not loaded and not self._batches.step_batches)
-
-    def _observe_loss(self, batch: TrackedBatch, loss: torch.Tensor) -> None:
-        self._last_loss = loss.clone()  # A CUDA graph reuses the memory of its outputs.
-        if self.loss == "sum":
-            self._last_loss = loss / batch.size
-        if self.loss and self._guards.loss_check.is_running:
-            self._guards.loss_check.observe(batch, loss)
-
     def after_backward(self) -> None:
         batch = self._turns.batch
-        if self._is_evaluating or batch is None:
+        if self.mode.is_evaluating or batch is None:
             return
         if batch.share:
             self._zeros.after_real_pass()
+        self._slower_optimizers.after_backward(batch)
         self._turns.after_backward()
 
+    # --- steps --------------------------------------------------------------------------------------------
+
     def before_step(self, optimizer: torch.optim.Optimizer) -> None:
-        """Check `must_restart` afterwards."""
-        self._is_after_pass = False
-        self._is_evaluating = False
+        """Prepare an optimizer's step. Check `must_restart` afterwards."""
+        self.mode.note_training()
         if self.optimizers.has_stepped(optimizer):
             self._end_step(is_between_batches=False)
         if self._pauses.has_other_weights() or self.optimizers.trains_further_parameters(optimizer):
@@ -248,13 +271,17 @@ class SliceWorker:
             return
         if self._pauses.is_paused:
             self._resume()
-        batches = self._turns.batches_of_step()
+        batches = self._slower_optimizers.batches_of(optimizer, self._turns.batches_of_step())
         trained = next((batch for batch in reversed(batches) if batch.share), None)
-        if trained is None or not self._link.news.part or not self._link.has_weights:
-            self.optimizers.void(optimizer)
+        status = self._link.status
+        is_done_by_others = bool(status.others) and self._batches.position < status.position
+        if trained is None or not status.part or is_done_by_others or not self._link.has_weights:
+            self.optimizers.make_no_op(optimizer)
             return
+        if self.optimizers.is_no_op:  # This optimizer has accumulated a real gradient in an earlier batch.
+            self._end_step(is_between_batches=False)
         if not self.optimizers.has_begun:
-            self.optimizers.begin(trained, self._admitted.session.warmup_factor)
+            self.optimizers.begin(trained)
         self.optimizers.set_stride(optimizer, trained.share or 1.0, len(batches))
 
     def after_step(self) -> None:
@@ -267,105 +294,155 @@ class SliceWorker:
             self._end_step(is_between_batches=self._batches.has_loader)
 
     def _end_step(self, *, is_between_batches: bool = True) -> None:
-        self._batches.end_step()
+        has_new_batch = bool(self._batches.end_step()) or not self._batches.has_loader
+        self._has_several_steps_per_batch |= not has_new_batch
         batches = self._turns.end_step()
-        is_void = self.optimizers.is_void
+        is_no_op = self.optimizers.is_no_op
         self.optimizers.end(len(batches))
-        self.steps += 1
+        self.steps += has_new_batch
         if self._admitted.controls.weight_checks.step_began_with_loaded_weights:
             self.must_restart = True
         if self.must_restart:
             return
         position = self._batches.position
         self._pacing.end_step(batches, position - self._position)
+        self._saves.after_step(position, batches)
         self._position = position
-        if is_void:
-            self._pass_step(position)
+        count = self._pass_step if is_no_op else partial(self._count_step, [one for one in batches if one.share])
+        if self._may_hold_graph(is_between_batches=is_between_batches):
+            self._held_steps += 1
+            with self._admitted.controls.holding_weights():
+                count()
+            self._report()
         else:
-            self._count_step([batch for batch in batches if batch.share])
-        if self._turns.obstacle is not None:
-            self._advice.explain(self._turns.obstacle)
-        self._report()
-        self._compare_rates(position)
-        self._pacing.await_others(position)
-        self._follow(self._link.news, position)
-        if self._rhythm.expects_pause(position) and not self.interruptions.signal_name:
-            # The script may still update its moving average before it pauses, and then evaluates and saves that.
-            self._pauses.begin(position, exact=False)
-            self._pauses.end()
+            with writing_weights(self._parameters) if self._has_several_steps_per_batch else nullcontext():
+                count()
+                self._keep_pace()
         source = self._batches.source
         if source is not None and source.is_exhausted and not source.unused and self._batches.takes_one_at_a_time:
             self.draws.use_common()  # A loader that reads ahead has ended before this step.
         self._turns.begin_step(is_between_batches=is_between_batches)
         self._pacing.begin_step()
 
-    def _report(self) -> None:
-        self._pacing.report(self._batches.position, can_slice=not self._batches.combines_loaders)
+    def _may_hold_graph(self, *, is_between_batches: bool) -> bool:
+        """Whether a later backward pass may still need the current weights, as a GAN's generator does."""
+        if not self._has_several_steps_per_batch or self._held_steps >= MAX_HELD_STEPS:
+            return False
+        return self._batches.has_batch_boundaries or not is_between_batches
 
     def _count_step(self, trained: list[TrackedBatch]) -> None:
+        self._catch_up.end_gap()
         self._link.set_idle(is_idle=False)
         self._admitted.session.step(max(1, sum(batch.size for batch in trained)), self._last_loss)
         self._guards.schedule_check.observe(trained, self.optimizers.rates())
-        self._advice.after_training(self._link.news, self._pacing.speed)
+        self._advice.after_training(self._link.status, self._pacing.speed)
 
-    def _pass_step(self, position: int) -> None:
-        """The model only follows the global one."""
-        news = self._link.news
-        self._link.set_idle(is_idle=not news.part)
-        if news.part:
+    def _pass_step(self) -> None:
+        """Let the model follow the global one, after a step that has changed nothing."""
+        status = self._link.status
+        self._link.set_idle(is_idle=not status.part)
+        if status.part:
             self._admitted.controls.count_passed_step()
         self._admitted.session.skip()
         self._admitted.controls.weight_checks.after_adoption()
-        if not news.part:
-            self._advice.after_passing(position, news)
+        if not status.part:
+            self._advice.after_passing(self._position, status)
+
+    def _report(self) -> None:
+        can_slice = self._slice_check.allows_slices and not self._batches.combines_loaders
+        self._pacing.report(self._batches.position, can_slice=can_slice)
+
+    def _keep_pace(self) -> None:
+        """Report the position, wait for slower workers, and act on the job's status. The weights may change."""
+        position = self._position
+        self._held_steps = 0
+        if self._turns.obstacle is not None:
+            self._advice.explain(self._turns.obstacle)
+        self._slice_check.exchange()
+        self._report()
+        self._compare_rates(position)
+        self._pacing.await_others(position)
+        self._arrivals.note_workers()
+        status = self._link.status
+        reason = self.ending.reason_to_leave(position)
+        if reason:
+            self._leave(reason)
+        if status.is_lead != self._is_lead:
+            self._is_lead = status.is_lead
+            note_lead(is_lead=status.is_lead)
+        self._guards.after_step(status)
+        if self._sync_predictor.expects_pause(position) and not self.ending.signal_name:
+            # The script may still update its moving average before it pauses, and then evaluates and saves that.
+            self._arrivals.wait(position)
+            self._pauses.begin(position, exact=False)
+            self._pauses.end()
 
     def _compare_rates(self, position: int) -> None:
-        decides = self._link.news.decides
+        is_lead = self._link.status.is_lead
         if self._has_paused or self._rate_check.is_due(position):
-            self._rate_check.sample(position, self.optimizers.rates(), decides=decides)
+            self._rate_check.sample(position, self.optimizers.rates(), is_lead=is_lead)
         self._has_paused = False
         difference = self._rate_check.difference()
-        if difference and not decides:
-            self.leave(difference)
-
-    def _follow(self, news: JobNews, position: int) -> None:
-        """Act on the run's news."""
-        if news.stage != "training":
-            last = self._admitted.facts.known(ending.LAST_POSITION)
-            if last is None or not 0 <= last - position <= MAX_FINAL_LAG:
-                self.leave(ending.ended_elsewhere(last))
-        elif self._admitted.session.stopped:
-            self.leave(self._admitted.session.stopped)
-        if news.decides != self._decides:
-            self._decides = news.decides
-            note_decider(decides=news.decides)
-        self._guards.after_step(news)
+        if difference and not is_lead:
+            self.ending.start_again_if_last(difference)
+            self._leave(difference)
 
     # --- pauses -------------------------------------------------------------------------------------------
 
-    def notice(self, sign: Sign) -> None:
-        """Any thread may call this, but only the one that trains can pause."""
-        if sign is Sign.NO_GRAD and not self._is_after_pass:
+    def on_trigger(self, trigger: SyncTrigger) -> None:
+        """Pause if the script is about to evaluate or save. Any thread may call this, but only one can pause."""
+        if trigger is SyncTrigger.NO_GRAD and not self.mode.is_after_pass:
             return
-        if not self.is_open or threading.current_thread() is not self.thread or self.optimizers.is_stepping:
+        if not self.is_open or threading.current_thread() is not self.thread:
             return
-        self._is_after_pass = False
+        if trigger in OUTSIDE_STEPS:
+            self.optimizers.end_failed_step()
+        if self.optimizers.is_stepping:
+            return
+        self.mode.note_trigger()
         self._end_pending_step()
-        if self._habits.counts(sign, self.steps) and not self.interruptions.signal_name:
-            self._pause(exact=sign in SAVING_SIGNS)
+        if self._trigger_filter.counts(trigger, self.steps) and not self.ending.signal_name:
+            if not self._pauses.is_paused:
+                self._arrivals.wait(self._batches.position)
+            self._pause(exact=True)
+            if trigger is SyncTrigger.STATE_DICT:
+                self._saves.note_save()
+            elif trigger in EVALUATING:
+                self._catch_up.note_evaluation(self._batches.position, is_missed=self._pauses.is_missed)
+
+    def on_train_mode(self) -> None:
+        self.mode.note_train_call()
+
+    def before_save(self, file: Any) -> None:
+        self.on_trigger(SyncTrigger.SAVE)
+        self._saves.note_save(file)
+        self._catch_up.before_save(file)
 
     def _pause(self, *, exact: bool) -> None:
         self.check_skipped_slices()
         self._has_paused = True
-        self._is_evaluating = True
+        self.mode.note_pause()
         self._turns.pause()
-        self._rhythm.note_pause(self._batches.position)
+        self._sync_predictor.note_pause(self._batches.position)
         self._pacing.discard_step_time()
         self._report()
         if not self.must_restart:
             self._pauses.begin(self._batches.position, exact=exact)
-        if self._link.news.part:
+        if self._pauses.is_missed:
+            self._catch_up.miss_pause(self._pauses.checksum())
+        elif self._catch_up.missed_pauses:
+            self._catch_up.end_gap()
+            self._check_loaded_weights()
+        if self._link.status.part:
             self._advice.after_pause(self._pauses.waited_s)
+
+    def _check_loaded_weights(self) -> None:
+        is_replaced = not self._pauses.is_merged or self._pauses.has_other_weights()
+        if is_replaced and self._catch_up.has_shown(self._pauses.checksum()):
+            self._leave(
+                "it has gone back to weights that it kept while this worker caught up, as for a best checkpoint. "
+                "Those are not the weights that it has at that point alone"
+            )
 
     def _resume(self) -> None:
         self._pauses.end()
@@ -374,58 +451,25 @@ class SliceWorker:
     # --- the end ------------------------------------------------------------------------------------------
 
     def finish(self, *, continues: bool) -> None:
-        """The script has made this job's last step. If it `continues`, it needs the exact model.
+        """End the job after the script's last step. If the script `continues`, it needs the exact model.
 
         Raises:
-            SystemExit: The job does not end here, because the script of another worker decides.
+            SystemExit: This script does not have the job's result.
         """
-        self._is_after_pass = False
+        self.mode.note_trigger()
+        self.optimizers.end_failed_step()
         self._end_pending_step()
         self._guards.check_skipped_slices(is_last_chance=True)
-        has_seen_result = self._has_paused
+        has_seen_result = self._has_paused or continues
+        if continues:
+            self._arrivals.wait(self._batches.position)
         self._pause(exact=continues)
-        position = self._batches.position
-        problem = ending.await_end(self._link, self._admitted.facts, position)
-        if problem:
-            self.leave(self._admitted.session.stopped or problem)
-        note_decider(decides=self._link.news.decides)
-        message = f"the job is finished at batch {position:,}"
-        if not has_seen_result and not continues:
-            message += ". The script has neither evaluated nor saved its model since its last step"
-        if self._pacing.missed > MAX_FINAL_LAG:
-            message += (
-                f". This worker has not trained {self._pacing.missed:,} of them, so its checkpoints from that time "
-                "hold later weights"
-            )
-        show(message)
-        self.close("done", contribute=False)
-        note_finish()
-        note_unfinished(is_unfinished=False)
+        problem = self._saves.problem() if self._watches_saves else ""
+        self.ending.finish(self._batches.position, has_seen_result=has_seen_result, problem_of_files=problem)
 
     def abandon(self, reason: str) -> None:
         """Leave after an error or a signal. A step may be half done, so nothing more is sent."""
-        batch = self._turns.batch
-        message = f"this worker leaves the job ({reason})"
-        has_failed = not self.interruptions.signal_name
-        if has_failed and batch is not None and batch.size < batch.whole:
-            message += (
-                f". Its last batch had {batch.size:,} of the {batch.whole:,} examples that the script has alone"
-            )
-        elif has_failed and self.replay.repeated_calls:
-            message += (
-                ". It was passing through another worker's batch, for which its modules return recorded outputs "
-                "and its gradients are zero. If the script cannot do that, use `anabranch.share`"
-            )
-        self.close(reason, contribute=False)
-        show(message)
+        self.ending.abandon(reason, self._turns.batch, is_repeating=self.replay.repeated_calls > 0)
 
-    def leave(self, reason: str) -> NoReturn:
-        show(f"this script ends without the job's result ({reason})")
-        self.close(reason, contribute=not self._pauses.is_paused and not self.must_restart)
-        raise SystemExit(UNFINISHED)
-
-    def close(self, reason: str, *, contribute: bool) -> None:
-        if self.is_open:
-            self.is_open = False
-            self._stack.close()
-            self._admitted.session.close(reason, contribute=contribute, final_s=0)
+    def _leave(self, reason: str) -> NoReturn:
+        self.ending.leave(reason, contribute=not self._pauses.is_paused and not self.must_restart)

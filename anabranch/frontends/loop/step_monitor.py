@@ -133,7 +133,7 @@ class StepMonitor:
 
     def freeze(self) -> None:
         """Keep the model and its averages as they are now, whatever the rest of this step does."""
-        self._optimizer_step.void()
+        self._optimizer_step.make_no_op()
         self._restore_buffers = preserved(self._plan.model.buffers())
         self._step_hooks.callback(self._restore_buffers)
         self._step_hooks.callback(self._inventory.preserved())
@@ -161,7 +161,7 @@ class StepMonitor:
         if self._is_running:
             rates = zip(self._optimizer_step.rates(), self._rates_at_start, strict=False)
             self._has_set_rates = any(now is not before for now, before in rates)
-            if self._optimizer_step.is_void:
+            if self._optimizer_step.is_no_op:
                 self._restore_buffers()
             self._stepped(self._step)
 

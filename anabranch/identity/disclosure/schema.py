@@ -63,6 +63,7 @@ FACTS: dict[str, Content] = {
     r"evaluation at \d+( \+ \d+ batches)?, (arrival \d+|start|parts|evaluator|claim \w+ \d+)": "numbers",
     r"evaluation at \d+( \+ \d+ batches)?, part \w+ \d+": "encrypted",
     r"metrics of epoch \d+": "metrics",  # that Lightning's callbacks monitor
+    r"monitored metric at \d+": "numbers",  # A Lightning script chooses its best checkpoint by this training metric.
     r"plateau \d+, call \d+": "numbers",  # what a plateau scheduler has got
     "whole micro-batches": "numbers",  # A check has found that the loss is not a mean (`job/loss_checks.py`).
     r"rates at \d+": "numbers",  # a sample of the learning rates (`job/optimizer/rates.py`)
@@ -79,8 +80,10 @@ FACTS: dict[str, Content] = {
     r"lasting settings \d+|fewer micro-batches": "own",  # `loop/guards/settings.py`, `loop/normalization.py`
     "schedulers that count steps": "numbers",
     # `every_step/guards.py`:
-    "contradiction of the declared loss|skipped slices|schedule that counts examples": "numbers",
-    r"rates at batch \d+": "numbers",  # of the worker that decides (`every_step/decisions.py`)
+    "skipped slices|schedule that counts examples": "numbers",
+    "reason for whole batches|kind of loss is confirmed": "numbers",  # `every_step/slice_check.py`
+    "checksum of the last weights": "numbers",  # `every_step/ending.py`
+    r"rates at batch \d+": "numbers",  # of the lead worker (`every_step/decisions.py`)
 }
 _EVENTS = frozenset({"on_log", "on_evaluate", "result"})  # of the `Trainer`, which come with its metrics
 

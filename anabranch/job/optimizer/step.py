@@ -43,7 +43,7 @@ class OptimizerStep:
     Attributes:
         made: The ids of the optimizers that have stepped since `begin`.
         tried: Those, and with `watch` also the ones whose step a gradient scaler has skipped.
-        is_void: Whether `void` applies.
+        is_no_op: Whether `make_no_op` applies.
     """
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
@@ -104,6 +104,8 @@ class OptimizerStep:
         self.tried: set[int] = set()
         self._used: dict[int, list[Any]] = {}  # the script's rates in each optimizer's step
         self._depth = 0  # A subclass's step may call its base's, which runs the hooks again.
+        self._stepping: Any = None  # the optimizer whose step has begun last
+        self._is_in_closure = False
         self.set_part(part)
 
     def set_part(self, part: BatchPart) -> None:
@@ -136,9 +138,9 @@ class OptimizerStep:
         if gradients:
             torch._foreach_mul_(gradients, factor)
 
-    def void(self) -> None:
+    def make_no_op(self) -> None:
         """Drop the gradients before each optimizer step until `end`. The script's own calls and hooks still run."""
-        self.is_void = True
+        self.is_no_op = True
 
     @contextmanager
     def held(self, outermost: Iterable[Any]) -> Iterator[None]:
@@ -157,10 +159,19 @@ class OptimizerStep:
             yield
 
     def end(self) -> None:
-        """Undo `void` and `scale_backward`, and the rates of an optimizer step that raised an error."""
-        self.is_void = False
+        """Undo `make_no_op` and `scale_backward`, and the rates of an optimizer step that raised an error."""
+        self.is_no_op = False
         self._backward_hooks.close()
         self._restore()
+
+    def end_failed(self) -> bool:
+        """Return whether an optimizer's step has raised an error, and do what its skipped hooks would have done."""
+        if not self._depth or self._is_in_closure:
+            return False
+        self._depth = 0
+        self._restore()
+        self.made.add(id(self._stepping))
+        return True
 
     @property
     def is_stepping(self) -> bool:
@@ -184,18 +195,21 @@ class OptimizerStep:
         if not self._depth:
             self._before_each(optimizer)
         self._depth += 1
-        has_changed = self._prepare(optimizer)
+        self._stepping = optimizer
+        self._prepare(optimizer)
         positional_closure = args[1] if len(args) > 1 else None
         closure = named.get("closure", positional_closure)
         if not callable(closure):
             self._observe(optimizer)
             return None
-        if not has_changed:
-            return None
 
         def as_alone() -> Any:  # Lightning runs the whole training step in the closure.
             self._restore()
-            loss = closure()
+            self._is_in_closure = True
+            try:
+                loss = closure()
+            finally:
+                self._is_in_closure = False
             self._prepare(optimizer)
             return loss
 
@@ -203,9 +217,8 @@ class OptimizerStep:
             return args, named | {"closure": as_alone}
         return (args[0], as_alone, *args[2:]), named
 
-    def _prepare(self, optimizer: Any) -> bool:
-        """Returns whether the step differs from the script's own."""
-        if self.is_void:
+    def _prepare(self, optimizer: Any) -> None:
+        if self.is_no_op:
             for parameter in _parameters(optimizer):
                 parameter.grad = None
         self._restore()
@@ -214,12 +227,11 @@ class OptimizerStep:
         self._rates.scale(optimizer, rate)
         self._decays.scale(optimizer, factors.decay)
         self._momentum.shorten(optimizer, factors.stride)
-        return self.is_void or rate != 1 or factors.decay != 1 or factors.stride != 1
 
     def _observe(self, optimizer: Any) -> None:
         """Sample the gradients once: before the optimizer may overwrite them, unless a closure computes them."""
         noise = self._unobserved.pop(id(optimizer), None)
-        if noise is not None and not self.is_void:
+        if noise is not None and not self.is_no_op:
             noise.observe(_parameters(optimizer), self._part.items)
 
     def _restore(self) -> None:
@@ -231,7 +243,7 @@ class OptimizerStep:
         self._restore()
         self._observe(optimizer)
         self._used[id(optimizer)] = [group.get("lr") for group in optimizer.param_groups]
-        self._depth -= 1
+        self._depth = max(0, self._depth - 1)
         if not self._depth:
             self._after_each()
             self.made.add(id(optimizer))

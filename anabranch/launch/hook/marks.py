@@ -19,6 +19,7 @@ JOINED = "joined"  # The script has joined a job.
 TRAINED = "trained"  # It has the result of the last job that it joined.
 NOT_THE_WRITER = "not-the-writer"  # `job.is_writer` was False when the script last asked.
 DECIDES = "decides"  # Of the workers that run an unchanged loop, this one's files count.
+MISSED_PAUSES = "missed-pauses"  # Its unchanged loop has evaluated or saved while it caught up.
 OWN_CHECKPOINTS = "own-checkpoints"  # The script can continue only from the files that it writes itself.
 SAVED = "saved"  # It has saved a file since it joined, by a function that `saves.py` watches.
 NEEDS_ALL_GPUS = "needs-all-gpus"

@@ -18,6 +18,7 @@ from anabranch.queue.client.url import URL_VARIABLE
 
 STARTUP = Path(__file__).parent / "startup"
 UNFINISHED_SUFFIX = ".unfinished"
+AGAIN_SUFFIX = ".again"
 
 
 @dataclass(frozen=True)
@@ -48,6 +49,7 @@ class LaunchOptions:
     has_placeholders: bool = False  # for the outputs of earlier launches
     writers_before: list[str] = field(default_factory=list)  # own folders of the machine's workers that come first
     are_alike: bool = False  # One launcher has given all workers of the run the same files and packages.
+    starting: int = 0  # the workers that `launch --on` is starting, with this one
     integration: str = ""  # the module that gives trainers their callback
 
     def environment(self, url: str) -> dict[str, str]:
@@ -130,12 +132,26 @@ def note_unfinished(*, is_unfinished: bool) -> None:
                 mark.unlink()
 
 
-def note_decider(*, decides: bool) -> None:
+def ask_to_start_again() -> None:
+    """Let `anabranch launch` start the program from its beginning once it has ended, in a new job."""
+    options = launched()
+    if options is not None and options.started:
+        with suppress(FileNotFoundError):
+            Path(f"{options.started}{AGAIN_SUFFIX}").touch()
+
+
+def starts_again() -> bool:
+    """Whether `ask_to_start_again` was called."""
+    options = launched()
+    return options is not None and Path(f"{options.started}{AGAIN_SUFFIX}").exists()
+
+
+def note_lead(*, is_lead: bool) -> None:
     """Tell `launch --on` whether to prefer this worker's files, from which alone its script can resume."""
     options = launched()
     if options is not None and options.own_folder:
         marks.add(options.own_folder, marks.OWN_CHECKPOINTS)
-        if decides:
+        if is_lead:
             marks.add(options.own_folder, marks.DECIDES)
         else:
             marks.remove(options.own_folder, marks.DECIDES)

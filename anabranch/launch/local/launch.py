@@ -21,8 +21,8 @@ from redis.asyncio import Redis
 from anabranch._util import compat
 from anabranch.errors import CommandRefused, ServerUnreachable, UsageError
 from anabranch.frontends import ATTACH
-from anabranch.launch.hook import marks
-from anabranch.launch.hook.options import UNFINISHED_SUFFIX, LaunchOptions
+from anabranch.launch.hook import catch_up_files, marks
+from anabranch.launch.hook.options import AGAIN_SUFFIX, UNFINISHED_SUFFIX, LaunchOptions
 from anabranch.launch.local import unattached
 from anabranch.launch.local.process_family import Family
 from anabranch.launch.local.supervision import supervise
@@ -137,6 +137,17 @@ def launch(url: str, command: Sequence[str], **options: Any) -> int:
 
     `options` are fields of `LaunchOptions`. Raises `UsageError` if the program cannot start, or never joins the run.
     """
+    status, asks_again = _run_program(url, command, options)
+    if asks_again:
+        log.warning("starting the program again from its beginning")
+        # The host gives a launch of the same group its interrupted job.
+        group = options.get("group") and f"{options['group'][-32:]}-again"
+        status, _ = _run_program(url, command, options | {"again": True, "job": 0, "first_job": None, "group": group})
+    return status
+
+
+def _run_program(url: str, command: Sequence[str], options: dict[str, Any]) -> tuple[int, bool]:
+    """Return the exit status, and whether the program has asked to be started again."""
     with tempfile.TemporaryDirectory(prefix="anabranch-launch-") as folder:
         started = Path(folder) / "started"
         environment = LaunchOptions(str(started), integration=ATTACH, **options).environment(url)
@@ -149,22 +160,33 @@ def launch(url: str, command: Sequence[str], **options: Any) -> int:
 
         check = _ProgramCheck(started, options.get("own_folder", ""))
         status = supervise(start, started, check.must_end)
+        message = catch_up_files.settle(Path(f"{started}{catch_up_files.LOG_SUFFIX}")).describe()
+        if message:  # The script was killed before it could do that.
+            log.warning("%s", message)
         if check.problem:
             raise UsageError(check.problem)
         if check.is_halted:
-            return 2
-        if status == 0 and not started.exists():
-            raise UsageError(
-                f"`{shlex.quote(command[0])}` ended without training in the run: it started no Hugging Face or "
-                "Lightning Trainer, and made no step with one of torch's optimizers (docs/unchanged-loop.md). Its "
-                "Python must be able to import anabranch, and must not ignore PYTHONPATH (-E, -I, -S)"
-            )
-        if Path(f"{started}.shown").exists():  # A dry run has printed its report, and then failed on purpose.
-            return 0
-        if status == 0 and Path(f"{started}{UNFINISHED_SUFFIX}").exists():
-            log.warning("the program has exited with status 0, but its files are not the job's result")
-            return _UNFINISHED
-        return status
+            return 2, False
+        asks_again = status >= 0 and Path(f"{started}{AGAIN_SUFFIX}").exists()
+        if asks_again:
+            return status or _UNFINISHED, True
+        return _checked_status(status, started, command), False
+
+
+def _checked_status(status: int, started: Path, command: Sequence[str]) -> int:
+    """Return the launch's exit status for that of its program."""
+    if status == 0 and not started.exists():
+        raise UsageError(
+            f"`{shlex.quote(command[0])}` ended without training in the run: it started no Hugging Face or "
+            "Lightning Trainer, and made no step with one of torch's optimizers (docs/unchanged-loop.md). Its "
+            "Python must be able to import anabranch, and must not ignore PYTHONPATH (-E, -I, -S)"
+        )
+    if Path(f"{started}.shown").exists():  # A dry run has printed its report, and then failed on purpose.
+        return 0
+    if status == 0 and Path(f"{started}{UNFINISHED_SUFFIX}").exists():
+        log.warning("anabranch: the program has exited with status 0, but its files are not the job's result")
+        return _UNFINISHED
+    return status
 
 
 def exit_like(status: int) -> None:

@@ -29,7 +29,7 @@ async def attach(launch_folder: LaunchFolder, screen: Screen, *, stops: bool) ->
         retrieval = Retrieval(launch, machines)
         await retrieval.run(outside=True)
         status = launch.plan.exit_status
-        if retrieval.has_held_back or launch.plan.holdings:
+        if retrieval.is_incomplete or launch.plan.holdings:
             status = status or ending.EXIT_ERROR
         elif status is None:
             status = 0 if stops else ending.EXIT_INTERRUPTED

@@ -21,23 +21,28 @@ class Machines:
     def __init__(self, host, folder, stack):
         self.host = host
         self.folder = folder
+        self.options = []  # of every launch
         self._stack = stack
         self._processes = {}
 
     def start(self, name, loop, loss="mean", **quirks):
-        command = [sys.executable, unchanged_loops.__file__, loop]
+        variables = {"NOTES": str(self.folder), "QUIRKS": json.dumps(quirks)}
+        self.run(name, [unchanged_loops.__file__, loop], loss, variables)
+
+    def run(self, name, arguments, loss, variables, folder=None):
+        command = [sys.executable, *arguments]
         if name != "alone":
-            options = ["--loss", loss] if loss else []
+            options = [*self.options, "--loss", loss] if loss else self.options
             command = [sys.executable, "-m", "anabranch", "launch", self.host.url, "--name", name, *options, *command]
-        variables = {"MACHINE": name, "NOTES": str(self.folder), "QUIRKS": json.dumps(quirks)}
+        environment = os.environ | variables | {"MACHINE": name}
         log = self._stack.enter_context((self.folder / f"{name}.log").open("w"))
-        process = Forked(command, env=os.environ | variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        process = Forked(command, env=environment, cwd=folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         self._processes[name] = process
         self._stack.callback(process.wait)
         self._stack.callback(process.kill)
 
     def together(self, loop, loss="mean", a=None, b=None):
-        """Start it alone and on both machines. The machine "a" joins first, so that it decides."""
+        """Start it alone and on both machines. The machine "a" joins first, so that it leads."""
         self.start("alone", loop)
         self.start("a", loop, loss, meets="ab", **a or {})
         self.until(lambda: (self.folder / "a.joined").exists(), "a has joined")
@@ -61,10 +66,13 @@ class Machines:
             add_note(error, self.logs())
             raise
 
+    def status(self, name):
+        self.until(lambda: self._processes[name].poll() is not None, f"{name} has ended")
+        return self._processes[name].returncode
+
     def ends(self, name, status=0):
         """Return its output."""
-        self.until(lambda: self._processes[name].poll() is not None, f"{name} has ended")
-        assert self._processes[name].returncode == status, self.logs()
+        assert self.status(name) == status, self.logs()
         return self.log(name)
 
     def all_succeed(self):

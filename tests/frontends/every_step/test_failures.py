@@ -22,7 +22,7 @@ def has_taken_over(machines, name):
         ("catches_ctrl_c", "SIGINT", 75),
     ],
 )
-def test_the_job_survives_the_worker_that_decides(machines, loop, how, status):
+def test_the_job_survives_the_lead_worker(machines, loop, how, status):
     machines.together(loop, a={"at": 100, "does": how})
     machines.ends("a", status)
     machines.ends("b")
@@ -56,10 +56,10 @@ def test_a_suspended_worker_catches_up(machines):
     assert machines.has_learned()
 
 
-def test_the_early_stop_of_the_worker_that_decides_ends_the_job(machines):
+def test_the_early_stop_of_the_lead_worker_ends_the_job(machines):
     machines.together("long", a={"epochs": 2})
     machines.ends("a")
-    assert "the worker that decides has ended the job after 60 batches" in machines.ends("b", 75)
+    assert "the lead worker has ended the job after 60 batches" in machines.ends("b", 75)
 
 
 @pytest.mark.release
@@ -79,9 +79,19 @@ def test_a_worker_with_other_rates_leaves(machines):
 
 
 @pytest.mark.release
-def test_kept_slices_cannot_be_taken_over(machines):
-    machines.together("cycled", a={"steps": 400}, b={"steps": 400, "at": 80, "does": "SIGKILL"})
-    assert "itertools.cycle" in machines.ends("a", 1)
+def test_a_cycled_loader_stays_whole_and_survives_a_worker(machines):
+    machines.together("cycled", a={"steps": 200}, b={"steps": 200, "at": 80, "does": "SIGKILL"})
+    assert "itertools.cycle" in machines.ends("a")
+    assert set(machines.sizes("a")) == {BATCH}
+
+
+def test_the_first_evaluation_waits_for_a_worker_that_the_launcher_is_starting(machines):
+    machines.options = ["--starting=2"]
+    machines.start("a", "epochs", loss="")
+    machines.until(lambda: len(machines.notes("a", "rate")) == 30, "a has trained its first epoch")
+    machines.start("b", "epochs", loss="")
+    machines.all_succeed()
+    assert machines.notes("a", "weights")[:4] == machines.notes("b", "weights")[:4]
 
 
 @pytest.mark.release

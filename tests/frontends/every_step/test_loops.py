@@ -48,13 +48,15 @@ def test_sums_over_unequal_slices_of_a_rebuilt_loader_are_scaled_to_the_whole_ba
     assert replayed.merges > 0
 
 
-def test_a_sum_that_is_declared_as_a_mean_is_stopped(machines):
+def test_a_sum_that_is_declared_as_a_mean_gets_whole_batches(machines):
     machines.together("summed", "mean")
-    assert "pass --loss sum" in machines.ends("a", 1)
-    assert "pass --loss sum" in machines.ends("b", 1)
+    machines.all_succeed()
+    assert "does not behave as --loss says" in machines.log("a")
+    assert machines.sizes("a")[-10:] == [BATCH] * 10
+    assert machines.notes("a", "odometer") == pytest.approx(machines.notes("alone", "odometer"), rel=0.2)
 
 
-@pytest.mark.parametrize("loop", ["accelerated", "two_networks", pytest.param("cycled", marks=pytest.mark.release)])
+@pytest.mark.parametrize("loop", ["accelerated", "two_networks"])
 def test_other_kinds_of_loop_are_divided(machines, loop):
     machines.together(loop)
     machines.all_succeed()
@@ -64,11 +66,11 @@ def test_other_kinds_of_loop_are_divided(machines, loop):
 
 
 @pytest.mark.release
-def test_a_compiled_model_with_a_gradient_scaler_and_a_plateau_scheduler_is_divided(machines):
+def test_a_compiled_model_with_a_gradient_scaler_and_a_plateau_scheduler_gets_whole_batches(machines):
     machines.together("compiled", a={"meets_at": 12}, b={"meets_at": 12})
     machines.all_succeed()
     assert machines.has_learned()
-    assert machines.sizes("a")[-1] < BATCH
+    assert set(machines.sizes("a")) == {BATCH}
     assert machines.notes("a", "weights") == machines.notes("b", "weights")
 
 
@@ -80,6 +82,28 @@ def test_each_stage_of_a_script_is_a_job_that_begins_with_its_weights(machines):
     assert machines.error_ratio("a", 1) < 2  # With the frozen layer, it would be near 4.
     assert "676 trained parameters here" in machines.log("a") + machines.log("b")  # without the earlier model's
     assert machines.notes("a", "weights")[-1] == machines.notes("b", "weights")[-1]
+
+
+def test_an_average_that_is_swapped_in_through_state_dicts_does_not_begin_a_new_job(machines):
+    machines.together("average_in_a_state_dict", loss="")
+    machines.all_succeed()
+    assert machines.log("a").count("the job is finished") == 1
+    assert machines.notes("a", "weights")[-1] == machines.notes("b", "weights")[-1]
+
+
+def test_a_stage_begins_with_the_lead_workers_weights_if_the_scripts_load_different_ones(machines):
+    machines.together("goes_back_to_its_own_best", loss="", a={"best": 0}, b={"best": 1})
+    machines.all_succeed()
+    assert machines.notes("a", "marker") == machines.notes("b", "marker") == [0.0]
+
+
+def test_a_large_model_is_evaluated_with_its_exact_weights_and_keeps_its_large_bias(machines):
+    machines.start("alone", "large_regression")
+    machines.start("a", "large_regression", loss="")
+    machines.all_succeed()
+    assert machines.error_ratio() < 1.2
+    assert machines.notes("a", "weights")[0] == machines.notes("a", "saved")[0]
+    assert machines.notes("a", "is_rounded") == [False]
 
 
 def test_an_average_that_the_script_swaps_in_is_neither_replaced_nor_merged(machines):

@@ -18,15 +18,15 @@ from torch.utils.data import DataLoader
 from anabranch.errors import UsageError
 from anabranch.frontends.every_step.backward import watch_backward
 from anabranch.frontends.every_step.batches import BatchTracker
-from anabranch.frontends.every_step.declaration import LossCheck
+from anabranch.frontends.every_step.declaration import DeclarationVerdict, LossCheck
 from anabranch.frontends.every_step.draws import RandomStates
 from anabranch.frontends.every_step.guards import Guards
 from anabranch.frontends.every_step.loaders import TrackedBatch, watch_loaders
 from anabranch.frontends.every_step.registry import Registry
 from anabranch.frontends.every_step.schedule import ScheduleCheck
-from anabranch.frontends.every_step.signs import Habits, Sign
 from anabranch.frontends.every_step.slices import Slicer, limits_for
 from anabranch.frontends.every_step.speed import BatchTimes
+from anabranch.frontends.every_step.sync_triggers import SyncTrigger, TriggerFilter
 from anabranch.frontends.every_step.tools import known_loss
 from anabranch.identity.outline import outline_of
 from anabranch.identity.script import Script
@@ -164,6 +164,19 @@ def test_a_script_that_ends_at_its_first_slice_is_stopped_but_may_evaluate_befor
         guards.check_skipped_slices(is_last_chance=True)
 
 
+@pytest.mark.parametrize("scored", [1, 2])
+def test_a_script_may_look_at_one_slice_but_not_score_several(stack, scored):
+    observer = Observer()
+    watch_loaders(observer, stack)
+    loader = DataLoader(range(100), 20)
+    for _ in loader:
+        observer.tracker.use()
+        observer.tracker.end_step()
+    list(itertools.islice(loader, scored))
+    with pytest.raises(UsageError, match="no_grad") if scored > 1 else nullcontext():
+        Guards(LocalFacts(), observer.tracker, "mean").check_skipped_slices()
+
+
 def test_only_batches_that_torch_has_composed_count_as_plain(stack):
     watch_loaders(Observer(), stack)
     plain = DataLoader(range(8), 4)
@@ -191,10 +204,9 @@ def check_of(declared, loss_of, seed):
     check, draw = LossCheck(declared), np.random.default_rng(seed)
     for step in range(200):
         size = 64 if check.wants_whole_batch() else 16
-        if check.is_running:
+        if check.verdict is None:
             check.observe(TrackedBatch(64, size), torch.tensor(loss_of(size, draw) * 0.9**step))
-    assert not check.is_running
-    return check.contradiction and check.contradiction.describe(declared)
+    return check.verdict
 
 
 def mean_loss(size, draw):
@@ -205,16 +217,21 @@ def summed_loss(size, draw):
     return draw.exponential(size=size).sum()
 
 
-def test_a_true_declaration_holds_although_the_loss_is_noisy_and_falls():
-    assert not any(check_of("mean", mean_loss, seed) for seed in range(100))
-    assert not any(check_of("sum", summed_loss, seed) for seed in range(100))
-    assert not check_of("mean", lambda size, draw: draw.normal(), 0)
+@pytest.mark.parametrize(("declared", "loss_of"), [("mean", mean_loss), ("sum", summed_loss)])
+def test_a_true_declaration_holds_although_the_loss_is_noisy_and_falls(declared, loss_of):
+    verdicts = [check_of(declared, loss_of, seed) for seed in range(100)]
+    assert verdicts.count(DeclarationVerdict.CONFIRMED) >= 95
+    assert set(verdicts) <= {DeclarationVerdict.CONFIRMED, DeclarationVerdict.UNSURE}
 
 
-def test_a_false_declaration_is_contradicted():
-    assert all("pass --loss sum" in check_of("mean", summed_loss, seed) for seed in range(20))
-    assert all(check_of("sum", mean_loss, seed) for seed in range(20))
-    assert "stay whole" in check_of("mean", lambda size, draw: math.log(size) * draw.uniform(0.98, 1.02), 0)
+def test_a_false_declaration_is_never_confirmed_and_neither_is_a_loss_without_a_sign():
+    assert {check_of("mean", summed_loss, seed) for seed in range(20)} == {DeclarationVerdict.OTHER_KIND}
+    assert DeclarationVerdict.CONFIRMED not in {check_of("sum", mean_loss, seed) for seed in range(20)}
+    assert (
+        check_of("mean", lambda size, draw: math.log(size) * draw.uniform(0.98, 1.02), 0)
+        is DeclarationVerdict.NEITHER
+    )
+    assert check_of("mean", lambda size, draw: 0.0, 0) is DeclarationVerdict.UNSURE
 
 
 SCHEDULES = {
@@ -311,17 +328,19 @@ def test_the_speed_separates_the_fixed_time_and_ignores_a_compilation():
 
 
 def test_a_sign_that_every_step_has_is_no_pause_but_a_save_always_is():
-    habits = Habits()
-    assert not any(habits.counts(Sign.STATE_DICT, step) for step in range(1, 200, 10))
-    assert [habits.counts(Sign.EVAL_MODE, step) for step in (5, 5, 6, 7, 7, 20)] == [True] * 2 + [False] * 3 + [True]
-    assert all(habits.counts(Sign.SAVE, step) for step in range(1, 9))
+    habits = TriggerFilter()
+    assert not any(habits.counts(SyncTrigger.STATE_DICT, step) for step in range(1, 200, 10))
+    assert [habits.counts(SyncTrigger.EVAL_MODE, step) for step in (5, 5, 6, 7, 7, 20)] == [True] * 2 + [
+        False
+    ] * 3 + [True]
+    assert all(habits.counts(SyncTrigger.SAVE, step) for step in range(1, 9))
 
 
 def test_a_state_dict_that_is_read_for_saving_is_a_pause_however_often_that_happens():
-    habits = Habits()
+    habits = TriggerFilter()
     for step in range(5, 50, 5):
-        assert habits.counts(Sign.STATE_DICT, step)
-        assert habits.counts(Sign.SAVE, step)
+        assert habits.counts(SyncTrigger.STATE_DICT, step)
+        assert habits.counts(SyncTrigger.SAVE, step)
 
 
 def test_only_a_tested_tools_own_classes_need_no_declaration():

@@ -279,6 +279,21 @@ def test_a_killed_host_is_started_again_and_another_terminal_can_stop_the_job(la
 
 
 @pytest.mark.release
+def test_an_unchanged_loop_can_be_detached_and_attached(laptop):
+    shutil.copy(ROOT / "tests/support/training/resuming_loop.py", laptop.project / "train.py")
+    laptop.type(DETACH).ends()
+    watching = laptop.type(ATTACH)
+    watching.says("anabranch: batch ")
+    laptop.joined("gpu1", "gpu2")
+    watching.process.send_signal(signal.SIGINT)
+    assert "the job continues" in watching.ends(130)
+    laptop.pace.touch()
+    laptop.no_process_is_left()
+    laptop.type(ATTACH).ends()
+    assert laptop.result()["first"] == 0
+
+
+@pytest.mark.release
 def test_an_unchanged_loop_resumes_from_the_files_that_ctrl_c_has_fetched(laptop):
     shutil.copy(ROOT / "tests/support/training/resuming_loop.py", laptop.project / "train.py")
     [line] = lines_of(ROOT / "docs/unchanged-loop.md")

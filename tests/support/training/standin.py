@@ -54,6 +54,7 @@ class Backend(backend_registration._DummyBackendModule):
 
     def __init__(self):
         self.held = Counter()  # bytes by device index
+        self.allows_float64 = False
         self._storages = set()
         self.reset()
 
@@ -132,7 +133,7 @@ class DeviceTensor(torch.Tensor):
     __torch_function__ = torch._C._disabled_torch_function_impl
 
     def __new__(cls, host, device):
-        if host.dtype == torch.float64:
+        if host.dtype == torch.float64 and not backend.allows_float64:
             raise TypeError("standin does not support float64")
         device = torch.device("standin", backend.current if device.index is None else device.index)
         backend.allocate(host.untyped_storage(), device.index)
@@ -197,7 +198,21 @@ def _copy_from(source, target, non_blocking=False):
     return target
 
 
+def _with_float64(function):
+    """Torch's gradient scaler inverts its scale in float64, and avoids that only on MPS."""
+
+    def allowing(*arguments):
+        backend.allows_float64 = True
+        try:
+            return function(*arguments)
+        finally:
+            backend.allows_float64 = False
+
+    return allowing
+
+
 def install():
+    torch.amp.GradScaler.unscale_ = _with_float64(torch.amp.GradScaler.unscale_)
     backend_registration._setup_privateuseone_for_python_backend("standin", backend)
     for name in ("aten::empty.memory_format", "aten::empty_strided"):
         torch.library.impl(name, "privateuseone", _empty)

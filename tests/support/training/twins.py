@@ -20,26 +20,28 @@ from anabranch.workers.model.torch_store import TorchStore
 
 SPEC = parse_spec({"rounds": {"fragments": 1}})
 VARIANTS = [{}, {"dtype": torch.bfloat16}, {"offload_base": True}, {"observed": True}]
+VECTORS = ("0.bias", "1.weight", "1.bias", "2.bias")
+VARIANTS += [variant | {"exact": VECTORS} for variant in VARIANTS]
+VARIANTS.append({"exact": (*VECTORS, "0.weight", "2.weight")})
 
 
 class Worker:
     """A learner with one fragment of odd-sized tensors, including buffers and a transposed matrix."""
 
-    def __init__(self, kind, device, *, dtype=torch.float32, offload_base=False, observed=False):
+    def __init__(self, kind, device, *, dtype=torch.float32, offload_base=False, observed=False, exact=()):
         model = torch.nn.Sequential(torch.nn.Linear(101, 7), torch.nn.BatchNorm1d(7), torch.nn.Linear(7, 51))
         model[2].weight.data = torch.empty(7, 51).t()
         for parameter in model.parameters():
             parameter.data.zero_()
         self.model, self.seen = model.to(device, dtype), []
+        self.adopted = {}  # A packed store adopts its exact parameters in a call of their own.
         self.master = torch.zeros_like(model[0].weight)
-        adopter = Adopter(
-            OptimizerCopies(fixed={model[0].weight: [self.master]}), lambda by_name: self.see(by_name.values())
-        )
+        adopter = Adopter(OptimizerCopies(fixed={model[0].weight: [self.master]}), self.note_adoption)
         buffers = buffers_of(model, SPEC.merge)
-        layout = layout_of(SPEC, model, buffers)
+        layout = layout_of(SPEC, model, buffers, exact)
         self.size, self.exact = layout.size, layout.fragments[0].exact
         self.store = kind(model, layout, buffers, offload_base=offload_base, adopter=adopter if observed else None)
-        self.learner = Learner(self.store, adoption_of(SPEC.workers), Ledger(1), "int4", exact=[self.exact])
+        self.learner = Learner(self.store, adoption_of(SPEC.workers), Ledger(1), "int4", fragments=layout.fragments)
         self.random, self.version = np.random.default_rng(0), 0
         self.given = split(self.noise(self.size), self.exact)[0]
         self.publish()
@@ -47,6 +49,9 @@ class Worker:
 
     def noise(self, shape):
         return self.random.standard_normal(shape, np.float32)
+
+    def note_adoption(self, by_name):
+        self.adopted |= {name: values.clone() for name, values in by_name.items()}
 
     def see(self, tensors):
         self.seen += [tensor.detach().cpu().float().nan_to_num().numpy().tobytes() for tensor in tensors]
@@ -94,7 +99,9 @@ def history(worker):
             worker.publish(lost=case == "lost")
         worker.publish(decoded=case == "decoded")
         worker.boundary()
-        worker.see([*worker.model.state_dict().values(), worker.master])
+        worker.see(
+            [*worker.model.state_dict().values(), worker.master, *map(worker.adopted.get, sorted(worker.adopted))]
+        )
     assert worker.learner.non_finite
     assert np.isfinite(worker.store.initial(0)).all()
     return worker.seen
@@ -110,10 +117,12 @@ def assert_joining_changes_no_bits(kind, device, variant):
     """Compare a store that handles its parameters and buffers as vectors with one that handles each by itself."""
     with patch("anabranch.workers.model.buffers.SMALL", 0):
         expected = history(Worker(TorchStore, "cpu", **variant))
+    joining = "_joined_rounded" if kind is PackedStore else "_separated"
     with (
         patch("anabranch.workers.model.torch_store.JOINED_FROM", 1),
-        patch.object(kind, "_separated", autospec=True, side_effect=kind._separated) as separated,
+        patch.object(kind, joining, autospec=True, side_effect=getattr(kind, joining)) as separated,
     ):
         assert history(Worker(kind, device, **variant)) == expected
     is_computed_on_host = kind is TorchStore and device != "cpu" and "offload_base" in variant
-    assert separated.called == ("dtype" not in variant and not is_computed_on_host)
+    has_nothing_to_join = kind is PackedStore and "0.weight" in variant.get("exact", ())
+    assert separated.called == ("dtype" not in variant and not is_computed_on_host and not has_nothing_to_join)

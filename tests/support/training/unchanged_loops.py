@@ -250,6 +250,56 @@ def swapped_average():
     machine.note(marker=model.marker.item())
 
 
+def average_in_a_state_dict():
+    """Its backup of the weights is from before the merge, because each of its steps reads the state dict too."""
+    model, optimizer, loader = usual()
+    average = copy.deepcopy(model.state_dict())
+    for epoch in range(3):
+        for batch in itertools.islice(loader, 20 + epoch):
+            step(model, optimizer, batch)
+            for name, values in model.state_dict().items():
+                average[name].lerp_(values, 0.1)
+        backup = copy.deepcopy(model.state_dict())
+        model.load_state_dict(average)
+        evaluate(model)
+        model.load_state_dict(backup)
+    evaluate(model)
+
+
+def goes_back_to_its_own_best():
+    """No step changes the marker, which tells the epoch whose weights the script has gone back to."""
+    model, optimizer, loader = usual()
+    model.marker = nn.Parameter(torch.zeros(1))
+    optimizer.add_param_group({"params": [model.marker]})
+    kept = []
+    for epoch in range(4):
+        if epoch == 3:
+            model.load_state_dict(kept[machine.quirks.get("best", 0)])
+            time.sleep(1 - machine.quirks.get("best", 0))  # The other worker asks for the next job first.
+        for batch in loader:
+            step(model, optimizer, batch)
+        kept.append(copy.deepcopy(model.state_dict()) | {"marker": torch.tensor([float(epoch)])})
+    machine.note(marker=model.marker.item())
+
+
+def large_regression():
+    """Its matrix is quantized on the wire. Its targets lie near 1,013, which bfloat16 rounds to 1,012."""
+    model = nn.Linear(300, 300)
+    nn.init.zeros_(model.weight)
+    nn.init.constant_(model.bias, 1013.0)
+    optimizer = torch.optim.SGD(model.parameters(), 3.0)
+    inputs = torch.randn(2000, 300) / 4
+    rows = torch.utils.data.TensorDataset(inputs, 1013.25 + inputs / 4)
+    for _ in range(2):
+        for inputs, targets in DataLoader(rows, BATCH, shuffle=True):
+            optimizer.zero_grad()
+            nn.functional.mse_loss(model(inputs), targets).backward()
+            optimizer.step()
+    evaluate(model, DataLoader(rows, 500))
+    machine.note(is_rounded=torch.equal(model.weight, model.weight.bfloat16().float()))
+    machine.note(saved=size_of(model.state_dict().values()))
+
+
 def cycled():
     model, optimizer, loader = usual()
     for batch in itertools.islice(itertools.cycle(loader), machine.quirks.get("steps", 90)):

@@ -15,6 +15,7 @@ from shlex import quote
 from anabranch._util.values import size_text
 from anabranch.errors import MachineFailed, UsageError
 from anabranch.launch.hook import marks
+from anabranch.launch.hook.catch_up_files import STALE_SUFFIX
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.subprocesses import last_line
@@ -45,12 +46,19 @@ class Inventory:
         is_unfinished = marks.JOINED in self.marks and marks.TRAINED not in self.marks
         return self.has_succeeded and not is_unfinished and marks.NOT_THE_WRITER not in self.marks
 
-    def rank(self) -> tuple[bool, bool, bool, bool, float]:
+    @property
+    def missing(self) -> set[str]:
+        """The files that the script has written only while its worker caught up."""
+        stale = [name.removesuffix(STALE_SUFFIX) for name in self.files if name.endswith(STALE_SUFFIX)]
+        return set(stale) - self.files.keys()
+
+    def rank(self) -> tuple[bool, bool, bool, bool, bool, float]:
         """Return a key by which the worker with the most useful files comes first."""
         return (
             marks.NOT_THE_WRITER in self.marks,
             marks.TRAINED not in self.marks,
             not self.has_joined,
+            marks.MISSED_PAUSES in self.marks,
             marks.DECIDES not in self.marks,
             min(self.ages_s.values(), default=math.inf),
         )

@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 
+from anabranch.launch.hook.catch_up_files import STALE_SUFFIX
 from anabranch.launch.hook.file_stamps import stamp
 from anabranch.launch.ssh.plan.project import OURS, Project, is_ignored
 from anabranch.launch.ssh.remote.folder import LARGE_DOWNLOAD_BYTES, by_top, overlaps
@@ -32,6 +33,8 @@ def is_wanted(name: str) -> bool:
     """
     path = PurePosixPath(name)
     if path.name == "_anabranch.lock":  # A launched Trainer leaves it beside its checkpoints.
+        return False
+    if name.endswith(STALE_SUFFIX):
         return False
     return not path.is_absolute() and {"..", ".git", OURS}.isdisjoint(part.lower() for part in path.parts)
 

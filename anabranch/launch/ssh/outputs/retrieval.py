@@ -49,7 +49,7 @@ class Retrieval:
     """
 
     def __init__(self, launch: LaunchContext, machines: Mapping[str, Machine]) -> None:
-        self.has_held_back = False  # A result could not go to its place in the project.
+        self.is_incomplete = False  # A result is missing, or could not go to its place in the project.
         self.results_from = ""  # the worker whose results are here
         self._launch = launch
         self._plan = launch.plan
@@ -139,7 +139,9 @@ class Retrieval:
         if not await self._fetch_files(holding, sizes):
             return False
         is_complete = collection.deliver(self._launch, sorted(sizes), self._incoming(holding), is_final=True)
-        self.has_held_back = not is_complete
+        if marks.MISSED_PAUSES in found.marks:
+            is_complete &= await self._fetch_earlier_files(holding, found)
+        self.is_incomplete = not is_complete
         self.results_from = holding.folder
         replaced = self._launch.held("files") + self._launch.held("outside")
         # A script may save in a way that nobody sees. That matters only if its machine is about to be given up.
@@ -153,6 +155,34 @@ class Retrieval:
         self._launch.settle(replaced, self._outside_of(holding, found))
         self._launch.folder.remove(_INCOMING)
         return True
+
+    async def _fetch_earlier_files(self, late: MachineHolding, results_found: Inventory) -> bool:
+        """Fetch what the other workers have saved before the one with the results caught up.
+
+        Return whether the project then has all files that the script has written.
+        """
+        missing = results_found.missing
+        for holding in self._launch.held("files"):
+            found = await self._take_inventory(holding, waits=False) if holding != late else None
+            if found is None or not found.has_joined:
+                continue
+            sizes = self._select(holding, found, is_final=False)
+            if not sizes or not await self._fetch_files(holding, sizes):
+                continue
+            earlier = sorted(missing & sizes.keys())
+            if earlier and collection.deliver(self._launch, earlier, self._incoming(holding), is_final=True):
+                missing -= set(earlier)
+            rest = sorted(sizes.keys() - set(earlier))
+            if rest:  # Its best checkpoint may be better than any that the late worker has seen.
+                target = Path("others", holding.folder)
+                results.move_aside(rest, self._incoming(holding), self._launch.folder.path / target)
+                self._notify(f"the other files of {holding.folder} are in {self._launch.folder}/{target}")
+        if missing:
+            self._notify(
+                f"{list_some(sorted(missing))} cannot be had, because {late.folder} has joined later, and no worker "
+                "that can be reached has these files"
+            )
+        return not missing
 
     def _note_progress(self, inventories: list[Inventory]) -> None:
         """A short job may have ended between two polls of its status, and a killed launcher has seen nothing."""

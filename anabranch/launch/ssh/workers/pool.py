@@ -102,9 +102,14 @@ class WorkerPool:
             workers = self.in_state(WorkerState.UNFINISHED)
         return sorted(workers, key=self._rank_of_files)
 
-    def _rank_of_files(self, worker: RemoteWorker) -> tuple[bool, int, float]:
+    def _rank_of_files(self, worker: RemoteWorker) -> tuple[bool, bool, int, float]:
         """A worker writes no checkpoint of the time for which it was absent, so the steadiest one comes first."""
-        return (not worker.decides, worker.restarts, -self._job.merged_tokens.get(worker.name, 0))
+        merged_tokens = self._job.merged_tokens.get(worker.name, 0)
+        return (worker.has_missed_pauses, not worker.is_lead, worker.restarts, -merged_tokens)
+
+    def _count_workers(self) -> int:
+        """Count the workers that run or are about to. A machine that is being checked will have at least one."""
+        return sum(worker.is_active for worker in self._runs) + sum(not task.done() for task in self._starts)
 
     # --- commands of the controller -----------------------------------------------------------------------
 
@@ -187,7 +192,9 @@ class WorkerPool:
         self._plan.workers[machine.name] = {slot.name: slot.gpus for slot in slots}
         self._launch.store_plan()
         for slot in slots:
-            worker = RemoteWorker(self._launch, machine, self._hosting, slot, self._output.line, self._should_train)
+            worker = RemoteWorker(
+                self._launch, machine, self._hosting, slot, self._output.line, self._should_train, self._count_workers
+            )
             worker.may_be_running = may_be_running
             if self.is_stop_requested:
                 worker.stop()

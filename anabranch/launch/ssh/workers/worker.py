@@ -67,6 +67,7 @@ class RemoteWorker:
         slot: WorkerSlot,
         on_line: Callable[[RemoteWorker, str], None],
         should_train: Callable[[Machine], Awaitable[bool]],
+        count_workers: Callable[[], int],
     ) -> None:
         self.machine = machine
         self.slot = slot
@@ -80,12 +81,14 @@ class RemoteWorker:
         # These describe the script's last exit.
         self.status = 0
         self.has_trained = False  # It had its last job's result.
-        self.decides = False  # Of the workers of an unchanged loop, its files count.
+        self.is_lead = False  # Of the workers of an unchanged loop, its files count.
+        self.has_missed_pauses = False  # It has evaluated or saved while it caught up.
         self.notes: list[str] = []  # the messages about its files that it has printed
 
         self._launch = launch
         self._hosting = hosting
         self._should_train = should_train
+        self._count_workers = count_workers
         self._folder = WorkerFolder(launch, machine, self.name)
         self._is_tunneled = False  # It reaches the host through the launcher's SSH connection.
         self._is_stopped = False
@@ -173,7 +176,7 @@ class RemoteWorker:
             url, self._is_tunneled = await self._hosting.route(self.machine)
         if self._is_tunneled and self._launch.plan.is_detached:
             self.machine.notify("it cannot reach the host directly, so it trains only while a launcher is attached")
-        command = WorkerCommand(self._launch, self.machine, self.slot, self._folder)
+        command = WorkerCommand(self._launch, self.machine, self.slot, self._folder, self._count_workers())
         return command.build(url, is_tunneled=self._is_tunneled, is_restart=self.restarts > 0)
 
     def _take_exit(self, end: ProcessExit) -> str:
@@ -183,7 +186,8 @@ class RemoteWorker:
         if end.status is None:  # There was no script to follow, so the next attempt starts one.
             return ""
         self.has_trained = marks.TRAINED in end.marks
-        self.decides = marks.DECIDES in end.marks
+        self.is_lead = marks.DECIDES in end.marks
+        self.has_missed_pauses = marks.MISSED_PAUSES in end.marks
         if marks.NEEDS_OUTPUTS in end.marks and not self._is_stopped:
             if marks.JOINED in end.marks:  # Its next start must get that job, even with --again.
                 self.restarts += 1

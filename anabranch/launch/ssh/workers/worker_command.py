@@ -35,6 +35,7 @@ class WorkerCommand:
     machine: Machine
     slot: WorkerSlot
     folder: WorkerFolder
+    starting: int = 1  # the workers that the launcher is starting or running, with this one
 
     def build(self, url: RunUrl, *, is_tunneled: bool, is_restart: bool) -> StartRequest:
         """Return the request for the keeper. `url` is the one at which this machine reaches the host."""
@@ -68,6 +69,8 @@ class WorkerCommand:
             options.append("--alike")
         if plan.again and not is_restart:
             options.append("--again")
+        if self.starting > 1 and not is_restart:
+            options.append(f"--starting={self.starting}")
         if self.slot.is_tentative:
             options.append(f"--own-gpu={self.slot.gpus}")
         if self.folder.has_placeholders:

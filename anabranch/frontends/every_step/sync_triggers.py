@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from enum import Enum, auto
 from functools import partial, wraps
 from importlib import import_module
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 
@@ -15,7 +15,7 @@ from anabranch.frontends.every_step.registry import Trained
 from anabranch.workers.common.patching import replace
 
 
-class Sign(Enum):
+class SyncTrigger(Enum):
     """What shows that the script is about to use its model for something else than a step."""
 
     OTHER_LOADER = auto()
@@ -27,26 +27,40 @@ class Sign(Enum):
     SAVE = auto()
 
 
-#: A sign that recurs within so many steps belongs to the steps, as `state_dict` does for a moving average.
-HABIT_STEPS = dict.fromkeys(Sign, 1) | {Sign.STATE_DICT: 16, Sign.SAVE: 0}
-SAVING_SIGNS = frozenset({Sign.STATE_DICT, Sign.SAVE})
+#: A trigger that recurs within so many steps belongs to the steps, as `state_dict` does for a moving average.
+RECURRENCE_STEPS = dict.fromkeys(SyncTrigger, 1) | {SyncTrigger.STATE_DICT: 16, SyncTrigger.SAVE: 0}
+EVALUATING = frozenset({SyncTrigger.OTHER_LOADER, SyncTrigger.EVAL_MODE, SyncTrigger.NO_GRAD, SyncTrigger.INFERENCE})
+#: No optimizer does any of these within its step.
+OUTSIDE_STEPS = frozenset({SyncTrigger.EVAL_MODE, SyncTrigger.STATE_DICT, SyncTrigger.SAVE})
 
 
-def watch_signs(trained: Trained, on_sign: Callable[[Sign], None], stack: ExitStack) -> None:
-    """Hooks on the modules themselves would be copied and pickled with them, so their class is wrapped instead."""
+class TriggerObserver(Protocol):
+    def on_trigger(self, trigger: SyncTrigger) -> None: ...
+
+    def on_train_mode(self) -> None: ...
+
+    def before_save(self, file: Any) -> None:
+        """`file` is a path or a buffer, or None if it is not known."""
+
+
+def watch_triggers(trained: Trained, observer: TriggerObserver, stack: ExitStack) -> None:
+    """Report to the observer until `stack` closes.
+
+    Hooks on the modules themselves would be copied and pickled with them, so their class is wrapped instead.
+    """
     holders = set(map(id, trained.holders))
     parts = set(map(id, trained.parts))
     train = torch.nn.Module.train
     save = torch.save
 
-    def watch_method(name: str, sign: Sign) -> None:
+    def watch_method(name: str, trigger: SyncTrigger) -> None:
         method = getattr(torch.nn.Module, name)
 
         @wraps(method)
         def watching(module: torch.nn.Module, *args: Any, **named: Any) -> Any:
             # `state_dict` passes the keyword `prefix` when it calls itself for the children.
             if not torch.compiler.is_compiling() and not named.get("prefix") and id(module) in parts:
-                on_sign(sign)
+                observer.on_trigger(trigger)
             return method(module, *args, **named)
 
         replace(stack, torch.nn.Module, name, watching)
@@ -57,37 +71,44 @@ def watch_signs(trained: Trained, on_sign: Callable[[Sign], None], stack: ExitSt
         @wraps(enter)
         def watching(context: object) -> None:
             if not torch.compiler.is_compiling():
-                on_sign(Sign.NO_GRAD)
+                observer.on_trigger(SyncTrigger.NO_GRAD)
             enter(context)
 
         replace(stack, mode, "__enter__", watching)
 
     @wraps(train)
     def watching_train(module: torch.nn.Module, mode: bool = True) -> torch.nn.Module:
-        if not mode and not torch.compiler.is_compiling() and id(module) in holders:
-            on_sign(Sign.EVAL_MODE)
+        if not torch.compiler.is_compiling() and id(module) in holders:
+            if mode:
+                observer.on_train_mode()
+            else:
+                observer.on_trigger(SyncTrigger.EVAL_MODE)
         return train(module, mode)
 
     @wraps(save)
     def watching_save(*args: Any, **named: Any) -> None:
-        on_sign(Sign.SAVE)
+        observer.before_save(args[1] if len(args) > 1 else named.get("f"))
         save(*args, **named)
 
     watch_mode(torch.no_grad)
     watch_mode(torch.inference_mode)
-    watch_method("state_dict", Sign.STATE_DICT)
-    watch_method("load_state_dict", Sign.LOAD_STATE_DICT)
+    watch_method("state_dict", SyncTrigger.STATE_DICT)
+    watch_method("load_state_dict", SyncTrigger.LOAD_STATE_DICT)
     replace(stack, torch.nn.Module, "train", watching_train)
     replace(stack, torch, "save", watching_save)
-    _watch_safetensors(on_sign, stack)
+    _watch_safetensors(observer, stack)
 
 
-def _watch_safetensors(on_sign: Callable[[Sign], None], stack: ExitStack) -> None:
-    """Wrap the function with which saving begins, since a script may have imported `save_file` by name already."""
+def _watch_safetensors(observer: TriggerObserver, stack: ExitStack) -> None:
+    """Wrap the functions that `save_file` calls, since a script may have imported `save_file` by name already."""
 
     def flattening(flatten: Callable[..., Any], *args: Any, **named: Any) -> Any:
-        on_sign(Sign.SAVE)
+        observer.before_save(None)
         return flatten(*args, **named)
+
+    def writing(write: Callable[..., Any], *args: Any, **named: Any) -> Any:
+        observer.before_save(args[1] if len(args) > 1 else named.get("filename"))
+        return write(*args, **named)
 
     try:
         module = import_module("safetensors.torch")
@@ -96,30 +117,33 @@ def _watch_safetensors(on_sign: Callable[[Sign], None], stack: ExitStack) -> Non
     for name in ("_flatten", "_flatten_as_ptr"):  # The name depends on the version.
         if hasattr(module, name):
             replace(stack, module, name, partial(flattening, getattr(module, name)))
+    if hasattr(module, "serialize_file"):
+        replace(stack, module, "serialize_file", partial(writing, module.serialize_file))
 
 
-class Habits:
-    """Tells the signs that interrupt the training from those that every step has."""
+class TriggerFilter:
+    """Tells the triggers that interrupt the training from those that every step has."""
 
     def __init__(self) -> None:
-        self._last: dict[Sign, tuple[int, bool]] = {}  # the step of each sign, and whether it counted then
+        self._last: dict[SyncTrigger, tuple[int, bool]] = {}  # the step of each trigger, and whether it counted then
         self._saved_at: int | None = None  # the last step at which the script has saved after reading its state dict
 
-    def counts(self, sign: Sign, step: int) -> bool:
-        if sign is Sign.SAVE and self._last.get(Sign.STATE_DICT, (None,))[0] == step:
+    def counts(self, trigger: SyncTrigger, step: int) -> bool:
+        if trigger is SyncTrigger.SAVE and self._last.get(SyncTrigger.STATE_DICT, (None,))[0] == step:
             self._saved_at = step
-        earlier, counted = self._last.get(sign, (None, False))
+        earlier, counted = self._last.get(trigger, (None, False))
         if step == earlier:
             return counted
-        habit_steps = HABIT_STEPS[sign]
-        if sign is Sign.STATE_DICT and earlier in (None, self._saved_at):  # Nothing suggests a moving average.
-            habit_steps = 1
-        counted = step - (earlier or 0) > habit_steps
-        self._last[sign] = (step, counted)
+        recurrence_steps = RECURRENCE_STEPS[trigger]
+        may_be_an_average = earlier not in (None, self._saved_at)
+        if trigger is SyncTrigger.STATE_DICT and not may_be_an_average:
+            recurrence_steps = 1
+        counted = step - (earlier or 0) > recurrence_steps
+        self._last[trigger] = (step, counted)
         return counted
 
 
-class Rhythm:
+class SyncPredictor:
     """Predicts the next pause from the last two, as for a script that evaluates after each epoch."""
 
     def __init__(self, start: int) -> None:

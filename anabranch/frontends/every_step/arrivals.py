@@ -1,0 +1,41 @@
+"""Lets a job's first pauses wait for the workers that are only a few seconds late.
+
+Missed steps cost such a worker nothing, but a missed evaluation or save would (`catching_up.py`). So the first worker
+begins to train at once, and waits only before it pauses.
+"""
+
+from __future__ import annotations
+
+import time
+
+from anabranch.frontends.every_step.link import RunLink
+
+ARRIVAL_S = 15.0  # No pause waits for a newcomer once this worker has been in the job for so long.
+
+
+class Arrivals:
+    """Call `note_workers` after each step, and `wait` before each pause."""
+
+    def __init__(self, link: RunLink, expected_workers: int) -> None:
+        self._link = link
+        self._expected_workers = expected_workers
+        self._deadline = time.monotonic() + ARRIVAL_S
+        self._seen: set[int] = set()  # the other workers' incarnations
+        self._have_trained: set[int] = set()  # One that has hung since then is no newcomer.
+
+    def note_workers(self) -> None:
+        status = self._link.status
+        self._seen.update(status.others, status.spares)
+        self._have_trained.update(status.others)
+
+    def wait(self, position: int) -> None:
+        def have_arrived() -> bool:
+            self.note_workers()
+            status = self._link.status
+            if time.monotonic() > self._deadline or not status.part or status.stage != "training":
+                return True
+            newcomers = [at for number, at in status.spares.items() if number not in self._have_trained]
+            return 1 + len(self._seen) >= self._expected_workers and all(at >= position for at in newcomers)
+
+        if not have_arrived():
+            self._link.wait(have_arrived)

@@ -1,0 +1,162 @@
+"""Batches are sliced only with evidence, and a slice never changes the script's checkpoints unnoticed."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional
+
+from anabranch.frontends.every_step.backward import BackwardPass
+from anabranch.frontends.every_step.declaration import DeclarationVerdict
+from anabranch.frontends.every_step.loaders import TrackedBatch
+from anabranch.frontends.every_step.loss_terms import LossTerm, terms_of
+from anabranch.frontends.every_step.saves import SaveHistory
+from anabranch.frontends.every_step.slice_check import SliceCheck
+
+MEAN, SUM, WEIGHTED, PENALTY = LossTerm.MEAN, LossTerm.SUM, LossTerm.WEIGHTED_MEAN, LossTerm.PENALTY
+EXAMPLES = 10
+
+
+@pytest.fixture
+def batch():
+    model = nn.Linear(4, 3)
+    classes = torch.arange(EXAMPLES) % 3
+    outputs = model(torch.randn(EXAMPLES, 4))
+    each = functional.cross_entropy(outputs, classes, reduction="none")
+    return SimpleNamespace(model=model, outputs=outputs, classes=classes, each=each, weights=torch.rand(3))
+
+
+LOSSES = {
+    "cross entropy": (lambda b: functional.cross_entropy(b.outputs, b.classes), {MEAN}),
+    "accumulated and scaled": (lambda b: b.each.mean() / 4 / 2.0 * torch.tensor(1024.0), {MEAN}),
+    "summed": (lambda b: functional.mse_loss(b.outputs, b.outputs * 2, reduction="sum"), {SUM}),
+    "class weights": (lambda b: functional.cross_entropy(b.outputs, b.classes, b.weights), {WEIGHTED}),
+    "summed class weights": (lambda b: functional.nll_loss(b.outputs, b.classes, b.weights, reduction="sum"), {SUM}),
+    "class weights of pixels": (
+        lambda b: functional.cross_entropy(b.outputs[..., None, None], b.classes[:, None, None], b.weights),
+        {WEIGHTED},
+    ),
+    "class weights by hand": (
+        lambda b: (b.each * b.weights[b.classes]).sum() / b.weights[b.classes].sum(),
+        {WEIGHTED},
+    ),
+    "dice": (lambda b: 1 - (b.outputs * 2).sum() / b.outputs.square().sum(), {WEIGHTED}),
+    "vae": (lambda b: b.each.mean() + 1e-3 * b.outputs.square().sum(), {MEAN, SUM}),
+    "stacked": (lambda b: torch.stack([b.each.mean(), b.each.sum()]).sum(), {MEAN, SUM}),
+    "mean by hand": (lambda b: b.each.mean() + b.each.sum() / EXAMPLES, {MEAN}),
+    "mean of tokens": (lambda b: b.each.sum() / (b.classes > 0).sum(), set()),
+    "sum of means": (lambda b: b.outputs.mean(0).sum(), set()),
+    "mean of a mean": (lambda b: b.each.mean().mean(), {MEAN}),
+    "weight decay": (lambda b: b.each.mean() + sum(p.square().sum() for p in b.model.parameters()), {MEAN, PENALTY}),
+}
+
+
+@pytest.mark.parametrize("name", LOSSES)
+def test_the_graph_shows_how_a_loss_combines_its_examples(batch, name):
+    loss_of, expected = LOSSES[name]
+    assert terms_of(loss_of(batch), EXAMPLES) == expected
+
+
+class LocalFacts(dict):
+    agree = dict.setdefault
+    known = dict.get
+
+
+def train(check, loss):
+    check.before_backward(
+        TrackedBatch(EXAMPLES, EXAMPLES, 1.0), BackwardPass([loss], loss.detach(), False), is_first=True
+    )
+
+
+@pytest.mark.parametrize(
+    ("declared", "name", "allows_slices"),
+    [
+        ("mean", "weight decay", True),
+        ("sum", "summed", True),
+        ("sum", "weight decay", False),
+        ("mean", "vae", False),
+        ("mean", "class weights", False),
+    ],
+)
+def test_one_workers_doubt_keeps_the_batches_of_all_whole(batch, declared, name, allows_slices):
+    facts = LocalFacts()
+    checks = [SliceCheck(facts, batch.model, declared, is_known_tool=False) for _ in range(2)]
+    train(checks[0], LOSSES[name][0](batch))
+    for check in checks:
+        check.exchange()
+        assert check.allows_slices == allows_slices
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "allows_slices"),
+    [("CONFIRMED", "UNSURE", True), ("CONFIRMED", "NEITHER", False), (None, "UNSURE", False)],
+)
+def test_one_workers_confirmation_outweighs_the_noise_of_another_but_no_contradiction(
+    batch, first, second, allows_slices
+):
+    facts = LocalFacts()
+    checks = [SliceCheck(facts, batch.model, "mean", is_known_tool=False) for _ in range(2)]
+    for check, verdict in zip(checks, (first, second), strict=True):
+        check.exchange()
+        check._loss_check.verdict = verdict and DeclarationVerdict[verdict]
+        train(check, batch.each.mean())
+        check.exchange()
+    checks[0].exchange()
+    assert [check.allows_slices for check in checks] == [allows_slices] * 2
+
+
+def test_class_weights_within_a_model_count_although_it_may_be_compiled(batch):
+    model = nn.ModuleList([batch.model, nn.CrossEntropyLoss(batch.weights)])
+    assert not SliceCheck(LocalFacts(), model, "mean", is_known_tool=False).allows_slices
+
+
+@pytest.mark.parametrize("keeps_batches", [False, True])
+def test_no_batch_is_sliced_until_the_script_has_dropped_one(batch, keeps_batches):
+    check = SliceCheck(LocalFacts(), batch.model, "mean", is_known_tool=False)
+    kept = []
+    whole = []
+    for _ in range(8):
+        whole.append(check.wants_whole_batch())
+        data = [torch.zeros(EXAMPLES)]
+        check.after_loading(data)
+        train(check, batch.each.mean())
+        if keeps_batches:
+            kept.append(data)
+    assert whole[:2] == [True, True]
+    assert all(whole) == keeps_batches != check.allows_slices
+
+
+def history_of(sizes, saves):
+    """Each epoch has ten batches of 32, of which the script sees `sizes`. `saves` has the epochs of each file."""
+    history = SaveHistory(0)
+    for epoch, size in enumerate(sizes):
+        for index in range(10):
+            history.after_step(10 * epoch + index + 1, [TrackedBatch(32, size)])
+        for name, epochs in saves.items():
+            if epoch in epochs:
+                history.note_save(name)
+    return history.problem()
+
+
+GROWING = [16, 16, 16, 30, 32, 32, 32, 32]
+
+
+def test_saves_that_stop_when_the_slices_grow_are_named():
+    assert "best.pt since batch 30" in history_of(GROWING, {"best.pt": [0, 1, 2], "last.pt": range(8)})
+    assert "its model since batch 30" in history_of(GROWING, {None: [0, 1, 2]})
+
+
+@pytest.mark.parametrize(
+    ("sizes", "epochs"),
+    [
+        ([16] * 8, [0, 1, 2]),
+        (GROWING, [0, 1, 2, 3, 4]),
+        (GROWING, [0]),
+        (GROWING, [2, 5]),
+        (GROWING[::-1], [0, 1, 2]),
+    ],
+    ids=["steady slices", "later saves", "an earlier end", "a schedule", "shrinking slices"],
+)
+def test_other_saves_are_not(sizes, epochs):
+    assert not history_of(sizes, {"best.pt": epochs})
