@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Runs the further checks of `anabranch gpu-check` from a checkout, and writes a JSON report (docs/gpu/README.md).
 #
-#   scripts/gpu_check.sh                        # on a machine with a GPU, at most five minutes
+#   scripts/gpu_check.sh                        # on a machine with a GPU, at most ten minutes
 #   scripts/gpu_check.sh --device cpu --quick   # the same checks at toy size, without one
 #   PYTHON=python3 scripts/gpu_check.sh         # with a Python that has torch and Anabranch's dependencies
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-readonly LIMIT_S=290 # the checks end by themselves before that; this is for when they do not
+readonly LIMIT_S=590 # the checks end by themselves before that; this is for when they do not
 readonly ENVIRONMENT=build/gpu-check-venv
 
 if [ -z "${PYTHON:-}" ]; then

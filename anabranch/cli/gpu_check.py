@@ -20,8 +20,8 @@ Quick = Annotated[bool, typer.Option("--quick", help="Use a toy model, as on a C
 Only = Annotated[
     list[str] | None,
     typer.Option(
-        help="Run this check: trainer, share, worker, stall, codecs, two_workers or island. Repeatable. "
-        "Default: trainer and share.",
+        help="Run this check: trainer, share, turns, slices, worker, stall, codecs, two_workers or island. "
+        "Repeatable. Default: the first four.",
         metavar="NAME",
     ),
 ]

@@ -23,7 +23,7 @@ from anabranch.workers.model.torch_store import TorchStore
 from tests.support import warm_starts, zygote
 from tests.support.training import standin
 
-RIGHT = {"loss": 1.0, "weights": "a", "shapes": [32]}
+RIGHT = {"loss": 1.0, "weights": "a", "shapes": [32], "batches": 100}
 MACHINE = {"device", "device_type", "device_memory_gb", "torch", "cuda", "driver", "python", "processor", "cores"}
 STALL = {"snapshot_ms", "adopt_ms", "carry_ms", "idle_ms", "share_of_step", "share_of_training"}
 
@@ -48,11 +48,12 @@ def report_in(folder):
 @pytest.mark.release
 @pytest.mark.processes
 @pytest.mark.timeout(900)
-def test_a_loop_passes_on_the_simulated_device(tmp_path, monkeypatch):
+@pytest.mark.parametrize("kind", ["share", "turns", "slices"])
+def test_a_loop_passes_on_the_simulated_device(tmp_path, monkeypatch, kind):
     monkeypatch.setattr("anabranch.commands.gpu_check.check.LIMIT_S", math.inf)  # Other tests share the cores.
     monkeypatch.setenv("PYTHONPATH", path := standin.environment(tmp_path)["PYTHONPATH"])
     with warm_starts.enabled(zygote.HEAVY, path):  # Torch looks for the device when it is imported.
-        result = CliRunner().invoke(app, ["gpu-check", "--device", "standin", "--quick", "--only", "share"])
+        result = CliRunner().invoke(app, ["gpu-check", "--device", "standin", "--quick", "--only", kind])
     assert result.exit_code == 0, result.output
     assert re.search(r"peak memory +[\d.]+ MB alone, \+[\d.]+ MB launched", result.output)
 
@@ -68,6 +69,12 @@ def test_a_loop_passes_on_the_simulated_device(tmp_path, monkeypatch):
 )
 def test_a_difference_from_the_script_alone_is_a_fault(change, words):
     [fault] = faults(RIGHT, RIGHT, [RIGHT | change, RIGHT])
+    assert words in fault
+
+
+@pytest.mark.parametrize(("kind", "words"), [("turns", "not taken turns"), ("slices", "not sliced")])
+def test_an_unchanged_loop_that_is_not_divided_is_a_fault(kind, words):
+    [fault] = faults(RIGHT, RIGHT, [RIGHT, RIGHT], kind)
     assert words in fault
 
 
@@ -87,15 +94,20 @@ def test_the_trainer_sees_only_the_chosen_gpu(monkeypatch):
 
 
 def test_an_unknown_check_is_refused():
-    with pytest.raises(UsageError, match="'stalls': expected one of trainer, share, worker"):
+    with pytest.raises(UsageError, match="'stalls': expected one of trainer, share, turns"):
         check("cpu", ["stalls"], print, quick=True)
 
 
-def test_only_the_two_scripts_run_by_default(gpu_check, tmp_path, monkeypatch):
+def test_only_the_launched_scripts_run_by_default(gpu_check, tmp_path, monkeypatch):
     for name in CHECKS:
         monkeypatch.setitem(CHECKS, name, lambda _: Outcome())
     assert gpu_check("--device cpu").exit_code == 0
-    assert [name for name, found in report_in(tmp_path)["checks"].items() if found["ok"]] == ["trainer", "share"]
+    assert [name for name, found in report_in(tmp_path)["checks"].items() if found["ok"]] == [
+        "trainer",
+        "share",
+        "turns",
+        "slices",
+    ]
 
 
 @pytest.mark.slow

@@ -20,7 +20,7 @@ from anabranch.errors import AnabranchError, UsageError
 log = logging.getLogger("anabranch.run")
 
 TIMINGS = "anabranch.commands.gpu_check.timings"
-LIMIT_S = 280.0  # Ending the processes takes the rest of five minutes, at worst.
+LIMIT_S = 580.0  # Ending the processes takes the rest of ten minutes, at worst.
 
 
 def _stall(bench: Bench) -> Outcome:
@@ -45,6 +45,8 @@ def _codecs(bench: Bench) -> Outcome:
 CHECKS: dict[str, Callable[[Bench], Outcome]] = {
     "trainer": partial(launched.compare, "trainer"),
     "share": partial(launched.compare, "share"),
+    "turns": partial(launched.compare, "turns"),
+    "slices": partial(launched.compare, "slices"),
     "worker": partial(live.run, live.worker),
     "stall": _stall,
     "codecs": _codecs,

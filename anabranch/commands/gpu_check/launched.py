@@ -1,4 +1,4 @@
-"""The checks `trainer` and `share`: each runs a script alone, on one worker and on two, and reports what differs.
+"""The checks of launched scripts: each runs one alone, on one worker and on two, and reports what differs.
 
 One worker shows the added time and memory. Two share the device, so they show only the shapes and the merged model.
 """
@@ -11,10 +11,16 @@ from dataclasses import replace
 
 from anabranch.commands.gpu_check.bench import Bench, Figures, Outcome
 from anabranch.commands.gpu_check.runs import SCRIPT
-from anabranch.workers.member.steps.shapes import MIN_SHAPES
+from anabranch.workers.member.steps.shapes import MAX_SHAPES, MIN_SHAPES
 
-TITLES = {"trainer": "Trainer script", "share": "loop with anabranch.share"}
-# Each of the six runs trains for about this long, within these limits on its steps.
+TITLES = {
+    "trainer": "Trainer script",
+    "share": "loop with anabranch.share",
+    "turns": "unchanged loop with whole batches in turn, under a scaler and torch.compile",
+    "slices": "unchanged loop with slices, under a scaler and torch.compile",
+}
+MAX_TURNS_SHARE = 0.9  # Each of two workers that take turns must train less than this share of the batches.
+# Each run trains for about this long, within these limits on its steps.
 TRAINING_S = 8.0
 MIN_STEPS = 100
 MAX_STEPS = 500
@@ -36,10 +42,12 @@ def compare(kind: str, bench: Bench) -> Outcome:
     device, environment = only_visible(bench.device)
     runs = replace(bench.runs, environment=environment)
     script = [SCRIPT, kind, device, size(bench.quick), str(steps(bench))]
-    [alone], [one], two = (runs.run(script, workers) for workers in range(3))
-    return Outcome(
-        {"alone": alone, "one": one, "two": two}, list(faults(alone, one, two)), list(_rows(alone, one, two))
-    )
+    launch_options = ["--loss", "mean"] if kind == "slices" else []
+    # Workers that share a device slow each other down, so the host would rather keep one as a spare.
+    host_options = ["--set=job.spares=false", "--set=job.exact_epochs=true"] if kind in ("turns", "slices") else []
+    [alone], [one], two = (runs.run(script, workers, host_options, launch_options) for workers in range(3))
+    found = list(faults(alone, one, two, kind))
+    return Outcome({"alone": alone, "one": one, "two": two}, found, list(_rows(alone, one, two)))
 
 
 def only_visible(device: str) -> tuple[str, dict[str, str]]:
@@ -62,10 +70,11 @@ def _rows(alone: Figures, one: Figures, two: list[Figures]) -> Iterator[tuple[st
     yield "mean step", added("mean_ms", "ms")
     yield "peak memory", added("peak_mb", "MB")
     yield "batch sizes", f"{alone['shapes']} alone, {two[0]['shapes']} and {two[1]['shapes']} on two workers"
+    yield "real batches", f"{alone['batches']} alone, {two[0]['batches']} and {two[1]['batches']} on two workers"
     yield "held-out loss", f"{alone['loss']:.3f} alone, {one['loss']:.3f} on one worker, {two[0]['loss']:.3f} on two"
 
 
-def faults(alone: Figures, one: Figures, two: list[Figures]) -> Iterator[str]:
+def faults(alone: Figures, one: Figures, two: list[Figures], kind: str = "share") -> Iterator[str]:
     for name, result in (("one worker", one), ("two workers", two[0])):
         if not result["loss"] <= (1 + TOLERANCE) * alone["loss"]:
             yield f"the loss on {name} is more than {TOLERANCE:.0%} above the loss alone"
@@ -73,5 +82,10 @@ def faults(alone: Figures, one: Figures, two: list[Figures]) -> Iterator[str]:
         yield "the two workers have ended with different weights"
     if one["shapes"] != alone["shapes"]:
         yield f"a single worker has used the batch sizes {one['shapes']}"
-    if any(len(result["shapes"]) > MIN_SHAPES for result in two):
-        yield f"a worker has used more than {MIN_SHAPES} batch sizes"
+    most_shapes = {"turns": 1, "slices": MAX_SHAPES}.get(kind, MIN_SHAPES)
+    if any(len(result["shapes"]) > most_shapes for result in two):
+        yield f"a worker has used more than {most_shapes} batch sizes"
+    if kind == "turns" and any(result["batches"] > MAX_TURNS_SHARE * alone["batches"] for result in two):
+        yield "the two workers have not taken turns"
+    if kind == "slices" and all(result["shapes"] == alone["shapes"] for result in two):
+        yield "the two workers have not sliced their batches"

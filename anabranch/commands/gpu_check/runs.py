@@ -45,7 +45,13 @@ class Runs:
     def new_folder(self) -> Path:
         return Path(tempfile.mkdtemp(dir=self.folder))
 
-    def run(self, script: Sequence[str], workers: int = 0, host_options: Sequence[str] = ()) -> list[dict[str, Any]]:
+    def run(
+        self,
+        script: Sequence[str],
+        workers: int = 0,
+        host_options: Sequence[str] = (),
+        launch_options: Sequence[str] = (),
+    ) -> list[dict[str, Any]]:
         """Run a module with its arguments on so many `workers`, or alone. Raises `AnabranchError`."""
         folder = self.new_folder()
         results = [folder / f"script {number + 1}.json" for number in range(max(1, workers))]
@@ -56,7 +62,16 @@ class Runs:
                 up = ["anabranch", "up", "--dir", str(folder / "run"), *host_options]
                 host = self._start(up, folder / "host.json", stack)
                 self._wait([host], lambda: b"ANABRANCH_URL" in host.log.read_bytes())
-                script = ["anabranch", "launch", str(folder / "run"), "--", sys.executable, "-m", *script]
+                script = [
+                    "anabranch",
+                    "launch",
+                    str(folder / "run"),
+                    *launch_options,
+                    "--",
+                    sys.executable,
+                    "-m",
+                    *script,
+                ]
             started = [self._start(script, result, stack) for result in results]
             self._wait(started, lambda: all(child.process.poll() == 0 for child in started))
         return [json.loads(result.read_text()) for result in results]

@@ -12,6 +12,9 @@ import sys
 import tempfile
 import time
 import warnings
+from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
 from itertools import cycle, pairwise
 from statistics import median
 from typing import Any
@@ -32,6 +35,8 @@ VOCABULARY = 32
 NOISE = 0.2  # the share of random labels, which gives the loss a floor
 WARM_UP = 10  # steps that are not timed
 SIZES = {"toy": (128, 2, 64), "full": (1024, 8, 256)}  # width, layers, tokens per example
+
+Observer = Callable[[int], None]  # It gets the size of each batch that is trained.
 
 
 class Model(torch.nn.Module):
@@ -67,6 +72,33 @@ def with_share(model: Any, optimizer: Any, data: Any, device: torch.device) -> N
             optimizer.step()
             optimizer.zero_grad()
             scheduler.step()
+
+
+def as_unchanged_loop(model: Any, optimizer: Any, data: Any, device: torch.device, observe: Observer) -> None:
+    """A loop that never mentions Anabranch. Only CUDA gets generated kernels, which need a compiler elsewhere."""
+    is_cuda = device.type == "cuda"
+    loader = DataLoader(data, BATCH, shuffle=True, pin_memory=is_cuda)
+    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, len(loader))
+    compiled: Any = torch.compile(model, backend="inductor" if is_cuda else "eager")
+    scaler = torch.amp.GradScaler(device.type, init_scale=1024.0)
+    for number, batch in enumerate(loader):
+        if number == 1:  # The script has joined its job in its first step.
+            meet_the_others()
+        with torch.autocast("cuda", torch.float16) if is_cuda else nullcontext():
+            loss = compiled(**{name: values.to(device) for name, values in batch.items()})["loss"]
+        loss.register_hook(partial(_observe_backward, observe, len(batch["labels"])))
+        scaler.scale(loss).backward()
+        scaler.unscale_(optimizer)
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
+        scheduler.step()
+    model.eval()
+
+
+def _observe_backward(observe: Observer, size: int, _: torch.Tensor) -> None:
+    observe(size)
 
 
 def with_trainer(model: Any, optimizer: Any, data: Any, device: torch.device) -> None:
@@ -153,16 +185,22 @@ def main(kind: str, wish: str, size: str, steps: int) -> dict[str, Any]:
     shapes: set[int] = set()
     times: list[float] = []
 
-    def note(_: object, inputs: tuple[torch.Tensor]) -> None:
+    def observe(size: int) -> None:
+        shapes.add(size)
+        times.append(time.monotonic())  # Copying the batch has waited for the previous step.
+
+    def before_forward(_: object, inputs: tuple[torch.Tensor]) -> None:
         if torch.is_grad_enabled():
             if not times:
                 meet_the_others()
-            shapes.add(len(inputs[0]))
-            times.append(time.monotonic())  # Copying the batch has waited for the previous step.
+            observe(len(inputs[0]))
 
-    model.embedding.register_forward_pre_hook(note)
     optimizer = torch.optim.AdamW(model.parameters(), 0.4 / width)
-    {"share": with_share, "trainer": with_trainer}[kind](model, optimizer, data, device)
+    if kind in ("turns", "slices"):
+        as_unchanged_loop(model, optimizer, data, device, observe)
+    else:
+        model.embedding.register_forward_pre_hook(before_forward)
+        {"share": with_share, "trainer": with_trainer}[kind](model, optimizer, data, device)
     memory = memory_of(device)
     seconds = [end - start for start, end in pairwise(times[WARM_UP:])] or [0.0]
     with torch.no_grad():
@@ -175,6 +213,7 @@ def main(kind: str, wish: str, size: str, steps: int) -> dict[str, Any]:
             "mean_ms": 1000 * sum(seconds) / len(seconds),
             "peak_mb": None if memory is None else memory.peak / 1e6,
             "shapes": sorted(shapes),
+            "batches": len(times),
         }
 
 
