@@ -23,9 +23,9 @@ DEMO   := $(VENV)/.installed-demo # without linters, tests' tools and transforme
 export PYTHONDONTWRITEBYTECODE :=
 
 # Add the programs that tests/support/tools.py installs, including the server that the tests use.
-test test-slow test-release test-changed test-oldest cases flaky: export PATH := $(PATH):$(CURDIR)/$(VENV)/programs/bin
+test test-slow test-release test-changed test-oldest cases flaky record-release: export PATH := $(PATH):$(CURDIR)/$(VENV)/programs/bin
 
-.PHONY: help setup demo test test-slow test-release test-changed test-all test-oldest cases audit flaky soak promises lint docs format bench bench-steps bench-clock bench-laptop bench-short-steps bench-account bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
+.PHONY: help setup demo test test-slow test-release test-changed test-all test-oldest cases record-release audit flaky soak promises lint docs format bench bench-steps bench-clock bench-laptop bench-short-steps bench-account bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
 .DEFAULT_GOAL := help
 
 help:  ## list the targets
@@ -85,6 +85,9 @@ test-oldest: $(TOOLS)/bin/uv  ## the core and every front end with the oldest Py
 
 cases: $(STAMP)  ## run the scripts in the folders CASES, two at a time, and list the wrong ones
 	$(BIN)/python -m scripts.cases $(CASES)
+
+record-release: $(STAMP)  ## store what this release offers, and a run folder that it has written, as run format FORMAT
+	$(BIN)/python -m tests.released.record '$(FORMAT)'
 
 audit: $(TOOLS)/bin/uv  ## check the pinned dependencies for vulnerabilities (needs pypi.org)
 	$(TOOLS)/bin/pip-audit --strict --disable-pip --no-deps -r constraints.txt

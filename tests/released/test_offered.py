@@ -5,84 +5,24 @@ imports with their parameters, the page's routes and the settings. An entry that
 
 | format | 1       | 2       | 4       | 5       | 7       | 8       | 11      | 12      |
 | commit | a6aec53 | 2068a87 | 4597efd | 6a51937 | 82296c0 | 706191b | 183aa5a | 5c1c81e |
+
+`record.py` has written the later ones.
 """
 
-import inspect
 import json
 import subprocess
 import sys
-from functools import cache
 from importlib import import_module
 from pathlib import Path
 
 import pytest
-import typer
 
 import anabranch
-from anabranch.cli import app
-from anabranch.orchestrator.web import app as page
-from anabranch.spec import RunSpec
+from anabranch._version import VERSION
+from tests.released import record
+from tests.support import offers
 
-FORMATS = [1, 2, 4, 5, 7, 8, 11, 12]
-
-
-def commands_below(command, path):
-    options = {}
-    for parameter in command.params:
-        for name in (*parameter.opts, *parameter.secondary_opts):
-            described = {"required": parameter.required, "flag": bool(getattr(parameter, "is_flag", False))}
-            options[name if name.startswith("-") else f"<{name}>"] = described
-    found = {path: options}
-    for name, below in getattr(command, "commands", {}).items():
-        found |= commands_below(below, f"{path} {name}")
-    return found
-
-
-@cache
-def commands():
-    return commands_below(typer.main.get_command(app), "anabranch")
-
-
-def parameters_of(function):
-    try:
-        parameters = inspect.signature(function).parameters
-    except (TypeError, ValueError):  # It is not callable, or is built in.
-        return None
-    return {
-        name: {
-            "kind": one.kind.name,
-            "required": one.default is one.empty and one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD),
-        }
-        for name, one in parameters.items()
-        if name != "self"
-    }
-
-
-def signature_of(thing):
-    if inspect.isclass(thing):
-        members = {name: parameters_of(one) for name, one in inspect.getmembers(thing) if not name.startswith("_")}
-        return {"class": members, "init": parameters_of(thing)}
-    return {"call": parameters_of(thing)} if callable(thing) else {}
-
-
-def api(paths):
-    found = {}
-    for path in paths:
-        module, _, name = path.rpartition(".")
-        if hasattr(imported := import_module(module), name):
-            found[path] = signature_of(getattr(imported, name))
-    return found
-
-
-def routes():
-    paths = json.loads(Path(page.__file__).with_name("openapi.json").read_text())["paths"]
-    return [f"{method.upper()} {path}" for path, methods in paths.items() for method in methods]
-
-
-def settings():
-    for section, field in RunSpec.model_fields.items():
-        yield section
-        yield from (f"{section}.{name}" for name in getattr(field.annotation, "model_fields", ()))
+FORMATS = [1, 2, 4, 5, 7, 8, 11, 12, *(release["format"] for release in record.recorded())]
 
 
 def breaks(old, new, path=""):
@@ -109,12 +49,13 @@ def released(number, *sections):
 
 @pytest.mark.parametrize("number", FORMATS, ids="format_{}".format)
 def test_the_commands_routes_and_settings_of_a_release_are_still_offered(number):
-    today = {
-        "commands": commands(),
-        "routes": {one: {} for one in routes()},
-        "settings": {one: {} for one in settings()},
-    }
+    today = offers.without_imports()
     assert list(breaks(released(number, *today), today)) == []
+
+
+def test_the_version_has_not_risen_without_a_record():
+    newest = record.recorded()[-1]["version"]
+    assert newest.split(".")[:2] == VERSION.split(".")[:2], "run `make record-release FORMAT=N`"
 
 
 @pytest.mark.slow
@@ -122,7 +63,7 @@ def test_the_commands_routes_and_settings_of_a_release_are_still_offered(number)
 def test_the_imports_of_a_release_are_still_offered(number):
     then = released(number, "api", "modules")
     modules = {name: {one: {} for one in vars(import_module(name))} for name in then["modules"]}
-    assert list(breaks(then, {"api": api(then["api"]), "modules": modules})) == []
+    assert list(breaks(then, {"api": offers.api(then["api"]), "modules": modules})) == []
 
 
 def run_remote_program(words, request):

@@ -2,7 +2,7 @@
 
 `format_7.tar.xz` was written by commit 82296c0 with `programs/half_loop.py`. The archives of formats 8, 11 and 12
 were written by 706191b, 183aa5a and 5c1c81e with `programs/half_loop_8.py`. A job is known by its script's code, so
-each folder needs its script unchanged.
+each folder needs its script unchanged. `record.py` has written the later archives.
 """
 
 import json
@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.host.jobs.machines import command, jobs_in
+from tests.released import record
 from tests.support.canaries import found_below
 from tests.support.up import up
 
@@ -30,8 +31,9 @@ HERE = Path(__file__).parent
         ("format_8.tar.xz", "half_loop_8.py", 0.2248, True),
         ("format_11.tar.xz", "half_loop_8.py", 0.2279, False),
         ("format_12.tar.xz", "half_loop_8.py", 0.2273, False),
+        *((f"format_{one['format']}.tar.xz", record.SCRIPT.name, one["loss"], False) for one in record.recorded()),
     ],
-    ids=["format_7", "format_8", "format_8_scrubbed", "format_11", "format_12"],
+    ids=lambda value: str(value).partition(".")[0],
 )
 @pytest.mark.processes  # Under `warm`, the zygote's modules would count as code that the stored job lacks.
 def test_each_script_gets_its_job(tmp_path, archive, script, loss, is_scrubbed):

@@ -45,6 +45,7 @@ RELEASES = [
     Release("8b590b81", "0.13.1", 10),
     Release("5c1c81e", "0.14.0", 11),
     Release("eef32b59", "0.15.0", 11),
+    Release("dec11e6f", "0.16.0", 12),
 ]
 OLDEST, *BETWEEN, ADJACENT = RELEASES
 
