@@ -43,20 +43,18 @@ ALONE_STEPS = EPOCHS * TURNS  # likewise
 COST_STEPS = 4 * EPOCHS * TURNS
 COST_STEP_S = 0.04
 COST_WARM_UP = 2 * TURNS
-MOST_ADDED_MS = 1.0
 RARELY = {"rounds.inner_steps": 128}  # By default, every step of a single worker synchronizes one of eight fragments.
 
 
 class Fleet(NamedTuple):
     label: str
     speeds: tuple[float, ...]
-    target: float  # times sooner than alone
 
 
 FLEETS = {
-    "two": Fleet("two equal workers", (1.0, 1.0), 1.8),
-    "four": Fleet("four equal workers", (1.0, 1.0, 1.0, 1.0), 3.3),
-    "uneven": Fleet("speeds 1 and ½", (1.0, 0.5), 1.35),
+    "two": Fleet("two equal workers", (1.0, 1.0)),
+    "four": Fleet("four equal workers", (1.0, 1.0, 1.0, 1.0)),
+    "uneven": Fleet("speeds 1 and ½", (1.0, 0.5)),
 }
 CASES = ("alone", *FLEETS, "step")
 
@@ -158,19 +156,19 @@ def report(rows: Mapping[str, Row], steps: int) -> str:
     """Without a run alone, the speed-ups refer to the padded steps, which take slightly less time."""
     alone_s = rows.get("alone", {"seconds": steps * STEP_S})["seconds"]
     lines = [
-        ["machines", "seconds", "until the first step ends", "after the last", "H", "sooner by", "target", "DDP"],
-        ["one", f"{alone_s:.1f}", "–", "–", "–", "1.00×", "–", "–"],
+        ["machines", "seconds", "until the first step ends", "after the last", "H", "sooner by", "DDP"],
+        ["one", f"{alone_s:.1f}", "–", "–", "–", "1.00×", "–"],
     ]
     for case, fleet in FLEETS.items():
         if row := rows.get(case):
             times = [f"{row[key]:.1f}" for key in ("seconds", "before_s", "after_s", "interval")]
-            gains = [alone_s / row["seconds"], fleet.target, alone_s / row["ddp_seconds"]]
+            gains = [alone_s / row["seconds"], alone_s / row["ddp_seconds"]]
             lines.append([fleet.label, *times, *(f"{gain:.2f}×" for gain in gains)])
     text = markdown(lines)
     if cost := rows.get("step"):
         text += (
             f"\n\nA single worker's step takes {cost['between_ms']:.2f} ms more CPU time than the script's own "
-            f"{cost['alone_ms']:.2f} ms (target: at most {MOST_ADDED_MS:g} ms).\n"
+            f"{cost['alone_ms']:.2f} ms.\n"
             f"With the default synchronization, it takes {cost['with_ms']:.2f} ms more."
         )
     return text

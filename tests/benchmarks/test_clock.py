@@ -93,8 +93,8 @@ def test_the_script_with_short_steps_is_unchanged_and_has_the_size_of_a_small_de
 def test_short_steps_are_compared_with_the_run_alone_or_else_with_the_padding():
     two = {"seconds": 50.0, "before_s": 2.0, "after_s": 0.5, "interval": 12.0, "ddp_seconds": 500.0}
     measured = short_steps.report({"alone": {"seconds": 100.0}, "two": two}, 600)
-    assert measured.splitlines()[-1] == "| two equal workers | 50.0 | 2.0 | 0.5 | 12.0 | 2.00× | 1.80× | 0.20× |"
-    assert short_steps.report({"two": two}, 600).endswith("| 1.80× | 1.80× | 0.18× |")
+    assert measured.splitlines()[-1] == "| two equal workers | 50.0 | 2.0 | 0.5 | 12.0 | 2.00× | 0.20× |"
+    assert short_steps.report({"two": two}, 600).endswith("| 1.80× | 0.18× |")
 
 
 def test_the_manual_shows_the_recorded_short_steps():
