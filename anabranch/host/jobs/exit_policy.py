@@ -44,6 +44,10 @@ class ExitPolicy:
             return False
         if term.core.state.stopped:
             return True
+        if not self.situation.has_seen_training and not self.visitors.has_had_any:
+            # The previous host has ended just before it could close the job, so this one was started for the model.
+            self.news.waiting("the job has ended; serving its model, and waiting for a script or Ctrl-C")
+            return False
         return not self._should_wait_for_programs()
 
     def _should_wait_for_programs(self) -> bool:

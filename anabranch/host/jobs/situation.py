@@ -21,6 +21,7 @@ class SituationReader:
     def __init__(
         self, synchronizer: Synchronizer, jobs: JobList, tickets: Tickets, *, stays: bool, linger_s: float
     ) -> None:
+        self.has_seen_training = False  # A job has been unfinished since this host has started.
         self._synchronizer = synchronizer
         self._jobs = jobs
         self._tickets = tickets
@@ -44,6 +45,7 @@ class SituationReader:
         state = term.core.state
         now = time.monotonic()
         phase = self._phase(state)
+        self.has_seen_training |= phase != "finished"
         is_closing = self._is_closing(state, phase)
         if phase in ("finished", "stopped") and not is_closing:
             self._over_at = min(self._over_at, now)

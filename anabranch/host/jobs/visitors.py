@@ -86,6 +86,7 @@ class Visitors:
         self._keys = keys
         self.all: dict[str, KnownVisitor] = {}  # in the order of their arrival
         self.changed = asyncio.Event()
+        self.has_had_any = False
         self.launch_ended_at = -math.inf  # when a launcher has last said that its program is over
 
     @property
@@ -140,6 +141,7 @@ class Visitors:
         self.changed.set()
 
     async def _add(self, visit_id: str, data: bytes | str) -> None:
+        self.has_had_any = True
         try:
             self.all[visit_id] = KnownVisitor(visit_id, _parse_visit(data, name_in(visit_id)), time.monotonic())
         except ValueError as error:

@@ -29,6 +29,7 @@ class Stage:
     before: str = ""  # a file to wait for before the stage
     during: str = ""  # likewise in this worker's second step
     signal: str = ""  # that this worker sends itself then
+    after: str = ""  # a file to wait for after an evaluation
 
 
 class Network(torch.nn.Module):
@@ -69,6 +70,11 @@ class Cues(TrainerCallback):
             await_file(self._folder / self._stage.during)
         if self._steps == 2 and self._stage.signal:
             os.kill(os.getpid(), getattr(signal, self._stage.signal))
+
+    def on_evaluate(self, args, state, control, **kwargs):
+        if self._stage.after:
+            (self._folder / f"{self._name} has evaluated").touch()
+            await_file(self._folder / self._stage.after)
 
 
 def train(folder, name, number, stage, model):

@@ -74,6 +74,21 @@ def test_a_plain_up_serves_every_fold_and_waits_for_a_machine_that_is_still_load
     assert [one["numbers"] for one in served] == [[], [], []]
 
 
+def test_a_host_that_was_killed_at_the_end_of_its_job_serves_it_after_a_restart(launch, tmp_path):
+    with up(tmp_path / "run", *SETTINGS) as run:
+        first = launch(run.url, "first", {"evaluates": True, "after": "never"})
+        until((tmp_path / "first has evaluated").exists, "the job is trained, and its worker has not left")
+    first.process.kill()
+    first.wait()
+    with up(tmp_path / "run") as run:
+        until(lambda: "serving its model" in run.log.read_text() or run.child.poll() is not None, "it has decided")
+        assert run.child.poll() is None
+        [served] = launch(run.url, "late", {"evaluates": True}).results()
+        until(lambda: "unless another script is launched" in run.log.read_text(), "it is about to exit")
+        assert run.end() == 0
+    assert (served["weights"], served["numbers"]) == (exported(run.directory, 1), [])
+
+
 @pytest.mark.release
 def test_a_plain_up_waits_for_the_next_command_of_a_shell_loop(launch, tmp_path):
     with up(tmp_path / "run", *SETTINGS) as run:
