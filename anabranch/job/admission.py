@@ -14,7 +14,7 @@ from anabranch.job.facts import JobFacts
 from anabranch.job.host_client import HostClient
 from anabranch.job.loss_checks import LossChecks
 from anabranch.job.optimizer.fixed_scaling import can_boost
-from anabranch.job.optimizer.rates import RateComparison
+from anabranch.job.optimizer.rate_checks import RateComparison
 from anabranch.job.optimizer.response import OptimizerResponse, response_of
 from anabranch.job.optimizer.scaling import Scaling
 from anabranch.job.remedies import how_to_set

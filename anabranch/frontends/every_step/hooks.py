@@ -18,9 +18,9 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from anabranch.errors import AnabranchError, UsageError
+from anabranch.frontends.backward import BackwardPass, outside_graphs, watch_backward
 from anabranch.frontends.every_step import other_optimizers
 from anabranch.frontends.every_step.accumulation import AccumulationCheck
-from anabranch.frontends.every_step.backward import BackwardPass, outside_graphs, watch_backward
 from anabranch.frontends.every_step.batches import BatchTracker
 from anabranch.frontends.every_step.catching_up import CatchUp
 from anabranch.frontends.every_step.failures import ScriptFailures

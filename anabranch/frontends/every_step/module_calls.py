@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from anabranch.frontends.every_step.backward import is_in_backward, outside_graphs
+from anabranch.frontends.backward import is_in_backward, outside_graphs
 
 _SLOT = "_compiled_call_impl"
 #: The forward hooks of these packages produce nothing that the script reads.

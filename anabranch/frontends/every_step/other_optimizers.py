@@ -6,7 +6,7 @@ import weakref
 
 import torch
 
-from anabranch.frontends.every_step.backward import BackwardPass
+from anabranch.frontends.backward import BackwardPass
 from anabranch.frontends.every_step.graphs import leaves_of
 
 FIRST_PASS = 4  # The weights are sampled at this backward pass, and whenever the count has doubled.

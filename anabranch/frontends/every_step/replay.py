@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from anabranch.frontends.every_step.backward import BackwardPass, outside_graphs
+from anabranch.frontends.backward import BackwardPass, outside_graphs
 from anabranch.frontends.every_step.draws import RandomState, RandomStates
 from anabranch.frontends.every_step.graphs import leaves_of
 from anabranch.frontends.every_step.module_calls import ModuleCalls

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch.nn.modules.loss import CrossEntropyLoss, NLLLoss
 
-from anabranch.frontends.every_step.backward import BackwardPass
+from anabranch.frontends.backward import BackwardPass
 from anabranch.frontends.every_step.declaration import DeclarationVerdict, LossCheck
 from anabranch.frontends.every_step.loaders import TrackedBatch
 from anabranch.frontends.every_step.loss_terms import LossTerm, terms_of

@@ -8,7 +8,7 @@ import torch
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from anabranch.job.splitting import MIN_BATCH_NORM_EXAMPLES
-from anabranch.workers.member.steps.shapes import MAX_SHAPES, STEPS_UNTIL_NEW_SHAPE
+from anabranch.workers.member.steps.shapes import MAX_SHAPES, ShapeDemand
 
 LARGE_BATCH = 128  # Its slices are multiples of eight, which suits tensor cores.
 EVEN_BATCH = 8  # From this size on, slices are even, since mixup pairs the examples.
@@ -51,8 +51,7 @@ class Slicer:
     def __init__(self, limits: SliceLimits) -> None:
         self._limits = limits
         self._known = {limits.batch}
-        self._wanted = limits.batch
-        self._wanted_batches = 0
+        self._demand = ShapeDemand()
 
     def slice_of(self, whole: int, offset: int, part: int) -> slice:
         """Choose among `whole` indices. The workers before this one have `offset` items of the job's batch."""
@@ -65,12 +64,7 @@ class Slicer:
         return slice(start, start + size)
 
     def _size_for(self, part: int) -> int:
-        if part != self._wanted:
-            self._wanted = part
-            self._wanted_batches = 0
-        self._wanted_batches += 1
-        is_lasting = len(self._known) == 1 or self._wanted_batches >= STEPS_UNTIL_NEW_SHAPE
-        if is_lasting and len(self._known) < MAX_SHAPES:
+        if self._demand.request(part, self._known) and len(self._known) < MAX_SHAPES:
             self._known.add(part)
         if part in self._known:
             return part

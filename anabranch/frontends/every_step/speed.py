@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import deque
 from statistics import median
 
+from anabranch.workers.member.steps.step_cost import StepCost
+
 WINDOW = 16  # steps that give the speed
 MIN_STEPS = 2  # before a speed is known
 MIN_REPETITIONS = 5  # The first ones may lack a record.
@@ -13,34 +15,35 @@ MAX_TIME_SHARE = 0.98  # of a whole batch's time, that a slice is taken to need
 
 
 class BatchTimes:
-    """The time for b of the `batch` items is in proportion to `overhead + b`.
+    """Estimates the time for any slice of the `batch` items from the steps that this worker has made.
 
     Attributes:
-        overhead: In items.
         batch_s: The present time for a whole batch, or 0 if it is not known.
         comparison: The size of the first slices, and their time as a share of a whole batch's, once that is known.
     """
 
     def __init__(self, batch: int) -> None:
-        self.overhead = 0.0
         self.batch_s = 0.0
         self.comparison: tuple[int, float] | None = None
         self._batch = batch
-        self._warm: set[int] = set()
+        self._cost = StepCost()
         self._recent: deque[tuple[int, float]] = deque(maxlen=WINDOW)
         self._repetitions: deque[float] = deque(maxlen=WINDOW)
         self._first: dict[int, deque[float]] = {}  # the times of each size, until the comparison is made
 
+    @property
+    def overhead(self) -> float:
+        """The part of a step's time that does not depend on its size, in items."""
+        return self._cost.overhead
+
     def record(self, size: int, seconds: float) -> None:
-        if size not in self._warm or seconds <= 0:  # Its first step allocates memory, and may compile the model.
-            self._warm.add(size)
+        if not self._cost.accept(size, seconds):
             return
         self._recent.append((size, seconds))
         if self.comparison is None:
             self._compare(size, seconds)
         if len(self._recent) >= MIN_STEPS:
-            item_s = median(seconds / (self.overhead + size) for size, seconds in self._recent)
-            self.batch_s = item_s * (self.overhead + self._batch)
+            self.batch_s = median(self._cost.rescale(seconds, size, self._batch) for size, seconds in self._recent)
 
     def record_repetition(self, seconds: float) -> None:
         self._repetitions.append(seconds)
@@ -60,13 +63,12 @@ class BatchTimes:
         if size >= self._batch or not whole or len(times) < MIN_STEPS:
             return
         time_share = min(times) / min(whole)
-        share = min(MAX_TIME_SHARE, time_share)
-        self.overhead = max(0.0, (share * self._batch - size) / (1 - share))
+        self._cost.fit(size, self._batch, 1 / min(MAX_TIME_SHARE, time_share))
         if len(times) == COMPARED_SLICES:
             self.comparison = (size, time_share)
 
     def seconds(self, size: int) -> float:
-        return self.batch_s * (self.overhead + size) / (self.overhead + self._batch)
+        return self._cost.rescale(self.batch_s, self._batch, size)
 
     def forget(self) -> None:
         """Count as average again, since the machine may have become faster."""

@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from anabranch.frontends.every_step.backward import BackwardPass
+from anabranch.frontends.backward import BackwardPass
 from anabranch.frontends.every_step.batches import BatchTracker
 from anabranch.frontends.every_step.dealing import Dealer, DealtBatch, further_indices
 from anabranch.frontends.every_step.link import RunLink

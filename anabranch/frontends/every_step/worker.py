@@ -10,14 +10,14 @@ from typing import Any, NamedTuple, NoReturn
 
 import torch
 
+from anabranch.frontends.backward import BackwardPass
 from anabranch.frontends.every_step import ending
 from anabranch.frontends.every_step.admission import Admitted
 from anabranch.frontends.every_step.advice import Advice, warn_of_a_shared_folder
 from anabranch.frontends.every_step.arrivals import Arrivals
-from anabranch.frontends.every_step.backward import BackwardPass
 from anabranch.frontends.every_step.batches import BatchTracker
 from anabranch.frontends.every_step.catching_up import CatchUp
-from anabranch.frontends.every_step.decisions import RateCheck, share_plateau_metrics
+from anabranch.frontends.every_step.decisions import share_plateau_metrics
 from anabranch.frontends.every_step.draws import RandomStates
 from anabranch.frontends.every_step.guards import Guards
 from anabranch.frontends.every_step.loaders import LoaderPass, TrackedBatch
@@ -41,6 +41,7 @@ from anabranch.frontends.every_step.sync_triggers import (
 )
 from anabranch.frontends.every_step.turn_taking import TurnTaking
 from anabranch.frontends.every_step.zero_gradients import ZeroGradients
+from anabranch.job.optimizer.rate_checks import LeadRateComparison
 from anabranch.launch.hook.options import note_lead
 
 MAX_HELD_STEPS = 16  # Updates are exchanged after so many steps, even if the script may still hold a graph.
@@ -136,7 +137,7 @@ class LoopWorker:
         self._arrivals = Arrivals(admitted.link, loop.catch_up.expected_workers)
         self._trigger_filter = TriggerFilter()
         self._sync_predictor = SyncPredictor(self._position)
-        self._rate_check = RateCheck(admitted.facts)
+        self._rate_check = LeadRateComparison(admitted.facts)
         watch_triggers(loop.trained, self, self._stack)
         share_plateau_metrics(admitted.facts, self.optimizers.knows, loop.catch_up, self._stack)
 

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
-from functools import wraps
-from typing import Any
 
 import torch
 
-from anabranch.workers.common.patching import replace
+from anabranch.frontends.backward import BackwardPass, watch_passes
 
 
 class LossRecorder:
@@ -18,31 +16,15 @@ class LossRecorder:
         self._losses: list[torch.Tensor] = []
         self._expected = 0
         self._factor = 1.0
-        self._is_scaled = False  # The next backward pass is that of a loss that was noted before its scaling.
-        backward = torch.autograd.backward
-        scale = torch.amp.GradScaler.scale
+        watch_passes(self, stack)
 
-        @wraps(backward)
-        def noting_backward(tensors: Any, *args: Any, **named: Any) -> None:
-            if not self._is_scaled:
-                self._note(tensors)
-            self._is_scaled = False
-            backward(tensors, *args, **named)
+    def before_backward(self, backward: BackwardPass) -> float:
+        if len(self._losses) < self._expected and len(backward.roots) == 1 and type(backward.loss) is torch.Tensor:
+            self._losses.append(backward.loss)
+        return 1.0
 
-        @wraps(scale)
-        def noting_scale(scaler: Any, outputs: Any) -> Any:
-            if not torch.compiler.is_compiling():
-                self._note(outputs)
-                self._is_scaled = True
-            return scale(scaler, outputs)
-
-        outside_graphs: Any = torch.compiler.disable  # A backward pass ends a compiled graph anyway.
-        replace(stack, torch.autograd, "backward", outside_graphs(noting_backward, recursive=False))
-        replace(stack, torch.amp.GradScaler, "scale", noting_scale)
-
-    def _note(self, loss: Any) -> None:
-        if len(self._losses) < self._expected and type(loss) is torch.Tensor and loss.numel() == 1:
-            self._losses.append(loss.detach())
+    def after_backward(self, backward: BackwardPass) -> None:
+        """Do nothing, since the loss is known before its pass."""
 
     def begin(self, micro_batches: int, factor: float) -> None:
         """Further backward passes, such as the second one of SAM, are ignored."""

@@ -66,7 +66,7 @@ FACTS: dict[str, Content] = {
     r"monitored metric at \d+": "numbers",  # A Lightning script chooses its best checkpoint by this training metric.
     r"plateau \d+, call \d+": "numbers",  # what a plateau scheduler has got
     "whole micro-batches": "numbers",  # A check has found that the loss is not a mean (`job/loss_checks.py`).
-    r"rates at \d+": "numbers",  # a sample of the learning rates (`job/optimizer/rates.py`)
+    r"rates at \d+": "numbers",  # a sample of the learning rates (`job/optimizer/rate_checks.py`)
     r"checkpoint at \d+": "numbers",  # A worker has saved a checkpoint of this job.
     r"end of epoch \d+|last step": "numbers",  # where the script has skipped the rest of an epoch, or has stopped
     "averaged model": "own",  # the weights that a script's own averaging gave
@@ -83,7 +83,7 @@ FACTS: dict[str, Content] = {
     "skipped slices|schedule that counts examples": "numbers",
     "reason for whole batches|kind of loss is confirmed": "numbers",  # `every_step/slice_check.py`
     "checksum of the last weights": "numbers",  # `every_step/ending.py`
-    r"rates at batch \d+": "numbers",  # of the lead worker (`every_step/decisions.py`)
+    r"rates at batch \d+": "numbers",  # of the lead worker (`job/optimizer/rate_checks.py`)
 }
 _EVENTS = frozenset({"on_log", "on_evaluate", "result"})  # of the `Trainer`, which come with its metrics
 

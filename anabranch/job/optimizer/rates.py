@@ -1,23 +1,12 @@
-"""The learning rates of a job's worker: scales them for single steps, and compares them with the other workers'."""
+"""Scales an optimizer's learning rates and momentum for single steps."""
 
 from __future__ import annotations
 
-import logging
-import math
 from typing import Any
 
 import torch
 
-from anabranch.errors import UsageError
-from anabranch.job.facts import JobFacts
 from anabranch.job.optimizer.fixed_scaling import is_adam
-from anabranch.workers.model.comparison import ALLOW_VARIABLE
-
-log = logging.getLogger("anabranch.worker")
-
-MAX_SAMPLES = 256  # steps of a job at which the rates are compared, at most
-MAX_GROUPS = 32  # parameter groups that are compared
-TOLERANCE = 0.05  # relative
 
 
 class ScaledRates:
@@ -87,48 +76,3 @@ class ShortenedMomentum:
             if group[key] is changed:
                 group[key] = own
         self._changes.clear()
-
-
-class RateComparison:
-    """Compares the rates at sampled steps, without waiting for the run. It runs on rank 0.
-
-    A worker's rates depart from the job's if its script changes them on events that only some workers see. Of two
-    workers that differ, the one that joined later has missed more, so a `strict` one then stops.
-    """
-
-    def __init__(self, facts: JobFacts, steps: int, joined_at: int, *, strict: bool) -> None:
-        self._facts = facts
-        self._interval = math.ceil(steps / MAX_SAMPLES)
-        self._joined_at = joined_at
-        self._strict = strict
-        self._unanswered: dict[int, list[float]] = {}
-        self._warned = False
-
-    def sample(self, step: int, rates: list[Any]) -> None:
-        if rates and step % self._interval == 0 and self._facts.are_shared and not self._warned:
-            rates = [float(rate) for rate in rates[:MAX_GROUPS]]
-            self._unanswered[step] = rates  # This may wait for a device.
-            if self._facts.known(f"rates at {step}") is None:
-                self._facts.propose(f"rates at {step}", [self._joined_at, rates])
-
-    def check(self) -> None:
-        """Compare the samples that the run has answered. Raises `UsageError`."""
-        for step in list(self._unanswered):
-            answer = self._facts.known(f"rates at {step}")
-            if answer is not None:
-                self._compare(step, self._unanswered.pop(step), *answer)
-
-    def _compare(self, step: int, rates: list[float], their_join: int, theirs: list[float]) -> None:
-        pairs = zip(rates, theirs, strict=False)
-        differing = next((pair for pair in pairs if not math.isclose(*pair, rel_tol=TOLERANCE, abs_tol=1e-12)), None)
-        if differing is None or self._warned:
-            return
-        problem = (
-            f"the learning rate at step {step + 1:,} is {differing[0]:.3g} here and {differing[1]:.3g} on another "
-            "worker. Start the same script everywhere, and let it set the rate from the step, the epoch or an "
-            "evaluation, not from a worker's own batches or clock"
-        )
-        if self._strict and their_join <= self._joined_at:
-            raise UsageError(f"{problem}. If the difference is intended, set {ALLOW_VARIABLE}=1")
-        self._warned = True
-        log.warning("%s", problem)

@@ -16,7 +16,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
 from anabranch.errors import UsageError
-from anabranch.frontends.every_step.backward import watch_backward
+from anabranch.frontends.backward import watch_backward
 from anabranch.frontends.every_step.batches import BatchTracker
 from anabranch.frontends.every_step.declaration import DeclarationVerdict, LossCheck
 from anabranch.frontends.every_step.draws import RandomStates

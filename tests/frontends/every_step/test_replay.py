@@ -13,8 +13,8 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
+from anabranch.frontends.backward import watch_backward
 from anabranch.frontends.every_step.accumulation import AccumulationCheck
-from anabranch.frontends.every_step.backward import watch_backward
 from anabranch.frontends.every_step.dealing import Dealer, further_indices, turns_of
 from anabranch.frontends.every_step.draws import RandomStates
 from anabranch.frontends.every_step.loaders import TrackedBatch, watch_loaders

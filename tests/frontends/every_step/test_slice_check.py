@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from anabranch.frontends.every_step.backward import BackwardPass
+from anabranch.frontends.backward import BackwardPass
 from anabranch.frontends.every_step.declaration import DeclarationVerdict
 from anabranch.frontends.every_step.loaders import TrackedBatch
 from anabranch.frontends.every_step.loss_terms import LossTerm, terms_of

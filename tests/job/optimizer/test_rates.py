@@ -7,7 +7,7 @@ import torch
 
 from anabranch.errors import UsageError
 from anabranch.job.metrics import shareable
-from anabranch.job.optimizer.rates import RateComparison
+from anabranch.job.optimizer.rate_checks import RateComparison
 from anabranch.job.optimizer.scaling import Factors
 from anabranch.job.optimizer.step import BatchPart, OptimizerStep
 

@@ -21,6 +21,25 @@ MAX_KEPT_RATIO = 1.45  # and at most this.
 STEPS_UNTIL_NEW_SHAPE = 6  # steps for which the part must ask for a further shape. Parts move while workers join.
 
 
+class ShapeDemand:
+    """Tells when a shape has been wanted for long enough to be worth its compilation."""
+
+    def __init__(self) -> None:
+        self._shape = 0
+        self._steps = 0
+
+    def request(self, shape: int, known: set[int]) -> bool:
+        """Count a step that wants this shape, and return whether it may be added. The first new one need not wait."""
+        if shape != self._shape:
+            self._shape = shape
+            self._steps = 0
+        self._steps += 1
+        return len(known) == 1 or self._steps >= STEPS_UNTIL_NEW_SHAPE
+
+    def reset(self) -> None:
+        self._steps = 0
+
+
 class Shapes:
     """All sizes are items, summed over the worker's ranks."""
 
@@ -30,8 +49,7 @@ class Shapes:
         self._micro = micro
         self._current = micro
         self._ladder = _ladder(least, grain, micro)
-        self._preferred = micro
-        self._preferred_steps = 0
+        self._demand = ShapeDemand()
 
     def _with(self, shape: int) -> set[int]:
         if shape in self.known:
@@ -50,18 +68,14 @@ class Shapes:
         """Round a part of at `least` so many items to the size of a step."""
         if part >= self._micro:
             self._current = self._micro
-            self._preferred_steps = 0
+            self._demand.reset()
             return self._micro * min(round(part / self._micro), int(TOLERATED_OVERSIZE * part / self._micro))
         if self._current >= least and MIN_KEPT_RATIO <= self._current / part <= MAX_KEPT_RATIO:
-            self._preferred_steps = 0
+            self._demand.reset()
             return self._current
         available = list(self.available(least))
         preferred = _nearest(available, part)
-        if preferred != self._preferred:
-            self._preferred = preferred
-            self._preferred_steps = 0
-        self._preferred_steps += 1
-        if len(self.known) == 1 or self._preferred_steps >= STEPS_UNTIL_NEW_SHAPE:
+        if self._demand.request(preferred, self.known):
             self.add(preferred)
         if preferred in self.known:
             self._current = preferred

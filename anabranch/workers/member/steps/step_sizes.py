@@ -17,6 +17,7 @@ from statistics import median
 
 from anabranch.queue.protocol.messages import Capacity
 from anabranch.workers.member.steps.shapes import Shapes
+from anabranch.workers.member.steps.step_cost import StepCost
 
 LARGE_LEAD = 5  # pairs by which the larger size must be ahead to win a trial
 SMALL_LEAD = 3  # likewise for the smaller size
@@ -62,20 +63,19 @@ class StepSizes:
         self._last = micro
         self._steps = 0
         self._repeat_at = REPEAT_STEPS
-        self._warm: set[int] = set()  # shapes that have had their first step
+        self._cost = StepCost()
         self._window: deque[tuple[int, float]] = deque(maxlen=WINDOW)
         self.items_per_s = 0.0
         self._mean_size = 0.0
         self._unmeasured_s = 0.0
         self.noise = 0.0  # as in `Capacity`, and set by the owner
-        self._overhead = 0.0  # a step's fixed time, in items
 
     @property
     def capacity(self) -> Capacity:
         rate = self.items_per_s
         alone = rate
         if rate and (size := self._mean_size) < self.micro:
-            alone = rate * self.micro / size * (self._overhead + size) / (self._overhead + self.micro)
+            alone = self.micro / self._cost.rescale(size / rate, size, self.micro)
         least = next(self.shapes.available(self._least))
         return _capacity(
             least=least, most=self._most, grain=self._grain, items_per_s=rate, alone_per_s=alone, noise=self.noise
@@ -131,9 +131,7 @@ class StepSizes:
 
     def record(self, size: int, seconds: float) -> None:
         self._steps += 1
-        shape = min(size, self.micro)
-        if shape not in self._warm or seconds <= 0:
-            self._warm.add(shape)  # Its first step allocates memory, and may compile the model.
+        if not self._cost.accept(min(size, self.micro), seconds):
             return
         self._window.append((size, seconds))
         self._unmeasured_s += seconds
@@ -165,7 +163,7 @@ class StepSizes:
     def _decide(self, trial: _Trial, slower: float, *, is_flat: bool) -> None:
         small = trial.small
         large = trial.large
-        self._overhead = max(0.0, large - slower * small) / max(slower - 1, 1e-3)
+        self._cost.fit(small, large, slower)
         self._trial = None
         self._tested = min(self._tested, small)
         self._repeat_at = REPEAT_STEPS + REPEAT_FACTOR * self._steps

@@ -39,12 +39,14 @@ class BackwardPass(NamedTuple):
     keeps_graph: bool
 
 
-class BackwardObserver(Protocol):
+class PassObserver(Protocol):
     def before_backward(self, backward: BackwardPass) -> float:
         """Return the factor on the loss, or 0 to skip the pass."""
 
     def after_backward(self, backward: BackwardPass) -> None: ...
 
+
+class BackwardObserver(PassObserver, Protocol):
     def gradients(self, compute: Callable[[], Any], outputs: list[torch.Tensor], inputs: list[torch.Tensor]) -> Any:
         """Return the result of `torch.autograd.grad`, which `compute` calls."""
 
@@ -55,12 +57,13 @@ def is_in_backward() -> bool:
 
 
 def watch_backward(observer: BackwardObserver, stack: ExitStack) -> None:
-    """Report to the observer until `stack` closes."""
-    _watch_passes(observer, stack)
+    """Report backward passes and calls of `torch.autograd.grad` until `stack` closes."""
+    watch_passes(observer, stack)
     _watch_gradients(observer, stack)
 
 
-def _watch_passes(observer: BackwardObserver, stack: ExitStack) -> None:
+def watch_passes(observer: PassObserver, stack: ExitStack) -> None:
+    """Report backward passes until `stack` closes, except those that autograd runs within another."""
     run_backward = torch.autograd.backward
     scale = torch.amp.GradScaler.scale
     unscaled: list[torch.Tensor] = []
