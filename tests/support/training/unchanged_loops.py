@@ -266,6 +266,22 @@ def average_in_a_state_dict():
     evaluate(model)
 
 
+def ask_for_the_next_job_after(first):
+    """Let the host answer that machine first. The script itself cannot wait, since the workers end a job together."""
+    from anabranch.job.selection import _HostInquiry
+
+    ask = _HostInquiry.ask
+
+    def ask_in_order(*arguments, **options):
+        if machine.name != first:
+            machine.wait_for(f"{first}.asked")
+        answer = ask(*arguments, **options)
+        (machine.folder / f"{machine.name}.asked").touch()
+        return answer
+
+    _HostInquiry.ask = ask_in_order
+
+
 def goes_back_to_its_own_best():
     """No step changes the marker, which tells the epoch whose weights the script has gone back to."""
     model, optimizer, loader = usual()
@@ -275,7 +291,7 @@ def goes_back_to_its_own_best():
     for epoch in range(4):
         if epoch == 3:
             model.load_state_dict(kept[machine.quirks.get("best", 0)])
-            time.sleep(1 - machine.quirks.get("best", 0))  # The other worker asks for the next job first.
+            ask_for_the_next_job_after("b")
         for batch in loader:
             step(model, optimizer, batch)
         kept.append(copy.deepcopy(model.state_dict()) | {"marker": torch.tensor([float(epoch)])})
