@@ -105,3 +105,16 @@ async def run_all(works: Iterable[Coroutine[Any, Any, None]], name: str) -> None
                 task.result()
     finally:
         await end_tasks(*tasks)
+
+
+async def run_beside(work: Coroutine[Any, Any, T], helper: Coroutine[Any, Any, None], name: str) -> T:
+    """Return the result of `work`. The `helper` runs until then at most, and its error ends the work."""
+    working = asyncio.create_task(work, name=name)
+    helping = asyncio.create_task(helper, name=f"{name}: helper")
+    try:
+        await asyncio.wait([working, helping], return_when=asyncio.FIRST_COMPLETED)
+        if not working.done():
+            helping.result()
+        return await working
+    finally:
+        await end_tasks(working, helping)

@@ -7,7 +7,7 @@ import json
 import secrets
 import shlex
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import reduce
@@ -182,22 +182,33 @@ async def _stored_status(redis: Redis, keys: Keys) -> bytes | None:
 
 async def status(url: RunUrl) -> dict[str, Any]:
     """Read the status snapshot that the leader stores about once per second."""
-    keys = Keys(url.run)
     async with operator(url) as redis:
-        record = await read_run(redis, keys)
-        holder: Any = await redis.get(keys.lease)
-        stored = await _stored_status(redis, keys)
-        if stored is None:
-            empty: dict[str, Any] = {"release": VERSION, "run": url.run, "leader": holder is not None}
-            if record is None and holder is None:
-                findings.first(empty, findings.no_run(await no_such_run(redis, url.run)))
-            else:
-                findings.first(empty, findings.no_synchronizer() if holder is None else findings.no_status())
-            return empty
-        entries: Any = []
-        with suppress(CommandRefused):  # invited members cannot read the event log
-            entries = await redis.xrevrange(keys.tape, count=EVENTS_SHOWN)
-        trouble = await _refuses_writes(redis, keys)
+        return await _read_status(redis, url)
+
+
+async def statuses(url: RunUrl) -> AsyncGenerator[dict[str, Any], None]:
+    """Yield the current `status` again and again, through one connection."""
+    async with operator(url) as redis:
+        while True:
+            yield await _read_status(redis, url)
+
+
+async def _read_status(redis: Redis, url: RunUrl) -> dict[str, Any]:
+    keys = Keys(url.run)
+    record = await read_run(redis, keys)
+    holder: Any = await redis.get(keys.lease)
+    stored = await _stored_status(redis, keys)
+    if stored is None:
+        empty: dict[str, Any] = {"release": VERSION, "run": url.run, "leader": holder is not None}
+        if record is None and holder is None:
+            findings.first(empty, findings.no_run(await no_such_run(redis, url.run)))
+        else:
+            findings.first(empty, findings.no_synchronizer() if holder is None else findings.no_status())
+        return empty
+    entries: Any = []
+    with suppress(CommandRefused):  # invited members cannot read the event log
+        entries = await redis.xrevrange(keys.tape, count=EVENTS_SHOWN)
+    trouble = await _refuses_writes(redis, keys)
     shown = read_status(stored)
     if trouble is not None:
         findings.first(shown, findings.server(trouble))

@@ -13,6 +13,7 @@ import typer
 
 from anabranch._util import compat
 from anabranch._util.loops import run_async
+from anabranch.cli import start_up
 from anabranch.cli.common import running_url
 from anabranch.errors import UsageError
 
@@ -182,6 +183,7 @@ def launch(
     `for_one_worker` has the options that suit only a single worker, and `for_each_worker` those that are passed on.
     """
     _check(options, where, for_one_worker, for_each_worker)
+    start_up.load("anabranch.launch.ssh.controller")
     from anabranch.launch.ssh import controller, recovery
     from anabranch.launch.ssh.display.screen import Screen
     from anabranch.launch.ssh.plan import planning

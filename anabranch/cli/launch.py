@@ -12,7 +12,7 @@ from typing import Annotated, Any
 import typer
 
 from anabranch._util.loops import run_async
-from anabranch.cli import fleet
+from anabranch.cli import fleet, start_up
 from anabranch.cli.common import app, folder_of, running_url
 from anabranch.cli.help_text import GroupedCommand
 from anabranch.cli.saved_options import with_saved_options
@@ -294,6 +294,8 @@ def _launch_on_machines(
 
 def _launch_one_worker(where: str, command: list[str], worker: _WorkerOptions) -> None:
     """Run the program on this machine as one worker of a run (`launch/local/`), and exit as it does."""
+    start_up.load("anabranch.launch.local.launch", "anabranch.launch.local.seeds")
+    from anabranch.launch.hook import late_url
     from anabranch.launch.local import launch as local
     from anabranch.launch.local.presence import present
     from anabranch.launch.local.seeds import draw_for, scheduler_group
@@ -306,6 +308,8 @@ def _launch_one_worker(where: str, command: list[str], worker: _WorkerOptions) -
     if worker.dry_run:
         options = {"loss": worker.loss, "own_data": worker.own_data, "ignore": worker.ignore}
         local.exit_like(local.launch("", command, dry_run=True, **options))
+    if worker.own_folder and not where:
+        where = late_url.receive(worker.own_folder)
     url = running_url(where).limited(worker.max_upload, worker.max_download)
     is_named = bool(worker.name or url.invitation)
     shown_name = name_for(url, worker.name) if is_named else default_name(digits=4)

@@ -19,7 +19,7 @@ import typer
 from anabranch._util.loops import run_async
 from anabranch._util.signals import set_on_signals
 from anabranch._util.values import folder
-from anabranch.cli import job_flags, logs
+from anabranch.cli import job_flags, logs, start_up
 from anabranch.cli.common import (
     RUN_DIR,
     AsJson,
@@ -179,6 +179,7 @@ def up(
     The run directory remembers the options, except --init, --stay, --linger-s and --verbose. `none` resets
     --alert-url, --sink and --page-name.
     """
+    start_up.load("anabranch.host.up", "anabranch.host.jobs.host")
     from anabranch.host.run_setup.definition import named, run_in, warn_ignored
     from anabranch.host.run_setup.job_options import JobOptions, changes
     from anabranch.host.run_setup.remembered import Remembered

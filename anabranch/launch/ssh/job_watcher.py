@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import aclosing, suppress
+from types import ModuleType
 from typing import Any
 
 from anabranch._util import compat
@@ -35,17 +36,27 @@ class JobWatcher:
 
     async def watch(self, current_workers: Callable[[], list[RemoteWorker]]) -> None:
         """Run until cancelled. The first poll comes once a script runs, and a host that is absent is no error."""
+        operate = await import_operate()  # The processor is idle while the machines connect.
         while not any(worker.state == WorkerState.RUNNING for worker in current_workers()):  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_S)
-        operate = await import_operate()
         while True:
             with suppress(AnabranchError, *operate.STALL):
-                async with compat.timeout(STATUS_TIMEOUT_S):
-                    url = await self._hosting.current_url()
-                    if url is not None:
-                        status = await operate.status(url)
-                        self._update(status, {worker.name for worker in current_workers()})
+                await self._poll_current_host(operate, current_workers)
             await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def _poll_current_host(
+        self, operate: ModuleType, current_workers: Callable[[], list[RemoteWorker]]
+    ) -> None:
+        """Return when the host has ended or moved. A connection for each poll would cost a TLS handshake."""
+        url = await self._hosting.current_url()
+        if url is None:
+            return
+        async with aclosing(operate.statuses(url)) as statuses:
+            while await self._hosting.current_url() == url:
+                async with compat.timeout(STATUS_TIMEOUT_S):
+                    status = await anext(statuses)
+                self._update(status, {worker.name for worker in current_workers()})
+                await asyncio.sleep(POLL_INTERVAL_S)
 
     def _update(self, status: dict[str, Any], our_workers: set[str]) -> None:
         plan = self._launch.plan

@@ -60,6 +60,8 @@ class LaunchPlan(BaseModel):
     url: str = ""  # of the user's own host
     host_on: str = ""  # the machine of the launch's host, if it is not this one
     chooses_host: bool = False  # The user has named no place for the host, so the launcher sets `host_on`.
+    preferred_host: str = ""  # the machine that a recent launch has chosen for its host, by measuring the links
+    links_measured_at: float = 0.0  # the Unix time of the measurement behind that choice
     is_detached: bool = False
     again: bool = False
     wait_s: float = 300.0

@@ -56,12 +56,13 @@ def _digest_of(files: Iterable[tuple[str, bytes]]) -> str:
 
 def pack(to: Path) -> str:
     """Write the archive, and return the digest of its files."""
+    files = list(_files())
     with tarfile.open(to, "w", format=tarfile.USTAR_FORMAT) as archive:
-        for name, data in _files():
+        for name, data in files:
             entry = tarfile.TarInfo(name)
             entry.size = len(data)
             archive.addfile(entry, io.BytesIO(data))
-    return digest()
+    return _digest_of(files)
 
 
 def module_arguments(module: str) -> list[str]:

@@ -26,7 +26,7 @@ from types import SimpleNamespace
 from anabranch._util import compat
 from anabranch.errors import AnabranchError, ConnectionLost, MachineFailed
 from anabranch.host.run_setup.run_directory import RunDirectory
-from anabranch.launch.hook import marks
+from anabranch.launch.hook import late_url, marks
 from anabranch.launch.ssh import controller, job_watcher, recovery, release
 from anabranch.launch.ssh.context import opened
 from anabranch.launch.ssh.display.activity import MachineActivity
@@ -41,7 +41,7 @@ from anabranch.launch.ssh.outputs import collection, results, retrieval
 from anabranch.launch.ssh.plan import local_environment, planning
 from anabranch.launch.ssh.remote import folder, host_files, inventory, keeper
 from anabranch.launch.ssh.workers import pool, worker
-from anabranch.queue.client.url import RunUrl
+from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 from tests.support.local_environments import environment
 
 STAGES = ("connect", "send", "start", "epoch", "trained", "exit", "inventory", "fetch", "deliver", "host copy")
@@ -100,6 +100,7 @@ class Fleet:
         self.fails_now = False
         self.outside = None  # a folder of the machines to which the script also saves
         self.is_laptop_full = False
+        self.may_host_listen = lambda: True
         self.waits_for_machines = False  # A lost one never answers, and never refuses either.
         self.on_stage = lambda stage: None
         self.before_deleting = lambda path: None  # gets each folder of a machine that is about to lose its files
@@ -112,6 +113,7 @@ class Fleet:
         self._is_dead = False
         self._controller = None
         self._host_run = None
+        self._awaited_urls = set()  # the scripts that would send them
         monkeypatch.chdir(self.project)
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
         self._replace_the_outside_world(monkeypatch)
@@ -214,7 +216,7 @@ class Fleet:
             async def send(self, source, target, names, follows_links):
                 await fleet._copy(self.name, "send", source, Path(target), names)
 
-            async def fetch(self, source, target, names):
+            async def fetch(self, source, target, names, similar):
                 await fleet._copy(self.name, "fetch", Path(source), target, names)
 
         async def connect(machine, patience_s):
@@ -257,14 +259,20 @@ class Fleet:
 
         async def find_addresses(host):
             await host._process.running.wait()
+            while not self.may_host_listen():  # noqa: ASYNC110
+                await asyncio.sleep(_TICK_S)
             host.own_url = host.local_url = _URL
             host._has_addresses = True
 
         async def direct_url(hosting, machine, url):
             return url
 
+        async def statuses(url):
+            while True:
+                yield await self._status(url)
+
         async def import_operate():
-            return SimpleNamespace(status=self._status, obeyed=nothing, STALL=(OSError,))
+            return SimpleNamespace(status=self._status, statuses=statuses, obeyed=nothing, STALL=(OSError,))
 
         async def nothing(*_, **__):
             pass
@@ -357,6 +365,8 @@ class Fleet:
             self.before_deleting(box.path)
             self.ended.append(address)
             box.wipe()
+        elif script in self._awaited_urls:
+            self._awaited_urls.remove(script)
         elif script.startswith("rm -rf"):
             shutil.rmtree(script.split()[-1], ignore_errors=True)
         elif "its folder there is gone" in script and not Path(script.partition(";")[0][4:]).exists():
@@ -422,7 +432,8 @@ class Fleet:
         try:
             marks.clear(str(place))
             self._reach("start")
-            end = await self._train(process, place, box)
+            if start.variables[URL_VARIABLE] or await self._receive_url(process, place):
+                end = await self._train(process, place, box)
         finally:
             end |= {"is_full": box.is_full, "marks": sorted(marks.read(str(place)))}
             with suppress(FileNotFoundError):
@@ -431,6 +442,14 @@ class Fleet:
         self._box(process._machine.address)
         process._stopping.clear()
         return ProcessExit(**end)
+
+    async def _receive_url(self, process, place: Path) -> bool:
+        script = late_url.sending_script(str(place), str(_URL))
+        self._awaited_urls.add(script)
+        while script in self._awaited_urls and not process._stopping.is_set():
+            await asyncio.sleep(_TICK_S)
+            self._box(process._machine.address)
+        return script not in self._awaited_urls
 
     async def _train(self, process, place: Path, box: Box) -> dict:
         project = place / folder.PROJECT

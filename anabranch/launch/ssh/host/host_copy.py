@@ -87,6 +87,10 @@ class HostCopy:
         shutil.copytree(self._link, run, copy_function=_duplicate)
         return True
 
+    def newest_weights(self) -> Path | None:
+        """Return the file with the current job's latest copied weights, if there is one."""
+        return max(self._link.glob("checkpoints/*/theta.safetensors"), default=None)
+
     def remove(self) -> None:
         """Delete the copy."""
         self._link.unlink(missing_ok=True)

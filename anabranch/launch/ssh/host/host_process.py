@@ -14,7 +14,7 @@ from types import ModuleType
 from typing import Any
 
 from anabranch._util import compat
-from anabranch._util.loops import end_tasks
+from anabranch._util.loops import run_beside
 from anabranch.errors import AnabranchError, ConnectionLost, MachineFailed, ServerError
 from anabranch.host.run_setup.run_directory import LOOPBACK
 from anabranch.host.services import local_socket
@@ -188,16 +188,11 @@ class HostProcess:
 
     async def _follow(self, start: StartRequest | None) -> ProcessExit:
         """Return the host's exit, and meanwhile find its addresses."""
-        running = asyncio.create_task(self._process.run(self._keeper_folder, start), name="follow the host")
-        finding = asyncio.create_task(self._find_addresses(), name="find the host's addresses")
+        running = self._process.run(self._keeper_folder, start)
         try:
-            await asyncio.wait([running, finding], return_when=asyncio.FIRST_COMPLETED)
-            if finding.done() and not running.done():
-                finding.result()
-            return await running
+            return await run_beside(running, self._find_addresses(), "follow the host")
         finally:
             self._has_addresses = False
-            await end_tasks(running, finding)
 
     def _start_request(self, *, is_restart: bool) -> StartRequest:
         # Workers may come through one forwarded port, so there is no second server.

@@ -1,8 +1,10 @@
 """Runs the host of a launch for which the user has given no run, and chooses its machine.
 
 The host starts on the launching machine at once, so that `routes.py` costs no time on a fast network. It gives way if
-another machine is clearly better, before any worker has its URL. If that machine is lost, the host moves to the
-launching machine for good, with the checkpoint that `host_backup.py` has kept, and all workers are started again.
+another machine is clearly better, before any worker has its URL. The next launches then go straight to that machine.
+
+If that machine is lost, the host moves to the launching machine for good, with the checkpoint that `host_backup.py`
+has kept, and all workers are started again.
 """
 
 from __future__ import annotations
@@ -184,7 +186,7 @@ class OwnHosting(Hosting):
         """Return once the host has exited after its job. Raises `ServerError` if it cannot run."""
         is_just_chosen = False
         if self._chooses_machine and not self._links_measured.is_set():
-            is_just_chosen = await self._run_here_or_give_way()
+            is_just_chosen = await self._take_preferred_machine() or await self._run_here_or_give_way()
             if not is_just_chosen:
                 return
         former_machine = self._backup.former_machine()
@@ -199,6 +201,15 @@ class OwnHosting(Hosting):
         if problem:
             await self._move_here(problem)
 
+    async def _take_preferred_machine(self) -> bool:
+        """Choose the machine that a recent launch has chosen, and return whether that is possible."""
+        machine = self._machines.get(self._plan.preferred_host)
+        if machine is None or not await routes.can_host_soon(machine, self._prepare_candidate):
+            return False
+        self._links_measured.set()
+        self._place_on(machine.name, "a recent launch has found the best links there")
+        return True
+
     async def _run_here_or_give_way(self) -> bool:
         """Run the host here until it ends, or until a machine is chosen for it. Return whether one is."""
         local_host = self._host
@@ -209,12 +220,14 @@ class OwnHosting(Hosting):
             await running
             return False
         self._retiring = self._spawn(_retire(local_host, running), "end the host here")
-        self._launch.screen.notify(
-            f"the host runs on {chosen.machine}: {chosen.reason}. --host-on local keeps it on this machine"
-        )
-        self._record_machine(chosen.machine)
-        self._host = HostProcess(self._launch, self._machines[chosen.machine])
+        self._plan.links_measured_at = time.time()
+        self._place_on(chosen.machine, chosen.reason)
         return True
+
+    def _place_on(self, name: str, reason: str) -> None:
+        self._launch.screen.notify(f"the host runs on {name}: {reason}. --host-on local keeps it on this machine")
+        self._record_machine(name)
+        self._host = HostProcess(self._launch, self._machines[name])
 
     def _prepare_candidate(self, machine: Machine) -> asyncio.Task[bool]:
         return self._spawn(_becomes_ready(machine), f"prepare {machine.name}")

@@ -34,6 +34,7 @@ LATE_S = 1.0  # for the other machines to answer, after the first
 SLOW_LATE_S = 5.0  # likewise if the links are slow, so that the answer matters
 LINKS_S = 3.0  # after which no further link is measured
 READY_S = 3.0  # for another machine to become ready, if the first is no good host
+PREFERRED_S = 5.0  # for the machine of an earlier launch's host to become ready
 PEERS_S = 1.5  # for the next machine to reach a candidate
 GIVE_UP_S = 15.0  # for one measurement
 
@@ -72,6 +73,16 @@ async def choose(machines: Mapping[str, Machine], prepare: Prepare, measured: as
         return placement.decide(links, [])
     trains_here = any(machine.shell.is_local for machine in workers)
     return await _choose_among([machines[name] for name in links], links, prepare, trains_here)
+
+
+async def can_host_soon(machine: Machine, prepare: Prepare) -> bool:
+    """Whether the machine of an earlier launch's host is free, and gets ready before a measurement would be over."""
+    with suppress(TimeoutError):
+        async with compat.timeout(PREFERRED_S):
+            while not machine.connection_count:  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_INTERVAL_S)
+            return not _is_busy(machine) and await asyncio.shield(prepare(machine))
+    return False
 
 
 async def _choose_among(

@@ -50,6 +50,7 @@ class Installation:
     left_out: tuple[str, ...] = ()  # packages that could not be installed
     replaced: tuple[str, ...] = ()  # packages of which Anabranch needs other versions
     is_as_asked: bool = True  # It has no other versions than those that the launcher has asked for.
+    packages_digest: str = ""  # changes with the packages of the environment
 
     def command(self, module: str) -> str:
         """Return the start of a shell command that runs a module of Anabranch."""
@@ -62,6 +63,11 @@ class Installation:
 
 def _digest(*parts: object) -> str:
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:16]
+
+
+def _own_packages_digest() -> str:
+    """The name of a package's metadata folder includes its version."""
+    return _digest(sorted(str(folder) for path in sys.path for folder in Path(path).glob("*.dist-info")))
 
 
 @dataclass
@@ -84,7 +90,7 @@ class Installer:
         `python` is the user's, or "" to build one. `archive` has the `release` of Anabranch.
         """
         if self.shell.is_local and python == sys.executable:
-            return Installation(python)
+            return Installation(python, packages_digest=await asyncio.to_thread(_own_packages_digest))
         unpack = "tar -xzof -"
         self._anabranch = await self._ensure_folder(
             f"anabranch-{release}", unpack, lambda: gzip.compress(archive.read_bytes(), 6)
@@ -106,9 +112,9 @@ class Installer:
         gpus = self.facts.free_gpus
         if not gpus:
             return ""
-        torch = f"{os.path.dirname(installation.python)} {installation.paths[1:]}"
+        torch = (os.path.dirname(installation.python), installation.paths[1:], installation.packages_digest)
         name = f"gpu-works-{_digest(torch, self.facts.driver, self.facts.addresses, gpus)}"
-        if installation.uv and name in self.facts.installed:  # The user's own environment may have changed.
+        if name in self.facts.installed:  # The probe imports torch and starts CUDA, which takes seconds.
             return ""
         choice = f"export CUDA_VISIBLE_DEVICES={quote(gpus[0])} CUDA_DEVICE_ORDER=PCI_BUS_ID\n"
         try:
@@ -119,8 +125,7 @@ class Installer:
             result = {"build": "as installed", "problem": str(error)}
         if result["problem"]:
             return f"torch {result['build']} cannot use its GPU with driver {self.facts.driver} ({result['problem']})"
-        if installation.uv:
-            await self._ensure_folder(name, ":")
+        await self._ensure_folder(name, ":")
         return ""
 
     async def _describe(self, python: str, typed: str) -> PythonEnvironment:
@@ -249,8 +254,9 @@ class Installer:
 
     async def _with_additions(self, found: PythonEnvironment) -> Installation:
         """Install beside an environment what uv would add to it for Anabranch."""
+        installation = Installation(found.python, (self._anabranch,), packages_digest=_digest(found.packages))
         if not found.lacks(self.packages.own):
-            return Installation(found.python, (self._anabranch,))
+            return installation
         name = f"additions-{_digest(found.prefix, found.packages, self.packages.own, self.facts.system, 3)}"
         request = {"beside": self.packages.own, "present": found.versions()}
         folder = await self._install_with_uv(name, "the packages that Anabranch needs", request, quote(found.python))
@@ -260,7 +266,7 @@ class Installer:
             self.notify(
                 f"Anabranch cannot use {list_some(replaced)}, so a launched script gets other versions of them too"
             )
-        return Installation(found.python, (self._anabranch, f"{folder}/site-packages"), replaced=tuple(replaced))
+        return replace(installation, paths=(self._anabranch, f"{folder}/site-packages"), replaced=tuple(replaced))
 
 
 def _short_reason(error: MachineFailed) -> str:

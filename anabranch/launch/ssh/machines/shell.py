@@ -173,8 +173,20 @@ class MachineShell:
             flags = "h" if follows_links else ""
             await self._copy_with_tar(list(_SHELL), source, self._shell(self._session()), target, names, flags)
 
-    async def fetch(self, source: str, target: Path, names: Collection[str]) -> None:
-        """Copy the named files from the folder `source` on the machine to the folder `target` here."""
+    async def fetch(self, source: str, target: Path, names: Collection[str], similar: Path | None = None) -> None:
+        """Copy the named files from the folder `source` on the machine to the folder `target` here.
+
+        `similar` is for a slow link. The files are then compressed, and blocks that the files of the same names in
+        that folder have are not sent.
+        """
+        if self._uses_rsync and similar is not None:
+            options = ["--compress", f"--copy-dest={similar}"]
+            try:
+                await self._rsync(source, names, *options, self._rsync_remote, f"{target}/")
+                return
+            except MachineFailed as error:  # Not every rsync has these options.
+                if isinstance(error, ConnectionLost) and not self.is_connected:
+                    raise
         if self._uses_rsync:
             await self._rsync(source, names, self._rsync_remote, f"{target}/")
         else:

@@ -105,10 +105,13 @@ def outside_paths(launch: LaunchContext) -> list[str]:
     return paths
 
 
-async def fetch(machine: Machine, label: str, source: str, sizes: Mapping[str, int], target: Path) -> None:
+async def fetch(
+    machine: Machine, label: str, source: str, sizes: Mapping[str, int], target: Path, similar: Path | None = None
+) -> None:
     """Copy files from the machine's folder `source` to `target`, and return once they are on the disk.
 
     `sizes` has the files' names, and `label` names their origin for the user. Raises `NoRoomHere` if they do not fit.
+    `similar` is passed to `MachineShell.fetch`.
     """
     if not sizes:
         return
@@ -126,7 +129,7 @@ async def fetch(machine: Machine, label: str, source: str, sizes: Mapping[str, i
     machine.notify(f"fetching {subject} ({size_text(size)})", label)
     try:
         async with machine.activity.transferring("fetching", subject, size, arrived_bytes):
-            await machine.shell.fetch(source, target, sorted(sizes))
+            await machine.shell.fetch(source, target, sorted(sizes), similar)
     except MachineFailed as error:
         if error.is_disk_full:  # A fetch writes only here.
             raise NoRoomHere(needed, shutil.disk_usage(target).free) from None

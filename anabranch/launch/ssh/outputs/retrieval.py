@@ -9,7 +9,7 @@ import asyncio
 import errno
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from shlex import quote
@@ -24,7 +24,7 @@ from anabranch.launch.ssh.holdings import HOST_FOLDER, MachineHolding
 from anabranch.launch.ssh.host.host_copy import HostCopy
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.remote_process import MAX_RESTARTS, SETTLE_S
-from anabranch.launch.ssh.outputs import collection, results
+from anabranch.launch.ssh.outputs import collection, results, similar_files
 from anabranch.launch.ssh.outputs.collection import Inventory
 from anabranch.launch.ssh.outputs.room import NoRoomHere
 from anabranch.launch.ssh.phrases import list_some
@@ -254,7 +254,9 @@ class Retrieval:
             if not await collection.has_folder(machine, holding.folder):
                 raise MachineFailed("its folder there is gone")
             source = self._project_on_machine(holding)
-            await collection.fetch(machine, holding.folder, source, sizes, self._incoming(holding))
+            is_link_slow = self._plan.chooses_host and bool(self._plan.host_on)  # The host has given way for that.
+            with similar_files.linked(self._launch.folder, sizes) if is_link_slow else nullcontext() as similar:
+                await collection.fetch(machine, holding.folder, source, sizes, self._incoming(holding), similar)
 
         return not sizes or await self._try(holding, fetch)
 

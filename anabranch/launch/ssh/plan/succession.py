@@ -10,6 +10,7 @@ import filecmp
 import hashlib
 import re
 import secrets
+import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
@@ -30,6 +31,8 @@ _DEFINING = {
     "remote_dir": "--remote-dir",
     "url": "the run",
 }
+
+LINKS_VALID_S = 24 * 3600.0  # After this time, the links are measured again.
 
 _Launches = list[tuple[LaunchFolder, LaunchPlan]]
 
@@ -210,7 +213,20 @@ def _create(root: Path, plan: LaunchPlan, earlier: _Launches) -> LaunchFolder:
     plan.place = _free_place(root, earlier)
     plan.id = secrets.token_hex(8)
     plan.key = secrets.token_urlsafe(24)
+    if earlier:
+        _prefer_recent_host(plan, earlier[0][1])
     return LaunchFolder.create(root)
+
+
+def _prefer_recent_host(plan: LaunchPlan, before: LaunchPlan) -> None:
+    """Spare the launch the measurement of its links, if the previous one has finished with its host on a machine.
+
+    That choice rests on the links between the machines, so it stays good when a laptop moves to another network.
+    """
+    is_recent = 0 <= time.time() - before.links_measured_at < LINKS_VALID_S
+    if plan.chooses_host and is_recent and before.state == "finished" and before.machines == plan.machines:
+        plan.preferred_host = before.host_on
+        plan.links_measured_at = before.links_measured_at
 
 
 def _free_place(root: Path, earlier: _Launches) -> str:

@@ -32,7 +32,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from anabranch.launch.hook import marks
+from anabranch.launch.hook import late_url, marks
 from anabranch.launch.ssh.remote import log_only
 
 ALIVE = b"."  # the launcher's sign of life
@@ -108,6 +108,7 @@ def _start_keeper(request: dict[str, Any]) -> tuple[socket.socket | None, int]:
     old_bytes = os.path.getsize(_LOG)
     Path(_SOCKET).unlink(missing_ok=True)
     marks.clear(".")
+    late_url.clear(".")
     marks.add(".", marks.RUNNING)
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(_SOCKET)

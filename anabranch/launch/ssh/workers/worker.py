@@ -9,8 +9,9 @@ from collections.abc import Awaitable, Callable
 from enum import auto
 
 from anabranch._util.compat import StrEnum
+from anabranch._util.loops import run_beside
 from anabranch.errors import ConnectionLost, MachineFailed, ServerError
-from anabranch.launch.hook import marks
+from anabranch.launch.hook import late_url, marks
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.host.hosting import Hosting
 from anabranch.launch.ssh.machines.machine import Machine
@@ -25,6 +26,7 @@ from anabranch.launch.ssh.machines.remote_process import (
 from anabranch.launch.ssh.machines.shell import DISK_FULL
 from anabranch.launch.ssh.workers.worker_command import WorkerCommand, WorkerSlot
 from anabranch.launch.ssh.workers.worker_folder import WorkerFolder
+from anabranch.queue.client.url import RunUrl
 
 #: These signals come from outside the script, so another start may succeed.
 _OUTSIDE_SIGNALS = (signal.SIGKILL, signal.SIGTERM, signal.SIGHUP)
@@ -52,7 +54,8 @@ class RemoteWorker:
     The pool calls `run` once, and `stop` at any time. Each attempt within `run` takes these steps:
 
     1. The machine is connected and gets its environment, and `should_train` is asked.
-    2. The worker's folder gets the project, and the hosting finds a route to the host.
+    2. The worker's folder gets the project, and the hosting finds a route to the host. In a new launch, the
+       worker does not wait for that route, and gets the URL once it runs.
     3. The script runs, and its output goes to `on_line`.
     4. `_take_exit` sets the final `state`, or names a problem that calls for another attempt.
 
@@ -91,6 +94,7 @@ class RemoteWorker:
         self._count_workers = count_workers
         self._folder = WorkerFolder(launch, machine, self.name)
         self._is_tunneled = False  # It reaches the host through the launcher's SSH connection.
+        self._lacks_url = False  # It was started before the host was up, and waits.
         self._is_stopped = False
 
     @property
@@ -152,7 +156,7 @@ class RemoteWorker:
         await self.machine.ensure_ready()
         start = None
         if self.may_be_running:
-            if self._is_tunneled:  # Its port has ended with the connection.
+            if self._is_tunneled or self._lacks_url:  # Its port or its URL was lost with the connection.
                 self.process.stop()
         elif await self._should_train(self.machine):
             start = await self._prepare_start()
@@ -165,19 +169,36 @@ class RemoteWorker:
         self._launch.hold(self.machine.holding("files", self.name))
         self.state = WorkerState.RUNNING
         self.may_be_running = True
-        end = await self.process.run(self._folder.path, start)
+        if start is not None and self._lacks_url:
+            end = await run_beside(self.process.run(self._folder.path, start), self._send_url(), f"start {self.name}")
+        else:
+            end = await self.process.run(self._folder.path, start)
         self.state = WorkerState.PREPARING
         self.may_be_running = False
         return self._take_exit(end)
 
     async def _prepare_start(self) -> StartRequest:
         await self._folder.prepare()
+        plan = self._launch.plan
+        # The route decides whether a detached worker outlives the launcher, which its keeper must know at once.
+        may_start_early = plan.state == "starting" and not (plan.is_detached or self.restarts)
+        self._lacks_url = may_start_early and await self._hosting.current_url() is None
+        url = None if self._lacks_url else await self._find_route()
+        command = WorkerCommand(self._launch, self.machine, self.slot, self._folder, self._count_workers())
+        return command.build(url, is_tunneled=self._is_tunneled, is_restart=self.restarts > 0)
+
+    async def _send_url(self) -> None:
+        url = await self._find_route()
+        await self.process.running.wait()
+        await self.machine.shell.run(late_url.sending_script(self._folder.path, str(url)))
+        self._lacks_url = False
+
+    async def _find_route(self) -> RunUrl:
         with self.machine.activity.doing("waiting", "for the host"):
             url, self._is_tunneled = await self._hosting.route(self.machine)
         if self._is_tunneled and self._launch.plan.is_detached:
             self.machine.notify("it cannot reach the host directly, so it trains only while a launcher is attached")
-        command = WorkerCommand(self._launch, self.machine, self.slot, self._folder, self._count_workers())
-        return command.build(url, is_tunneled=self._is_tunneled, is_restart=self.restarts > 0)
+        return url
 
     def _take_exit(self, end: ProcessExit) -> str:
         """Set the final state, or leave the worker `PREPARING` and return the reason for another attempt."""
