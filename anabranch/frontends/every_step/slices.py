@@ -1,4 +1,8 @@
-"""Turns this worker's announced part of the batch into a slice of each batch's indices."""
+"""Turns this worker's announced part of the batch into a slice of each batch's indices.
+
+Suppose that the sampler draws [7, 2, 9, 4, 0, 5] on every worker, and that a is twice as fast as b. Then a has the
+offset 0 and the part 4, and loads [7, 2, 9, 4]. b has the offset 4 and the part 2, and loads [0, 5].
+"""
 
 from __future__ import annotations
 

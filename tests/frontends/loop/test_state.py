@@ -19,6 +19,20 @@ from tests.support.training.scripted_run import FINAL, LeftError, parts, train
 from tests.support.wait import wait_until_sync
 from tests.support.zygote import ROOT
 
+UNDECLARED_LOOP = """\
+job, best = anabranch.share(model, optimizer, loader, epochs=5), float("inf")
+for epoch in job.epochs():
+    if epoch == 2:
+        optimizer.param_groups[0]["lr"] /= 10
+    for batch in job.batches():
+        train(model, optimizer, batch)
+    loss = job.agree(evaluate(model))
+    job.report(loss)
+    if loss < best:
+        best, kept = loss, copy.deepcopy(model.state_dict())
+model.load_state_dict(kept)
+"""
+
 
 def epoch_of(job, model, optimizer):
     for batch in job.batches():
@@ -32,14 +46,12 @@ def first_half(scripted, script, *arguments, then="killed"):
     return run.facts
 
 
-def test_the_late_worker_in_the_manual_has_the_lowered_rate_and_the_best_weights(scripted):
-    code = re.findall(r"```python\n(.*?)```", (ROOT / "docs/training-loop.md").read_text(), re.DOTALL)[2]
-
+def test_a_late_worker_gets_a_lowered_rate_and_best_weights_that_are_not_declared(scripted):
     def script():
         torch.manual_seed(0)
         names = dict(zip(("model", "optimizer", "loader"), parts(), strict=True))
         names |= {"anabranch": anabranch, "copy": copy, "train": train, "evaluate": lambda _: abs(names["epoch"] - 1)}
-        eval(compile(code, "training-loop.md", "exec"), names)
+        eval(compile(UNDECLARED_LOOP, "loop.py", "exec"), names)
         return names["optimizer"].param_groups[0]["lr"], names["model"].weight.item()
 
     alone, first = script(), scripted(range(13), then="preempted")
