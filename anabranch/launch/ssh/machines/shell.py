@@ -180,7 +180,7 @@ class MachineShell:
         that folder have are not sent.
         """
         if self._uses_rsync and similar is not None:
-            options = ["--compress", f"--copy-dest={similar}"]
+            options = ["--compress", "--compress-level=1", f"--copy-dest={similar}"]  # Weights gain no more.
             try:
                 await self._rsync(source, names, *options, self._rsync_remote, f"{target}/")
                 return
