@@ -13,6 +13,7 @@ import linecache
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import lru_cache
 from types import FrameType
 from typing import Any
 
@@ -82,8 +83,13 @@ def _ignore_call(*_: object) -> None:
 
 
 def _for_statement(frame: FrameType) -> ast.For | None:
+    return _for_statement_at("".join(linecache.getlines(frame.f_code.co_filename)), frame.f_lineno)
+
+
+@lru_cache(maxsize=8)
+def _for_statement_at(source: str, line: int) -> ast.For | None:
     with suppress(SyntaxError):
-        for node in ast.walk(ast.parse("".join(linecache.getlines(frame.f_code.co_filename)))):
-            if isinstance(node, ast.For) and node.lineno <= frame.f_lineno <= (node.iter.end_lineno or 0):
+        for node in ast.walk(ast.parse(source)):
+            if isinstance(node, ast.For) and node.lineno <= line <= (node.iter.end_lineno or 0):
                 return node
     return None

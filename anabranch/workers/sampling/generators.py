@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -78,12 +79,19 @@ class PrivateGenerators:
         self._globals = random.getstate(), np.random.get_state(), torch.get_rng_state()
         self._further = {generator: state_of(generator) for generator in further}
         random.setstate(states[0])
-        np.random.set_state(states[1])
+        _set_numpy_state(states[1])
         torch.set_rng_state(states[2])
         for generator, state in further.items():
             set_state(generator, state)
 
 
+def _set_numpy_state(state: Any) -> None:
+    if isinstance(state, tuple):  # NumPy reads the 624 words one by one, which is much faster from a list.
+        state = (state[0], state[1].tolist(), *state[2:])
+    np.random.set_state(state)
+
+
+@lru_cache(maxsize=16)  # A few seeds recur, and their states are only read.
 def _global_states(seed: int) -> Any:
     torch_state = torch.Generator().manual_seed(seed).get_state()
     return random.Random(seed).getstate(), np.random.RandomState(seed).get_state(), torch_state
