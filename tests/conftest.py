@@ -19,11 +19,12 @@ from typing import Any
 
 import pytest
 import redis
+import typer.testing
 from hypothesis import HealthCheck, settings
 
 from anabranch._util import compat
 from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions
-from tests.support import rare_collections, stalls, warm_starts
+from tests.support import bytecode, rare_collections, stalls, warm_starts
 from tests.support.leaks import changes, look
 
 pytest_plugins = ["tests.support.tiers"]
@@ -73,6 +74,10 @@ def pytest_terminal_summary(terminalreporter: Any, exitstatus: int, config: pyte
         terminalreporter.write_line(pytest_report_header(config))
 
 
+def pytest_collection(session: pytest.Session) -> None:
+    bytecode.compile_own_share(session.config)
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         _limit_time(item)
@@ -105,7 +110,6 @@ def _bounded(test: Callable[..., Any], limit_s: float) -> Callable[..., Any]:
 
 def pytest_collection_finish() -> None:
     """What was imported stays: looking through it for garbage after every test would take longer than the tests."""
-    gc.collect()
     gc.freeze()
     gc.enable()
 
@@ -122,6 +126,14 @@ def _survivors_are_frozen() -> Iterator[None]:
 def _state_is_not_the_users(tmp_path_factory: pytest.TempPathFactory) -> None:
     """A launch records itself and its approvals in this folder."""
     os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("state"))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _commands_are_built_once() -> Iterator[None]:
+    """Typer's runner would inspect the signatures of all commands for each command that a test invokes."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(typer.testing, "_get_command", functools.cache(typer.main.get_command))
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -42,7 +42,9 @@ def imports(path: Path) -> tuple[str, ...]:
 
 
 def _imports(path: Path) -> Iterator[str]:
-    for node in ast.walk(ast.parse(path.read_text())):
+    source = path.read_text()
+    walk = ast.walk if "import_module" in source else _statements
+    for node in walk(ast.parse(source)):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and node.module:
@@ -51,6 +53,14 @@ def _imports(path: Path) -> Iterator[str]:
                 yield full if full in MODULES else node.module
         elif isinstance(node, ast.Call) and _calls_import_module(node):
             yield from (one.value for one in node.args if isinstance(one, ast.Constant))
+
+
+def _statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Walk a tree without its expressions, which are most of it."""
+    yield node
+    for block in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for child in getattr(node, block, ()):
+            yield from _statements(child)
 
 
 def _calls_import_module(call: ast.Call) -> bool:

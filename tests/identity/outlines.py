@@ -2,6 +2,7 @@
 
 import os
 import sys
+from functools import cache
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -33,6 +34,16 @@ def outline(*args, after=0, ignored=(), group="", draw=0, **named):
     return Sealer(
         changed(unsealed(*args, **named), after=after, ignored=list(ignored), group=group, draw=draw)
     ).outline
+
+
+def usual_outline():
+    """Return a copy of `outline()`, which is computed only once."""
+    return Sealer(_usual().model_copy(deep=True)).outline
+
+
+@cache
+def _usual():
+    return changed(unsealed(), after=0, ignored=[], group="", draw=0)
 
 
 def unsealed(

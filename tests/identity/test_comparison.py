@@ -48,8 +48,9 @@ def test_the_options_of_a_loss_count_and_those_of_a_machine_do_not():
 
 @pytest.mark.slow
 def test_no_unseeded_initialization_is_taken_for_another_model():
-    first = outline()
-    assert [seed for seed in range(1, 300) if kinds(outline(network(seed)), first)] == []
+    rows = ROWS[:8]  # Each outline reads all of its rows, which say nothing about the model.
+    first = outline(rows=rows)
+    assert [seed for seed in range(1, 300) if kinds(outline(network(seed), rows), first)] == []
 
 
 @pytest.mark.parametrize("precision", [torch.bfloat16, torch.float16])

@@ -8,7 +8,7 @@ from anabranch.host.jobs.assignment import Comparisons, Situation, decide
 from anabranch.host.jobs.records import JobRecord
 from anabranch.job.history import JobHistory
 from anabranch.queue.protocol.host import VISIT_BYTES, AssignmentRequest, Visit
-from tests.identity.outlines import ROWS, changed, fine_tuned, network, outline, unsealed
+from tests.identity.outlines import ROWS, changed, fine_tuned, network, outline, unsealed, usual_outline
 
 IDLE = Situation("running", has_trained=True)
 RUNNING, FINISHED = Situation("running", busy=True, has_trained=True), Situation("finished", has_trained=True)
@@ -42,18 +42,18 @@ def ask(ours, jobs, now, **request):
     ],
 )
 def test_a_difference_starts_the_next_job_and_is_named(change, said):
-    decision = decide(AssignmentRequest(outline=outline(**change), member="a"), [job(1, outline())], FINISHED)
+    decision = decide(AssignmentRequest(outline=outline(**change), member="a"), [job(1, usual_outline())], FINISHED)
     assert (decision.action, decision.says) == ("next", said)
 
 
 def test_a_running_job_is_not_joined_with_another_length_or_batch():
-    jobs = [job(1, outline(), state="training")]
+    jobs = [job(1, usual_outline(), state="training")]
     assert ask(outline(steps=200), jobs, RUNNING) == ask(outline(batch=4), jobs, RUNNING) == ("refuse", 0)
     assert ask(outline(batch=4, accumulation=2), jobs, RUNNING) == ("join", 1)
 
 
 def test_another_experiment_is_refused_or_waits_while_a_job_runs():
-    jobs, other = [job(1, outline(), state="training")], outline(rate=0.02, words="--lr 0.02")
+    jobs, other = [job(1, usual_outline(), state="training")], outline(rate=0.02, words="--lr 0.02")
     assert ask(other, jobs, RUNNING)[0] == "refuse"
     assert ask(other, jobs, Situation("running", busy=True, has_trained=True, stays=True))[0] == "wait"
     assert ask(other, jobs, RUNNING, allows_differences=True) == ("join", 1)
@@ -116,7 +116,7 @@ def test_a_waiting_script_is_compared_with_each_job_once(monkeypatch):
     compared, compare = [], assignment.differences
     monkeypatch.setattr(assignment, "differences", lambda *both: compared.append(both[2]) or compare(*both))
     jobs, request = (
-        [job(1, outline()), job(2, outline(steps=7))],
+        [job(1, usual_outline()), job(2, outline(steps=7))],
         AssignmentRequest(outline=outline(rate=0.5), member="a"),
     )
     comparisons = Comparisons(request)
@@ -126,7 +126,7 @@ def test_a_waiting_script_is_compared_with_each_job_once(monkeypatch):
 
 
 def test_what_could_not_be_compared_is_a_difference_only_for_a_job_that_had_finished():
-    sampled = changed(outline(), unchecked=["every example"])
+    sampled = changed(usual_outline(), unchecked=["every example"])
     assert (
         ask(sampled, [job(1, sampled)], FINISHED, first_job=1) == ask(sampled, [job(1, sampled)], IDLE) == ("join", 1)
     )
@@ -134,7 +134,7 @@ def test_what_could_not_be_compared_is_a_difference_only_for_a_job_that_had_fini
 
 
 def test_a_job_without_workers_gives_way_and_is_continued_once():
-    first, other = outline(), outline(rate=0.02)
+    first, other = usual_outline(), outline(rate=0.02)
     assert ask(other, [job(1, first)], IDLE) == ask(first, [job(1, first)], IDLE, again=True) == ("next", 0)
     jobs = [job(1, first, state="stopped", interrupted=True), job(2, other)]
     assert ask(first, jobs, FINISHED) == ask(first, jobs, IDLE) == ("next", 1)
@@ -144,14 +144,16 @@ def test_a_job_without_workers_gives_way_and_is_continued_once():
 
 
 def test_a_launch_that_repeats_a_training_takes_the_fleets_jobs_in_order_and_none_twice():
-    jobs = [job(1, outline()), job(2, changed(outline(), follows=1))]
-    answers = [ask(outline(), jobs, FINISHED, first_job=2, again=True, finished=had) for had in ([], [1], [1, 2])]
+    jobs = [job(1, usual_outline()), job(2, changed(usual_outline(), follows=1))]
+    answers = [
+        ask(usual_outline(), jobs, FINISHED, first_job=2, again=True, finished=had) for had in ([], [1], [1, 2])
+    ]
     assert answers == [("join", 1), ("join", 2), ("next", 0)]
 
 
 def test_the_user_can_choose_a_job_and_that_does_not_mislead_later_scripts():
     other = outline(rate=0.02)
-    jobs = [job(1, outline(), changed(other, forced=True))]
+    jobs = [job(1, usual_outline(), changed(other, forced=True))]
     assert [ask(other, jobs, FINISHED, job=number) for number in (0, 1, 2)] == [
         ("next", 0),
         ("join", 1),
@@ -160,14 +162,14 @@ def test_the_user_can_choose_a_job_and_that_does_not_mislead_later_scripts():
 
 
 def test_one_command_that_draws_other_settings_on_each_machine_is_told_to_seed_them():
-    jobs, now = [job(1, outline())], Situation("running", busy=True, stays=True)
+    jobs, now = [job(1, usual_outline())], Situation("running", busy=True, stays=True)
     assert "seed the search" in decide(AssignmentRequest(outline=outline(rate=0.02), member="a"), jobs, now).says
     assert ask(outline(rate=0.02), jobs, now, joined=[1])[0] == "wait", "it has pruned that trial before the others"
 
 
 def test_the_trial_after_a_pruned_one_never_continues_it():
     pruned, following = (outline(after=1, holds={"a callback": {"weight": weight}}) for weight in (1, 2))
-    history, jobs = JobHistory(), [job(1, outline()), job(2, pruned)]
+    history, jobs = JobHistory(), [job(1, usual_outline()), job(2, pruned)]
     history.note_join(2, pruned)
     assert ask(following, jobs, IDLE, left=history.left_for(following)) == ("next", 0)
     assert ask(pruned, jobs, IDLE, left=history.left_for(pruned)) == ("join", 2), "a notebook runs its cells again"
@@ -177,43 +179,43 @@ def test_a_job_of_release_0_7_is_handed_out_only_to_a_script_with_nothing_that_i
     plain = unsealed()
     older = changed(plain, revision=0, code={}, held={}, data={"content": plain.data["content"]}, sketches={})
     jobs, with_more = [job(1, older)], outline(environment={"PENALTY": "1"})
-    assert ask(outline(), jobs, FINISHED) == ask(with_more, jobs, IDLE) == ("join", 1)
+    assert ask(usual_outline(), jobs, FINISHED) == ask(with_more, jobs, IDLE) == ("join", 1)
     assert ask(with_more, jobs, FINISHED) == ask(outline(words="--x"), jobs, FINISHED) == ("next", 0)
     assert ask(outline(rows=ROWS[::-1]), jobs, IDLE) == ("next", 0)
 
 
 def test_again_trains_once_more_however_many_machines_pass_it():
-    jobs = [job(1, outline())]
-    assert ask(outline(), jobs, FINISHED, first_job=2) == ("join", 1)
-    assert ask(outline(), jobs, FINISHED, first_job=2, again=True)[0] == "next"
-    assert ask(outline(), [*jobs, job(2, outline())], FINISHED, first_job=2, again=True) == ("join", 2)
+    jobs = [job(1, usual_outline())]
+    assert ask(usual_outline(), jobs, FINISHED, first_job=2) == ("join", 1)
+    assert ask(usual_outline(), jobs, FINISHED, first_job=2, again=True)[0] == "next"
+    assert ask(usual_outline(), [*jobs, job(2, usual_outline())], FINISHED, first_job=2, again=True) == ("join", 2)
 
 
 def test_a_restart_with_again_passes_through_the_stages_of_the_running_job():
     jobs = [
-        job(1, outline()),
+        job(1, usual_outline()),
         job(2, outline(after=1)),
-        job(3, outline()),
+        job(3, usual_outline()),
         job(4, outline(after=3), state="training"),
     ]
-    assert ask(outline(), jobs, RUNNING, first_job=4, again=True) == ("join", 3)
+    assert ask(usual_outline(), jobs, RUNNING, first_job=4, again=True) == ("join", 3)
     assert ask(outline(after=3), jobs, RUNNING, first_job=4, again=True) == ("join", 4)
 
 
 def test_a_lagging_machine_of_a_sweep_gets_the_job_that_it_asks_for():
-    jobs = [job(1, outline()), job(2, outline(steps=200), state="training")]
-    assert ask(outline(), jobs, RUNNING, first_job=1) == ("join", 1)
+    jobs = [job(1, usual_outline()), job(2, outline(steps=200), state="training")]
+    assert ask(usual_outline(), jobs, RUNNING, first_job=1) == ("join", 1)
 
 
 def test_a_stopped_job_is_not_a_result():
-    jobs = [job(1, outline(), state="stopped"), job(2, outline(rate=0.02))]
-    assert ask(outline(), jobs, FINISHED)[0] == "next"
+    jobs = [job(1, usual_outline(), state="stopped"), job(2, outline(rate=0.02))]
+    assert ask(usual_outline(), jobs, FINISHED)[0] == "next"
 
 
 def test_a_finished_job_of_an_earlier_release_is_told_by_its_length():
     now = Situation("finished", has_trained=True, steps=100, items=800)
-    assert ask(outline(), [job(1)], now) == ("join", 1)
-    assert ask(outline(steps=200), [job(1)], now)[0] == ask(outline(), [job(1)], now, again=True)[0] == "next"
+    assert ask(usual_outline(), [job(1)], now) == ("join", 1)
+    assert ask(outline(steps=200), [job(1)], now)[0] == ask(usual_outline(), [job(1)], now, again=True)[0] == "next"
 
 
 @pytest.mark.slow

@@ -23,7 +23,6 @@ from pathlib import Path
 
 import torch
 from torch.utils import backend_registration
-from torch.utils._pytree import tree_leaves, tree_map_only
 
 aten = torch.ops.aten
 _READS = (aten._local_scalar_dense, aten.equal, aten.nonzero, aten.masked_select)
@@ -152,7 +151,8 @@ class DeviceTensor(torch.Tensor):
     @classmethod
     def __torch_dispatch__(cls, op, types, args=(), kwargs=None):
         kwargs = dict(kwargs or {})
-        tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor)]
+        tensors = []
+        _map_tensors(tensors.append, (args, kwargs))
         own = {id(tensor.host): tensor for tensor in tensors if isinstance(tensor, cls)}
         target = kwargs.pop("device", None) or next(iter(own.values())).device
         if op is aten.copy_.default:
@@ -163,15 +163,24 @@ class DeviceTensor(torch.Tensor):
             raise RuntimeError(f"{op} got tensors on different devices")
         elif op.overloadpacket in _READS:
             backend.synchronize()
-        host_args, host_kwargs = tree_map_only(cls, lambda tensor: tensor.host, (args, kwargs))
+        host_args, host_kwargs = _map_tensors(lambda one: one.host if isinstance(one, cls) else one, (args, kwargs))
         result = op(*host_args, **host_kwargs)
         if op is aten.copy_.default:
             return args[0]
         if target.type == "cpu":
             return result
-        return tree_map_only(
-            torch.Tensor, lambda host: own[id(host)] if id(host) in own else cls(host, target), result
-        )
+        return _map_tensors(lambda host: own[id(host)] if id(host) in own else cls(host, target), result)
+
+
+def _map_tensors(function, value):
+    """Map the tensors among an operator's arguments or results. Torch's pytrees take longer than most operators."""
+    if isinstance(value, torch.Tensor):
+        return function(value)
+    if isinstance(value, (list, tuple)):
+        return type(value)([_map_tensors(function, item) for item in value])
+    if isinstance(value, dict):
+        return {key: _map_tensors(function, item) for key, item in value.items()}
+    return value
 
 
 def _count_copy(source, target, non_blocking=False):
