@@ -23,9 +23,9 @@ DEMO   := $(VENV)/.installed-demo # without linters, tests' tools and transforme
 export PYTHONDONTWRITEBYTECODE :=
 
 # Add the programs that tests/support/tools.py installs, including the server that the tests use.
-test test-slow test-release test-changed test-oldest cases flaky record-release: export PATH := $(PATH):$(CURDIR)/$(VENV)/programs/bin
+tools test test-slow test-release test-changed test-oldest cases flaky record-release: export PATH := $(PATH):$(CURDIR)/$(VENV)/programs/bin
 
-.PHONY: help setup demo test test-slow test-release test-changed test-all test-oldest cases record-release audit flaky soak promises lint docs format bench bench-steps bench-clock bench-laptop bench-short-steps bench-account bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
+.PHONY: help setup tools demo test test-slow test-release test-changed test-all test-oldest cases record-release audit flaky soak promises lint docs format bench bench-steps bench-clock bench-laptop bench-short-steps bench-account bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
 .DEFAULT_GOAL := help
 
 help:  ## list the targets
@@ -35,8 +35,11 @@ $(BIN)/python:
 	$(PYTHON) -c 'import sys; sys.exit("The versions in constraints.txt need Python >= 3.11, this is " + sys.version if sys.version_info < (3, 11) else 0)'
 	$(PYTHON) -m venv $(VENV)
 
+# pip would compile every module on one core. This uses all cores, and leaves rarely used modules to their first import.
+# Like pip, it ignores the few files that are written for another version of Python.
 $(STAMP): pyproject.toml constraints.txt | $(BIN)/python
-	$(INSTALL) -e '.[worker,test,lint]'
+	$(INSTALL) --no-compile -e '.[worker,test,lint]'
+	$(BIN)/python -W ignore -m compileall -qq -j 0 -x 'site-packages/(.*/tests|transformers/models|databricks)/' $(VENV)/lib anabranch || true
 	touch $(STAMP)
 
 $(DEMO): pyproject.toml constraints.txt | $(BIN)/python
@@ -45,6 +48,9 @@ $(DEMO): pyproject.toml constraints.txt | $(BIN)/python
 
 setup: $(STAMP)  ## create .venv with the pinned dependencies
 
+tools: $(STAMP)  ## install the programs that the quick and slow tests drive
+	$(BIN)/python -m tests.support.tools --install --tier slow
+
 demo: $(DEMO)  ## train with three unequal workers for two minutes
 	$(BIN)/anabranch demo
 
@@ -52,8 +58,7 @@ test: $(STAMP)  ## quick tests: those without processes, and about 20 with a rea
 	$(BIN)/python -m tests.support.tools --install
 	$(BIN)/python -m pytest $(PYTEST) -m 'not slow and not soak'
 
-test-slow: $(STAMP)  ## the other tests that CI runs: real processes, faults, released data and the quick start
-	$(BIN)/python -m tests.support.tools --install --tier slow
+test-slow: tools  ## the other tests that CI runs: real processes, faults, released data and the quick start
 	$(BIN)/python -m pytest $(PYTEST) -m 'slow and not release and not soak'
 
 # A skipped test would let a release pass unchecked.
