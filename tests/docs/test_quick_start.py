@@ -27,6 +27,9 @@ HERE = {  # the only changes to the lines, besides the URL
     "examples/train.py": "examples/train.py --examples 512 --epochs 2",
     "torchrun": "python -m torch.distributed.run",  # Its program belongs to the tests' environment.
 }
+# After each installation, pip would parse the requirements of all the tests' packages, only to print warnings.
+# It reads this variable inverted, so that 0 turns the search off.
+PIP_OPTIONS = {"PIP_NO_WARN_CONFLICTS": "0", "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
 
 
 class Terminals:
@@ -42,7 +45,7 @@ class Terminals:
         line = re.sub(r"rediss://[^']+", self.url, line)
         self._started += 1
         log = self.clone.parent / f"{self._started}.log"
-        environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+        environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"} | PIP_OPTIONS
         with log.open("wb") as out:
             process = subprocess.Popen(
                 f"{self.setup}\nexec env {line}", shell=True, cwd=self.clone, stdout=out, stderr=out,
