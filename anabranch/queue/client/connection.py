@@ -32,6 +32,7 @@ from anabranch.queue.client.internals import (
     tunneled,
     tunneled_blocking,
     with_checked_writes,
+    without_library_name,
 )
 from anabranch.queue.client.server_errors import (
     is_passing,
@@ -347,6 +348,7 @@ def connect(
         **({} if url.server.startswith("unix:") else {"socket_keepalive": True}),
         redis_connect_func=guard.wrap(greet),
         **guard.tls,
+        **without_library_name(),
         **({} if most_bytes is None else {"parser_class": limited_parser(most_bytes)}),
     )
     greet_plainly = guard.wrap_plainly(_greet_plainly if instance is None else instance.greet_plainly)

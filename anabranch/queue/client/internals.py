@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import ssl
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -11,7 +12,7 @@ from contextlib import asynccontextmanager, contextmanager
 from functools import cache
 from typing import Any
 
-from redis.asyncio.connection import DefaultParser
+from redis.asyncio.connection import AbstractConnection, DefaultParser
 from redis.exceptions import ConnectionError as RedisConnectionError
 
 from anabranch._util import compat
@@ -27,6 +28,17 @@ def socket_of(connection: Any) -> Any:
 def tls_of(connection: Any) -> Any:
     """Return an asyncio connection's `ssl.SSLObject`."""
     return connection._writer.get_extra_info("ssl_object")
+
+
+@cache
+def without_library_name() -> dict[str, Any]:
+    """Return the options with which redis-py does not tell the server its own name and version.
+
+    For each new connection, that would take a round trip and a search of the installed packages.
+    """
+    if "driver_info" in inspect.signature(AbstractConnection).parameters:
+        return {"driver_info": None}
+    return {"lib_name": None, "lib_version": None}
 
 
 @cache

@@ -23,7 +23,7 @@ from redis.exceptions import RedisError
 
 from anabranch._util import compat
 from anabranch._util.loops import in_daemon_thread
-from anabranch.queue.client.internals import socket_of
+from anabranch.queue.client.internals import socket_of, without_library_name
 from anabranch.queue.client.url import Address, RunUrl, bytes_per_s
 
 WIRES = 2  # connections per client: one chunk is hashed while another is transferred
@@ -100,6 +100,7 @@ class Wires:
             socket_connect_timeout=connect_s,
             redis_connect_func=greet,
             **tls,
+            **without_library_name(),
         )
         self._free: list[Wire] = []
         self._wires: list[Wire] = []  # all wires that may be connected

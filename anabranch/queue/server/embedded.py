@@ -35,6 +35,7 @@ from redis.retry import Retry
 from anabranch._util import compat, locks
 from anabranch.errors import ServerError
 from anabranch.queue.client import access
+from anabranch.queue.client.internals import without_library_name
 from anabranch.queue.server import aof, snapshot
 from anabranch.queue.server._watchdog import SAVE_S
 from anabranch.queue.server.program import ServerProgram, program_for, remember
@@ -438,7 +439,11 @@ class EmbeddedServer:
             else {"host": address_of(self.options.host), "port": self.port}
         )
         return redis.Redis(
-            **at, password=self.options.password, socket_timeout=timeout_s, retry=Retry(NoBackoff(), 0)
+            **at,
+            password=self.options.password,
+            socket_timeout=timeout_s,
+            retry=Retry(NoBackoff(), 0),
+            **without_library_name(),
         )
 
     def _socket_path(self, directory: Path) -> Path:

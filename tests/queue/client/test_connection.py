@@ -75,6 +75,13 @@ async def test_our_own_server_is_suitable(run_url: str) -> None:
     assert "redis_version" in await check(run_url)
 
 
+async def test_a_connection_spends_no_round_trip_on_the_name_of_its_library(run_url: str) -> None:
+    redis = connect(RunUrl.parse(run_url), name="test")
+    described = await redis.client_info()
+    await redis.aclose()
+    assert (described["name"], described.get("lib-name", "")) == ("test", "")
+
+
 async def test_who_is_cancelled_while_closing_leaves_nothing_open(run_url: str) -> None:
     redis = connect(RunUrl.parse(run_url), name="test")
     await redis.ping()
