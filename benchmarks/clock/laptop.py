@@ -2,7 +2,7 @@
 
     python -m benchmarks.clock.laptop --data FOLDER
 
-It takes twenty minutes, and needs root, BANKING77 in the folder, and the programs that `machines.py` names.
+It takes ten minutes, and needs root, BANKING77 in the folder, and the programs that `machines.py` names.
 """
 
 from __future__ import annotations
@@ -25,11 +25,12 @@ from benchmarks.common.hosts import traffic
 
 
 class Run(NamedTuple):
-    method: str  # `limit`, `default`, or `local` for --host-on local
+    method: str  # `alone`, `ddp`, `limit`, `default`, or `local` for --host-on local
     machines: int
 
 
-PLAN = [Run(method, count) for count in (2, 4) for method in ("limit", "default", "local")]
+PLAN = [Run("alone", 1), Run("default", runs.WORKERS), Run("ddp", runs.WORKERS)]
+ON_REQUEST = [Run("limit", 2), Run("local", 2), Run("limit", 4), Run("default", 4), Run("local", 4)]
 
 
 def measure_links() -> Row:
@@ -47,6 +48,39 @@ def _write_project(project: Path) -> None:
     shutil.copy(ROOT / "benchmarks/clock/laptop_script.py", project / "train.py")
 
 
+def _arguments(setup: Setup, files: Path) -> list[str]:
+    arguments = [f"--data={setup.data}", f"--job={clock.JOB}", f"--steps={setup.steps}", f"--batch={runs.BATCH}"]
+    return [*arguments, f"--example-s={setup.example_s}", f"--files={files}"]
+
+
+def alone(setup: Setup) -> Row:
+    """Time the same script on the user's own machine, from its start until it has saved its model."""
+    with runs.scripts(setup, "alone") as scripts:
+        project = scripts.folder / "project"
+        _write_project(project)
+        (scripts.folder / "go").touch()
+        command = ["train", *_arguments(setup, scripts.folder)]
+        began = time.monotonic()
+        scripts.processes.append(
+            live.start(command, scripts.folder / "alone.log", prefix=["env", "-C", str(project)])
+        )
+        if status := scripts.processes[0].wait(runs.PATIENCE_S):
+            raise RuntimeError(f"the script ended with status {status}")
+        row: Row = {"command_s": round(time.monotonic() - began, 1)}
+        [result] = scripts.folder.glob("*.json")
+        return row | runs.summary([runs.result_of(result) | _score(project / "model", setup)])
+
+
+def measure(setup: Setup, run: Run) -> Row:
+    if run.method == "alone":
+        return alone(setup)
+    if run.method == "ddp":  # With bf16 it is fastest on the machines' links. It does not use the laptop's.
+        return runs.ddp(setup, clock.JOB, machines.FAST_LINK, "bf16")[0]
+    if run.method == "limit":
+        return runs.limit(setup, clock.JOB, run.machines)
+    return launch(setup, run)
+
+
 def launch(setup: Setup, run: Run) -> Row:
     with machines.network(run.machines) as net, runs.scripts(setup, f"{run.method} {run.machines}") as scripts:
         project = scripts.folder / "project"
@@ -56,9 +90,7 @@ def launch(setup: Setup, run: Run) -> Row:
         options = ["--on", ",".join(net.machines), "--python", str(net.python)]
         if run.method == "local":
             options += ["--host-on", "local"]
-        arguments = [f"--data={setup.data}", f"--job={clock.JOB}", f"--steps={setup.steps}", f"--batch={runs.BATCH}"]
-        arguments += [f"--example-s={setup.example_s}", f"--files={files}"]
-        command = ["anabranch", "launch", *options, "--", "python", "train.py", *arguments]
+        command = ["anabranch", "launch", *options, "--", "python", "train.py", *_arguments(setup, files)]
         prefix = [*net.on_laptop, f"PYTHONPATH={ROOT}", "env", "-C", str(project)]
         began = time.monotonic()
         scripts.processes.append(live.start(command, scripts.folder / "launcher.log", prefix=prefix))
@@ -92,7 +124,9 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--data", type=Path, required=True, help="folder with the BANKING77 files")
     parser.add_argument("--steps", type=int, default=Setup.steps, help="another number is not published")
-    parser.add_argument("--only", nargs="+", metavar="RUN", help="such as default:2; not published")
+    parser.add_argument(
+        "--only", nargs="+", metavar="RUN", help="such as default:2, local:2 or limit:4; not published"
+    )
     parser.add_argument("--keep", type=Path, help="folder in which to keep the logs")
     options = parser.parse_args(arguments)
     clock.check_data(parser, options.data)
@@ -113,11 +147,11 @@ def main(arguments: list[str] | None = None) -> None:
     results: Row = {"processor": machine.processor(), "cores": machine.cores(), "commit": machine.commit()}
     results |= {"steps": setup.steps, "example_s": setup.example_s, "links": measure_links(), "rows": []}
     sys.stderr.write(json.dumps(results) + "\n")
-    for run in PLAN:
-        if options.only and f"{run.method}:{run.machines}" not in options.only:
-            continue
-        figures = runs.limit(setup, clock.JOB, run.machines) if run.method == "limit" else launch(setup, run)
-        results["rows"].append(run._asdict() | figures)
+    chosen = PLAN
+    if options.only:
+        chosen = [run for run in PLAN + ON_REQUEST if f"{run.method}:{run.machines}" in options.only]
+    for run in chosen:
+        results["rows"].append(run._asdict() | measure(setup, run))
         sys.stderr.write(json.dumps(results["rows"][-1]) + "\n")
     if not options.only and setup.steps == Setup.steps:
         clock.LAPTOP_RESULTS.write_text(json.dumps(results, indent=1) + "\n")

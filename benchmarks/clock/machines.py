@@ -70,14 +70,15 @@ def _run(*command: object) -> str:
 
 
 @contextmanager
-def network(count: int) -> Iterator[Network]:
+def network(count: int, rate: str = SLOW_LINK, round_trip_ms: int = ROUND_TRIP_MS) -> Iterator[Network]:
+    """Yield `count` machines, and a laptop whose link has this rate and round trip."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         hub, laptop, *machines = stack.enter_context(linked_hosts(FAST_LINK, count + 1))
         started: list[subprocess.Popen[bytes]] = []
         stack.callback(_end_processes, [hub, laptop, *machines], started)
-        limit([hub, laptop], SLOW_LINK)
-        started += _delay(hub, folder)
+        limit([hub, laptop], rate)
+        started += _delay(hub, folder, round_trip_ms)
         made = Network(folder, laptop, {f"m{number}": one for number, one in enumerate(machines, start=1)})
         _set_up_laptop(made)
         started += [_boot(made, name) for name in made.machines]
@@ -93,7 +94,7 @@ def _end_processes(hosts: Sequence[Host], started: Sequence[subprocess.Popen[byt
         process.communicate()
 
 
-def _delay(hub: Host, folder: Path) -> list[subprocess.Popen[bytes]]:
+def _delay(hub: Host, folder: Path, round_trip_ms: int) -> list[subprocess.Popen[bytes]]:
     """Put `wirefilter` between the laptop's port and the network's bridge."""
     ip = ("ip", "-n", hub.namespace)
     _run(*ip, "link", "add", "name", "far", "type", "bridge")
@@ -104,7 +105,7 @@ def _delay(hub: Host, folder: Path) -> list[subprocess.Popen[bytes]]:
     _run(*ip, "link", "set", "dev", "far", "up")
     switch = _start(hub, "vde_switch", "--hub", "--tap", "outer", "--sock", folder / "switch")
     live.until((folder / "switch/ctl").exists, "the switch runs", by=[switch])
-    return [switch, _start(hub, "wirefilter", "-v", f"{folder}/switch:tap://inner", "-d", ROUND_TRIP_MS // 2)]
+    return [switch, _start(hub, "wirefilter", "-v", f"{folder}/switch:tap://inner", "-d", round_trip_ms // 2)]
 
 
 def _start(host: Host, *command: object) -> subprocess.Popen[bytes]:

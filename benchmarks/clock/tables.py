@@ -6,8 +6,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from statistics import fmean, median
 
-from benchmarks.clock.machines import FAST_LINK, ROUND_TRIP_MS, SLOW_LINK
-from benchmarks.clock.runs import WORKERS, Row
+from benchmarks.clock.runs import Row
 from benchmarks.common.hosts import bits_per_s
 from benchmarks.common.tables import markdown
 
@@ -72,34 +71,25 @@ def complete(rows: Sequence[Row]) -> str:
     return markdown(lines)
 
 
-def headline(rows: Sequence[Row], laptop_rows: Sequence[Row] = ()) -> str:
-    """DDP does not use the laptop's link, so its figures in that row are those of the machines' own links."""
-
-    def cell(own: Sequence[Row]) -> str:
-        return f"{at_equal_loss(rows, own):.2f}×" + _extrapolated(own)
-
-    lines = [["speed-up of two machines at equal loss", "`anabranch launch`", "DDP", "DDP with compression"]]
-    for link in _links(rows):
-        lines.append([_link(link), *map(cell, filter(None, (_select(rows, method, link) for method in METHODS)))])
-    if launched := [row for row in laptop_rows if (row["method"], row["machines"]) == ("default", WORKERS)]:
-        label = f"{_link(FAST_LINK)}, with `--on` from a laptop at {_link(SLOW_LINK)} and {ROUND_TRIP_MS} ms"
-        among_machines = [cell(_select(rows, method, FAST_LINK)) for method in ("ddp", "ddp bf16")]
-        lines.append([label, cell(launched), *among_machines])
-    return markdown(lines)
-
-
 def from_laptop(rows: Sequence[Row]) -> str:
-    """The table of `laptop.py`, which has one run for each row."""
-    head = ["machines", "host", "`train()`, seconds", "share of the limit", "loss"]
-    lines = [[*head, "whole command, seconds", "MB on the laptop's link"]]
-    limits = {row["machines"]: row["seconds"] for row in rows if row["method"] == "limit"}
+    """The table of `laptop.py`, which has one run for each row. DDP has no command that sends or fetches files."""
+    labels = {
+        "alone": "one machine",
+        "default": "two, by `anabranch launch --on`",
+        "ddp": "two, by DDP with bf16 compression",
+    }
+    [alone] = [row for row in rows if row["method"] == "alone"]
+
+    def timed(row: Row, key: str) -> str:
+        if key not in row:
+            return "–"
+        if row is alone:
+            return f"{row[key]:.0f} s"
+        return f"{row[key]:.0f} s ({alone[key] / row[key]:.2f}×)"
+
+    lines = [["machines", "training", "whole command", "held-out loss"]]
     for row in rows:
-        figures = [f"{row['seconds']:.1f}", f"{limits[row['machines']] / row['seconds']:.3f}"]
-        if row["method"] == "limit":
-            lines.append([str(row["machines"]), "none: the limit", *figures, "–", "–", "–"])
-            continue
-        host = "`--host-on local`" if row["method"] == "local" else f"default: {row['host_on'] or 'the laptop'}"
-        lines.append(["", host, *figures, f"{row['loss']:.2f}", f"{row['command_s']:.0f}", f"{row['laptop_mb']:,}"])
+        lines.append([labels[row["method"]], timed(row, "seconds"), timed(row, "command_s"), f"{row['loss']:.2f}"])
     return markdown(lines)
 
 

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from benchmarks.clock import __main__ as clock
-from benchmarks.clock import advice, other_jobs, paced, plan, short_steps, short_steps_script, tables
+from benchmarks.clock import advice, other_jobs, overhead, paced, plan, short_steps, short_steps_script, tables
 from benchmarks.common.hosts import bits_per_s
 
 
@@ -37,7 +37,16 @@ def test_the_median_of_a_launched_job_is_compared_with_the_rows_of_its_own_link(
         "| 20 Mbit/s | `launch` | 125 (123–183) | 1.10 | 1.44× |",
         "|  | DDP | 1,200, extrapolated | 1.01 | 0.17× |",
     ]
-    assert tables.headline(ROWS).splitlines()[-1] == "| 20 Mbit/s | 1.44× | 0.17×, extrapolated | 0.93× |"
+
+
+def test_a_whole_command_is_compared_with_the_whole_command_alone():
+    alone = {"method": "alone", "seconds": 200, "command_s": 210, "loss": 3}
+    launched = {"method": "default", "seconds": 100, "command_s": 140, "loss": 2.9}
+    assert tables.from_laptop([alone, launched]).endswith("| 100 s (2.00×) | 140 s (1.50×) | 2.90 |")
+
+
+def test_the_manual_shows_the_recorded_start_and_end_of_a_launch():
+    assert overhead.table(json.loads(overhead.RESULTS.read_text())["runs"]) in overhead.PAGE.read_text()
 
 
 def test_the_account_shows_both_releases_beside_the_limit():
@@ -61,7 +70,7 @@ def test_the_manual_shows_a_whole_recorded_benchmark():
     rows = json.loads(clock.RESULTS.read_text())["rows"]
     assert tables.complete(rows) in (clock.ROOT / "docs/speed.md").read_text()
     from_laptop = json.loads(clock.LAPTOP_RESULTS.read_text())["rows"]
-    assert tables.headline(rows, from_laptop) in (clock.ROOT / "README.md").read_text()
+    assert tables.from_laptop(from_laptop) in (clock.ROOT / "README.md").read_text()
     assert tables.from_laptop(from_laptop) in (clock.ROOT / "docs/speed.md").read_text()
     assert tables.account(rows) in clock.NOTES.read_text()
     (earlier,) = {one["release"] for one in rows} - {""}
