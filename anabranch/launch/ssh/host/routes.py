@@ -32,7 +32,7 @@ from anabranch.launch.ssh.remote import filler
 
 LATE_S = 1.0  # for the other machines to answer, after the first
 SLOW_LATE_S = 5.0  # likewise if the links are slow, so that the answer matters
-LINKS_S = 3.0  # after which no further link is measured
+LINKS_S = 1.25  # after which no further link is measured
 READY_S = 3.0  # for another machine to become ready, if the first is no good host
 PREFERRED_S = 5.0  # for the machine of an earlier launch's host to become ready
 PEERS_S = 1.5  # for the next machine to reach a candidate

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import math
 import os
 import re
 import shlex
@@ -33,6 +34,8 @@ _END_WITH_LAUNCHER = "exec 3<&0 </dev/null; (cat <&3; kill -TERM -$$ || kill $$)
 _OPTIONS = "BatchMode=yes ConnectTimeout=15 ServerAliveInterval=5 ServerAliveCountMax=4 RemoteCommand=none"
 _READY = "anabranch: connected"
 _SSH_FAILED = 255
+_MIN_BLOCK_BYTES = 700  # These two are rsync's own limits.
+_MAX_BLOCK_BYTES = 1 << 17
 
 
 class MachineShell:
@@ -180,7 +183,7 @@ class MachineShell:
         that folder have are not sent.
         """
         if self._uses_rsync and similar is not None:
-            options = ["--compress", "--compress-level=1", f"--copy-dest={similar}"]  # Weights gain no more.
+            options = await asyncio.to_thread(_slow_link_options, similar)
             try:
                 await self._rsync(source, names, *options, self._rsync_remote, f"{target}/")
                 return
@@ -245,6 +248,16 @@ class MachineShell:
         statuses = [status for status, _, _ in outcomes if status]
         if statuses:
             raise self._failure(max(statuses), "".join(errors for _, _, errors in outcomes))
+
+
+def _slow_link_options(similar: Path) -> list[str]:
+    options = ["--compress", "--compress-level=1"]  # A higher level does not shrink weights any further.
+    sizes = [path.stat().st_size for path in similar.rglob("*") if path.is_file()]
+    if sizes:
+        # By default, a block is the square root of the file's size, and so spans several rows of an embedding.
+        block_bytes = min(max(math.isqrt(max(sizes)) // 8, _MIN_BLOCK_BYTES), _MAX_BLOCK_BYTES)
+        options += [f"--copy-dest={similar}", f"--block-size={block_bytes}"]
+    return options
 
 
 def _framed(script: str) -> bytes:
