@@ -16,6 +16,7 @@ from anabranch.launch.ssh.machines import probe
 from anabranch.launch.ssh.machines.environment import Installation, Installer
 from anabranch.launch.ssh.plan import succession
 from anabranch.launch.ssh.plan.packages import Packages
+from anabranch.launch.ssh.workers import worker
 from tests.support.network.stand_in_fleet import EPOCHS, Fleet, newest_epoch
 
 
@@ -73,6 +74,19 @@ def test_workers_start_before_the_host_is_up_and_train_once_they_have_its_url(fl
     fleet.may_host_listen = lambda: fleet.stages["start"] == 2
     assert fleet.launch() == 0, fleet.said
     assert newest_epoch(fleet.project, "model.pt") == EPOCHS
+
+
+def test_the_workers_of_a_machine_with_many_gpus_wait_for_the_host(fleet, monkeypatch):
+    monkeypatch.setattr(worker, "MAX_EARLY_WORKERS", 0)
+    starts = []
+
+    def may_host_listen():
+        starts.append(fleet.stages["start"])
+        return all(state.state == "waiting" for state in fleet._controller._describe_machines())
+
+    fleet.may_host_listen = may_host_listen
+    assert fleet.launch() == 0, fleet.said
+    assert set(starts) == {0}
 
 
 def test_ctrl_c_ends_the_workers_that_wait_for_the_host(fleet):

@@ -28,6 +28,9 @@ from anabranch.launch.ssh.workers.worker_command import WorkerCommand, WorkerSlo
 from anabranch.launch.ssh.workers.worker_folder import WorkerFolder
 from anabranch.queue.client.url import RunUrl
 
+#: A worker that starts before the host needs a second SSH session, and a connection usually allows ten in all.
+MAX_EARLY_WORKERS = 3
+
 #: These signals come from outside the script, so another start may succeed.
 _OUTSIDE_SIGNALS = (signal.SIGKILL, signal.SIGTERM, signal.SIGHUP)
 _EXIT_LEFT_THE_RUN = 75  # An operator has drained the worker or stopped the run.
@@ -179,13 +182,17 @@ class RemoteWorker:
 
     async def _prepare_start(self) -> StartRequest:
         await self._folder.prepare()
-        plan = self._launch.plan
-        # The route decides whether a detached worker outlives the launcher, which its keeper must know at once.
-        may_start_early = plan.state == "starting" and not (plan.is_detached or self.restarts)
-        self._lacks_url = may_start_early and await self._hosting.current_url() is None
+        self._lacks_url = self._may_start_early() and await self._hosting.current_url() is None
         url = None if self._lacks_url else await self._find_route()
         command = WorkerCommand(self._launch, self.machine, self.slot, self._folder, self._count_workers())
         return command.build(url, is_tunneled=self._is_tunneled, is_restart=self.restarts > 0)
+
+    def _may_start_early(self) -> bool:
+        plan = self._launch.plan
+        if plan.is_detached:  # The route decides whether it outlives the launcher, which its keeper must know.
+            return False
+        has_free_sessions = self.machine.shell.is_local or len(self.machine.facts.free_gpus) <= MAX_EARLY_WORKERS
+        return has_free_sessions and plan.state == "starting" and not self.restarts
 
     async def _send_url(self) -> None:
         url = await self._find_route()
