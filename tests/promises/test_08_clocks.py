@@ -49,6 +49,8 @@ REMARKS = {
     ("launch/ssh/remote/host_files.py", "send"),  # likewise
     ("launch/ssh/ownership.py", "is_own"),  # likewise
     ("launch/ssh/launch_folder.py", "all_around"),  # which of two launches on this machine is the newer
+    ("launch/ssh/host/own_hosting.py", "_run_here_or_give_way"),  # when this machine has measured its links
+    ("launch/ssh/plan/succession.py", "_prefer_recent_host"),  # that measurement's age, by the same clock
     ("launch/ssh/remote/folder.py", "seal"),  # when a script began; compared with files on its own machine only
     ("launch/ssh/remote/inventory.py", "_changed"),  # that comparison
     ("launch/ssh/remote/inventory.py", "take"),  # a file's age, by its own machine's clock
