@@ -16,6 +16,7 @@ import asyncio
 import errno
 import json
 import math
+import os
 import shutil
 import time
 from collections import Counter
@@ -50,6 +51,8 @@ AT_END = "give the machine back"
 KILLED = -9
 
 _TICK_S = 0.002
+#: Checkpoints are dated so far apart, because the launcher takes files of nearly the same age for the same save.
+_EPOCH_S = 6 * retrieval.SAME_SAVE_S
 _URL = RunUrl.parse("redis://127.0.0.1:1/0?run=launch")
 
 
@@ -469,6 +472,8 @@ class Fleet:
             if box.is_full or self.fails_now:
                 return {"status": 1}
             (project / "last.pt").write_text(str(epoch))
+            saved_at = time.time() - _EPOCH_S * (EPOCHS - epoch)
+            os.utime(project / "last.pt", (saved_at, saved_at))
             self._merge(epoch)
             process._on_line(f"epoch {epoch}")
             self._reach("epoch")
