@@ -7,10 +7,10 @@ import sys
 import time
 from contextlib import ExitStack, suppress
 
-from anabranch.frontends.every_step.link import LoopStatus
-from anabranch.frontends.every_step.replay import Obstacle
-from anabranch.frontends.every_step.slices import SliceLimits
-from anabranch.frontends.every_step.speed import BatchTimes
+from anabranch.frontends.every_step.membership.link import LoopStatus
+from anabranch.frontends.every_step.membership.speed import BatchTimes
+from anabranch.frontends.every_step.repetition.replay import Obstacle
+from anabranch.frontends.every_step.slicing.slices import SliceLimits
 from anabranch.workers.common.notes import show
 
 NO_GAIN = "Further machines cannot finish this job sooner"

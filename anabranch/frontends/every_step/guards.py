@@ -5,10 +5,10 @@ What one worker finds stops all of them.
 
 from __future__ import annotations
 
-from anabranch.frontends.every_step.batches import BatchTracker
-from anabranch.frontends.every_step.link import LoopStatus
-from anabranch.frontends.every_step.schedule import ScheduleCheck
-from anabranch.frontends.every_step.stand_ins import MAX_HELD_COPIES
+from anabranch.frontends.every_step.membership.link import LoopStatus
+from anabranch.frontends.every_step.repetition.stand_ins import MAX_HELD_COPIES
+from anabranch.frontends.every_step.slicing.schedule import ScheduleCheck
+from anabranch.frontends.every_step.tracking.batches import BatchTracker
 from anabranch.job.facts import JobFacts
 from anabranch.job.refusal import refuse
 

@@ -19,14 +19,14 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.frontends.backward import BackwardPass, outside_graphs, watch_backward
-from anabranch.frontends.every_step import other_optimizers
-from anabranch.frontends.every_step.accumulation import AccumulationCheck
-from anabranch.frontends.every_step.batches import BatchTracker
-from anabranch.frontends.every_step.catching_up import CatchUp
-from anabranch.frontends.every_step.failures import ScriptFailures
-from anabranch.frontends.every_step.loaders import LoaderPass, TrackedBatch, watch_loaders
-from anabranch.frontends.every_step.registry import Registry
-from anabranch.frontends.every_step.tools import known_loss
+from anabranch.frontends.every_step.membership.catching_up import CatchUp
+from anabranch.frontends.every_step.patches.loaders import LoaderPass, TrackedBatch, watch_loaders
+from anabranch.frontends.every_step.slicing.tools import known_loss
+from anabranch.frontends.every_step.tracking import other_optimizers
+from anabranch.frontends.every_step.tracking.accumulation import AccumulationCheck
+from anabranch.frontends.every_step.tracking.batches import BatchTracker
+from anabranch.frontends.every_step.tracking.failures import ScriptFailures
+from anabranch.frontends.every_step.tracking.registry import Registry
 from anabranch.launch.hook import other_front_ends, trainers
 from anabranch.launch.hook.options import launched, starts_again
 from anabranch.workers.common.notes import show
@@ -256,7 +256,7 @@ class _UnchangedLoop:
     # --- jobs ---------------------------------------------------------------------------------------------
 
     def _begin_job(self, optimizer: torch.optim.Optimizer) -> None:
-        from anabranch.frontends.every_step.admission import admit
+        from anabranch.frontends.every_step.membership.admission import admit
         from anabranch.frontends.every_step.worker import LoopSetup, LoopWorker
         from anabranch.queue.protocol.messages import ScriptPace
 

@@ -11,27 +11,15 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 
 from anabranch.frontends.backward import BackwardPass
-from anabranch.frontends.every_step import ending
-from anabranch.frontends.every_step.admission import Admitted
 from anabranch.frontends.every_step.advice import Advice, warn_of_a_shared_folder
-from anabranch.frontends.every_step.arrivals import Arrivals
-from anabranch.frontends.every_step.batches import BatchTracker
-from anabranch.frontends.every_step.catching_up import CatchUp
-from anabranch.frontends.every_step.decisions import share_plateau_metrics
-from anabranch.frontends.every_step.draws import RandomStates
 from anabranch.frontends.every_step.guards import Guards
-from anabranch.frontends.every_step.loaders import LoaderPass, TrackedBatch
-from anabranch.frontends.every_step.modes import ScriptMode
-from anabranch.frontends.every_step.pacing import Pacing
-from anabranch.frontends.every_step.pauses import Pauses, writing_weights
-from anabranch.frontends.every_step.registry import Trained, parameters_of
-from anabranch.frontends.every_step.replay import Replay
-from anabranch.frontends.every_step.saves import SaveHistory
-from anabranch.frontends.every_step.slice_check import SliceCheck, SliceObstacle
-from anabranch.frontends.every_step.slices import Slicer
-from anabranch.frontends.every_step.slower_optimizers import SlowerOptimizers
-from anabranch.frontends.every_step.steps import ScaledSteps
-from anabranch.frontends.every_step.sync_triggers import (
+from anabranch.frontends.every_step.membership import ending
+from anabranch.frontends.every_step.membership.admission import Admitted
+from anabranch.frontends.every_step.membership.arrivals import Arrivals
+from anabranch.frontends.every_step.membership.catching_up import CatchUp
+from anabranch.frontends.every_step.membership.pacing import Pacing
+from anabranch.frontends.every_step.membership.pauses import Pauses, writing_weights
+from anabranch.frontends.every_step.membership.sync_triggers import (
     EVALUATING,
     OUTSIDE_STEPS,
     SyncPredictor,
@@ -39,8 +27,20 @@ from anabranch.frontends.every_step.sync_triggers import (
     TriggerFilter,
     watch_triggers,
 )
-from anabranch.frontends.every_step.turn_taking import TurnTaking
-from anabranch.frontends.every_step.zero_gradients import ZeroGradients
+from anabranch.frontends.every_step.patches.loaders import LoaderPass, TrackedBatch
+from anabranch.frontends.every_step.repetition.replay import Replay
+from anabranch.frontends.every_step.repetition.zero_gradients import ZeroGradients
+from anabranch.frontends.every_step.slicing.saves import SaveHistory
+from anabranch.frontends.every_step.slicing.slice_check import SliceCheck, SliceObstacle
+from anabranch.frontends.every_step.slicing.slices import Slicer
+from anabranch.frontends.every_step.stepping.decisions import share_plateau_metrics
+from anabranch.frontends.every_step.stepping.slower_optimizers import SlowerOptimizers
+from anabranch.frontends.every_step.stepping.steps import ScaledSteps
+from anabranch.frontends.every_step.tracking.batches import BatchTracker
+from anabranch.frontends.every_step.tracking.modes import ScriptMode
+from anabranch.frontends.every_step.tracking.registry import Trained, parameters_of
+from anabranch.frontends.every_step.turns.draws import RandomStates
+from anabranch.frontends.every_step.turns.turn_taking import TurnTaking
 from anabranch.job.optimizer.rate_checks import LeadRateComparison
 from anabranch.launch.hook.options import note_lead
 

@@ -81,8 +81,8 @@ FACTS: dict[str, Content] = {
     "schedulers that count steps": "numbers",
     # `every_step/guards.py`:
     "skipped slices|schedule that counts examples": "numbers",
-    "reason for whole batches|kind of loss is confirmed": "numbers",  # `every_step/slice_check.py`
-    "checksum of the last weights": "numbers",  # `every_step/ending.py`
+    "reason for whole batches|kind of loss is confirmed": "numbers",  # `every_step/slicing/slice_check.py`
+    "checksum of the last weights": "numbers",  # `every_step/membership/ending.py`
     r"rates at batch \d+": "numbers",  # of the lead worker (`job/optimizer/rate_checks.py`)
 }
 _EVENTS = frozenset({"on_log", "on_evaluate", "result"})  # of the `Trainer`, which come with its metrics

@@ -17,17 +17,17 @@ from torch.utils.data import DataLoader
 
 from anabranch.errors import UsageError
 from anabranch.frontends.backward import watch_backward
-from anabranch.frontends.every_step.batches import BatchTracker
-from anabranch.frontends.every_step.declaration import DeclarationVerdict, LossCheck
-from anabranch.frontends.every_step.draws import RandomStates
 from anabranch.frontends.every_step.guards import Guards
-from anabranch.frontends.every_step.loaders import TrackedBatch, watch_loaders
-from anabranch.frontends.every_step.registry import Registry
-from anabranch.frontends.every_step.schedule import ScheduleCheck
-from anabranch.frontends.every_step.slices import Slicer, limits_for
-from anabranch.frontends.every_step.speed import BatchTimes
-from anabranch.frontends.every_step.sync_triggers import SyncTrigger, TriggerFilter
-from anabranch.frontends.every_step.tools import known_loss
+from anabranch.frontends.every_step.membership.speed import BatchTimes
+from anabranch.frontends.every_step.membership.sync_triggers import SyncTrigger, TriggerFilter
+from anabranch.frontends.every_step.patches.loaders import TrackedBatch, watch_loaders
+from anabranch.frontends.every_step.slicing.declaration import DeclarationVerdict, LossCheck
+from anabranch.frontends.every_step.slicing.schedule import ScheduleCheck
+from anabranch.frontends.every_step.slicing.slices import Slicer, limits_for
+from anabranch.frontends.every_step.slicing.tools import known_loss
+from anabranch.frontends.every_step.tracking.batches import BatchTracker
+from anabranch.frontends.every_step.tracking.registry import Registry
+from anabranch.frontends.every_step.turns.draws import RandomStates
 from anabranch.identity.outline import outline_of
 from anabranch.identity.script import Script
 from anabranch.workers.member.steps.shapes import MAX_SHAPES

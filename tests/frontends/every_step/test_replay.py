@@ -14,14 +14,14 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
 from anabranch.frontends.backward import watch_backward
-from anabranch.frontends.every_step.accumulation import AccumulationCheck
-from anabranch.frontends.every_step.dealing import Dealer, further_indices, turns_of
-from anabranch.frontends.every_step.draws import RandomStates
-from anabranch.frontends.every_step.loaders import TrackedBatch, watch_loaders
-from anabranch.frontends.every_step.replay import Obstacle, Replay
-from anabranch.frontends.every_step.running_statistics import RunningStatistics
-from anabranch.frontends.every_step.stand_ins import StandIn
-from anabranch.frontends.every_step.zero_gradients import ZeroGradients
+from anabranch.frontends.every_step.patches.loaders import TrackedBatch, watch_loaders
+from anabranch.frontends.every_step.repetition.replay import Obstacle, Replay
+from anabranch.frontends.every_step.repetition.stand_ins import StandIn
+from anabranch.frontends.every_step.repetition.zero_gradients import ZeroGradients
+from anabranch.frontends.every_step.tracking.accumulation import AccumulationCheck
+from anabranch.frontends.every_step.turns.dealing import Dealer, further_indices, turns_of
+from anabranch.frontends.every_step.turns.draws import RandomStates
+from anabranch.frontends.every_step.turns.running_statistics import RunningStatistics
 from anabranch.job.optimizer.rates import ShortenedMomentum
 from anabranch.job.optimizer.transient_signal import MIN_SHARE, TransientSignal
 
@@ -178,7 +178,7 @@ def test_a_module_whose_hooks_collect_activations_always_runs(stack):
 
 
 def test_a_large_output_is_not_copied_and_is_freed_before_the_next_real_batch(stack, monkeypatch):
-    monkeypatch.setattr("anabranch.frontends.every_step.recorded_calls.MAX_COPIED_BYTES", 0)
+    monkeypatch.setattr("anabranch.frontends.every_step.repetition.recorded_calls.MAX_COPIED_BYTES", 0)
     worker = Worker(stack)
     storages = []
 

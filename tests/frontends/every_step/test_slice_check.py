@@ -8,11 +8,11 @@ from torch import nn
 from torch.nn import functional
 
 from anabranch.frontends.backward import BackwardPass
-from anabranch.frontends.every_step.declaration import DeclarationVerdict
-from anabranch.frontends.every_step.loaders import TrackedBatch
-from anabranch.frontends.every_step.loss_terms import LossTerm, terms_of
-from anabranch.frontends.every_step.saves import SaveHistory
-from anabranch.frontends.every_step.slice_check import SliceCheck
+from anabranch.frontends.every_step.patches.loaders import TrackedBatch
+from anabranch.frontends.every_step.slicing.declaration import DeclarationVerdict
+from anabranch.frontends.every_step.slicing.loss_terms import LossTerm, terms_of
+from anabranch.frontends.every_step.slicing.saves import SaveHistory
+from anabranch.frontends.every_step.slicing.slice_check import SliceCheck
 
 MEAN, SUM, WEIGHTED, PENALTY = LossTerm.MEAN, LossTerm.SUM, LossTerm.WEIGHTED_MEAN, LossTerm.PENALTY
 EXAMPLES = 10

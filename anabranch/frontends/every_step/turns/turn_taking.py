@@ -16,12 +16,12 @@ from typing import Any
 import torch
 
 from anabranch.frontends.backward import BackwardPass
-from anabranch.frontends.every_step.batches import BatchTracker
-from anabranch.frontends.every_step.dealing import Dealer, DealtBatch, further_indices
-from anabranch.frontends.every_step.link import RunLink
-from anabranch.frontends.every_step.loaders import LoaderPass, TrackedBatch
-from anabranch.frontends.every_step.replay import Obstacle, Replay
-from anabranch.frontends.every_step.running_statistics import RunningStatistics
+from anabranch.frontends.every_step.membership.link import RunLink
+from anabranch.frontends.every_step.patches.loaders import LoaderPass, TrackedBatch
+from anabranch.frontends.every_step.repetition.replay import Obstacle, Replay
+from anabranch.frontends.every_step.tracking.batches import BatchTracker
+from anabranch.frontends.every_step.turns.dealing import Dealer, DealtBatch, further_indices
+from anabranch.frontends.every_step.turns.running_statistics import RunningStatistics
 from anabranch.job.memory_guard import MemorySearch
 from anabranch.workers.sampling.examples import leaves
 

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 
 import torch
 
-from anabranch.frontends.every_step.loaders import TrackedBatch
-from anabranch.frontends.every_step.registry import parameters_of
+from anabranch.frontends.every_step.patches.loaders import TrackedBatch
+from anabranch.frontends.every_step.tracking.registry import parameters_of
 
 SAMPLED_PARAMETERS = 4
 

@@ -19,7 +19,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter as TorchIterator
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter as ProcessIterator
 from torch.utils.data.dataloader import _SingleProcessDataLoaderIter as PlainIterator
 
-from anabranch.frontends.every_step.stand_ins import StandIn
+from anabranch.frontends.every_step.repetition.stand_ins import StandIn
 from anabranch.workers.common.patching import replace
 
 _ATTRIBUTE = "_anabranch_pass"

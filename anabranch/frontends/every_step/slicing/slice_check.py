@@ -11,10 +11,10 @@ import torch
 from torch.nn.modules.loss import CrossEntropyLoss, NLLLoss
 
 from anabranch.frontends.backward import BackwardPass
-from anabranch.frontends.every_step.declaration import DeclarationVerdict, LossCheck
-from anabranch.frontends.every_step.loaders import TrackedBatch
-from anabranch.frontends.every_step.loss_terms import LossTerm, terms_of
-from anabranch.frontends.every_step.stand_ins import MAX_HELD_COPIES
+from anabranch.frontends.every_step.patches.loaders import TrackedBatch
+from anabranch.frontends.every_step.repetition.stand_ins import MAX_HELD_COPIES
+from anabranch.frontends.every_step.slicing.declaration import DeclarationVerdict, LossCheck
+from anabranch.frontends.every_step.slicing.loss_terms import LossTerm, terms_of
 from anabranch.job.facts import JobFacts
 from anabranch.workers.common.notes import show
 from anabranch.workers.sampling.examples import leaves

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
 
-from anabranch.frontends.every_step.draws import RandomState
+from anabranch.frontends.every_step.turns.draws import RandomState
 
 MAX_COPIED_BYTES = 1 << 24  # A larger output, such as an LLM's logits, is kept without a copy.
 ANCHOR = "_anabranch_anchor"  # This attribute marks the leaf at which the graph of a repeated output ends.

@@ -8,7 +8,7 @@ from functools import partial
 from typing import NamedTuple
 
 from anabranch.errors import DatasetMismatch, UsageError
-from anabranch.frontends.every_step.dealing import Turns, turns_of
+from anabranch.frontends.every_step.turns.dealing import Turns, turns_of
 from anabranch.queue.protocol.messages import ANY_DATASET, Capacity, JobRecipe, JobReport, JobStage, JobStatus
 from anabranch.workers.member.steps.data_ranges import DataFeed, JobRequest
 from anabranch.workers.session.controls import Controls

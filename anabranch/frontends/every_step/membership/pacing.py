@@ -8,12 +8,12 @@ from collections.abc import Iterable
 
 import torch
 
-from anabranch.frontends.every_step.catching_up import CatchUp
-from anabranch.frontends.every_step.link import LoopStatus, RunLink
-from anabranch.frontends.every_step.loaders import TrackedBatch
-from anabranch.frontends.every_step.slices import SliceLimits
-from anabranch.frontends.every_step.speed import BatchTimes
-from anabranch.frontends.every_step.steps import ScaledSteps
+from anabranch.frontends.every_step.membership.catching_up import CatchUp
+from anabranch.frontends.every_step.membership.link import LoopStatus, RunLink
+from anabranch.frontends.every_step.membership.speed import BatchTimes
+from anabranch.frontends.every_step.patches.loaders import TrackedBatch
+from anabranch.frontends.every_step.slicing.slices import SliceLimits
+from anabranch.frontends.every_step.stepping.steps import ScaledSteps
 from anabranch.job.step_clock import StepClock
 from anabranch.queue.protocol.messages import Capacity, ScriptPace
 

@@ -7,11 +7,11 @@ import time
 from contextlib import ExitStack
 from typing import NoReturn
 
-from anabranch.frontends.every_step.admission import Admitted
-from anabranch.frontends.every_step.catching_up import CatchUp
-from anabranch.frontends.every_step.interruptions import Interruptions
-from anabranch.frontends.every_step.loaders import TrackedBatch
-from anabranch.frontends.every_step.pauses import Pauses
+from anabranch.frontends.every_step.membership.admission import Admitted
+from anabranch.frontends.every_step.membership.catching_up import CatchUp
+from anabranch.frontends.every_step.membership.pauses import Pauses
+from anabranch.frontends.every_step.patches.loaders import TrackedBatch
+from anabranch.frontends.every_step.tracking.interruptions import Interruptions
 from anabranch.job.departure import UNFINISHED
 from anabranch.job.selection import note_finish
 from anabranch.launch.hook.options import ask_to_start_again, note_about_files, note_lead, note_unfinished

@@ -9,7 +9,7 @@ from typing import Any
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from anabranch.frontends.every_step.catching_up import CatchUp
+from anabranch.frontends.every_step.membership.catching_up import CatchUp
 from anabranch.job.facts import JobFacts
 from anabranch.workers.common.patching import replace
 

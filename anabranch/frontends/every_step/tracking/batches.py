@@ -8,7 +8,7 @@ from weakref import WeakSet
 
 import torch
 
-from anabranch.frontends.every_step.loaders import LoaderPass, TrackedBatch
+from anabranch.frontends.every_step.patches.loaders import LoaderPass, TrackedBatch
 
 MAX_READ_AHEAD = 2  # Accelerate and the usual prefetchers hold one batch. A longer run of them was skipped.
 MAX_STEPS_PER_BATCH = 16  # After so many steps without a new batch, the script has left its loader behind.

@@ -15,7 +15,7 @@ import torch
 from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 
 from anabranch.errors import AnabranchError
-from anabranch.frontends.every_step.link import RunLink
+from anabranch.frontends.every_step.membership.link import RunLink
 from anabranch.job.host_client import RESULT_TIMEOUT_S
 from anabranch.workers.common.torch_versions import has_torch
 from anabranch.workers.session.controls import Controls

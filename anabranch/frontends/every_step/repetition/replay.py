@@ -16,10 +16,8 @@ from typing import Any
 import torch
 
 from anabranch.frontends.backward import BackwardPass, outside_graphs
-from anabranch.frontends.every_step.draws import RandomState, RandomStates
-from anabranch.frontends.every_step.graphs import leaves_of
-from anabranch.frontends.every_step.module_calls import ModuleCalls
-from anabranch.frontends.every_step.recorded_calls import (
+from anabranch.frontends.every_step.patches.module_calls import ModuleCalls
+from anabranch.frontends.every_step.repetition.recorded_calls import (
     ANCHOR,
     CallSignature,
     RecordedCall,
@@ -29,6 +27,8 @@ from anabranch.frontends.every_step.recorded_calls import (
     repeated,
     signature_of,
 )
+from anabranch.frontends.every_step.tracking.graphs import leaves_of
+from anabranch.frontends.every_step.turns.draws import RandomState, RandomStates
 
 MAX_RECORD_BYTES = 1 << 28  # Beyond this size, a record takes only the trained calls of the first forward pass.
 MAX_RECORDED_CALLS = 4096

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 import torch
 
-from anabranch.frontends.every_step.registry import Trained
+from anabranch.frontends.every_step.tracking.registry import Trained
 from anabranch.workers.common.patching import replace
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import torch
 
-from anabranch.frontends.every_step.batches import BatchTracker
-from anabranch.frontends.every_step.loaders import LoaderPass, TrackedBatch
+from anabranch.frontends.every_step.patches.loaders import LoaderPass, TrackedBatch
+from anabranch.frontends.every_step.tracking.batches import BatchTracker
 
 
 class ScriptMode:

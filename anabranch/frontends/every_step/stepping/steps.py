@@ -16,8 +16,8 @@ from typing import Any
 
 import torch
 
-from anabranch.frontends.every_step.loaders import TrackedBatch
-from anabranch.frontends.every_step.registry import parameters_of
+from anabranch.frontends.every_step.patches.loaders import TrackedBatch
+from anabranch.frontends.every_step.tracking.registry import parameters_of
 from anabranch.job.optimizer.response import OptimizerResponse
 from anabranch.job.optimizer.scaling import Scaling
 from anabranch.job.optimizer.step import WHOLE, BatchPart, OptimizerStep

@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from anabranch.frontends.every_step.graphs import nodes_behind
+from anabranch.frontends.every_step.tracking.graphs import nodes_behind
 
 _MEAN = 1  # as in `torch.nn._reduction`
 _SUM = 2

@@ -7,7 +7,7 @@ import weakref
 import torch
 
 from anabranch.frontends.backward import BackwardPass
-from anabranch.frontends.every_step.graphs import leaves_of
+from anabranch.frontends.every_step.tracking.graphs import leaves_of
 
 FIRST_PASS = 4  # The weights are sampled at this backward pass, and whenever the count has doubled.
 SAMPLED_VALUES = 1024

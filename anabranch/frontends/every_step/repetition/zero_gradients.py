@@ -6,8 +6,8 @@ from collections.abc import Iterable
 
 import torch
 
-from anabranch.frontends.every_step.graphs import leaves_of
-from anabranch.frontends.every_step.recorded_calls import ANCHOR
+from anabranch.frontends.every_step.repetition.recorded_calls import ANCHOR
+from anabranch.frontends.every_step.tracking.graphs import leaves_of
 
 
 class ZeroGradients:

@@ -10,11 +10,11 @@ import torch
 from torch.utils.data import DataLoader
 
 from anabranch.errors import UsageError
-from anabranch.frontends.every_step.link import RunLink
-from anabranch.frontends.every_step.loaders import LoaderPass
-from anabranch.frontends.every_step.pauses import writing_weights
-from anabranch.frontends.every_step.registry import Trained, parameters_of
-from anabranch.frontends.every_step.slices import SliceLimits, limits_for
+from anabranch.frontends.every_step.membership.link import RunLink
+from anabranch.frontends.every_step.membership.pauses import writing_weights
+from anabranch.frontends.every_step.patches.loaders import LoaderPass
+from anabranch.frontends.every_step.slicing.slices import SliceLimits, limits_for
+from anabranch.frontends.every_step.tracking.registry import Trained, parameters_of
 from anabranch.identity.script import Script
 from anabranch.job.departure import UNFINISHED
 from anabranch.job.facts import JobFacts

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 
-from anabranch.frontends.every_step.link import RunLink
+from anabranch.frontends.every_step.membership.link import RunLink
 
 ARRIVAL_S = 15.0  # No pause waits for a newcomer once this worker has been in the job for so long.
 

@@ -1,0 +1,1 @@
+"""Divides each batch among the workers, if the loss allows that."""

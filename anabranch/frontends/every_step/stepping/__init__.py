@@ -1,0 +1,1 @@
+"""Scales or suppresses the optimizers' steps, and keeps their rates equal on all workers."""

@@ -1,0 +1,1 @@
+"""Follows what the script does, without changing it."""

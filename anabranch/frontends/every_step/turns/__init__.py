@@ -1,0 +1,1 @@
+"""Decides which batches this worker trains."""
