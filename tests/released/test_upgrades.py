@@ -46,6 +46,7 @@ RELEASES = [
     Release("5c1c81e", "0.14.0", 11),
     Release("eef32b59", "0.15.0", 11),
     Release("dec11e6f", "0.16.0", 12),
+    Release("005c5bc5", "0.17.0", 13),
 ]
 OLDEST, *BETWEEN, ADJACENT = RELEASES
 
