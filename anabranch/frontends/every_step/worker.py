@@ -245,7 +245,7 @@ class LoopWorker:
                 self._last_loss /= batch.size
         if not self.optimizers.has_begun:
             self.optimizers.begin(batch)
-        factor = self.optimizers.gradient_factor(batch.share)
+        factor = self.optimizers.strides.gradient_factor(batch.share)
         if self._loss == "sum":  # A slice's sum is scaled up to the whole batch's, since the updates are averaged.
             factor *= batch.whole / batch.size
         return factor

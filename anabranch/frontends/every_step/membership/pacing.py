@@ -90,14 +90,16 @@ class Pacing:
         part = self._link.status.part or limits.least
         pace = ScriptPace(position=position, missed=self._catch_up.missed_batches, overhead=speed.overhead)
         if self._link.can_take_turns:
-            pace = pace.model_copy(update={"accumulation": self._steps.accumulation, "repeat_s": speed.repeat_s})
+            pace = pace.model_copy(
+                update={"accumulation": self._steps.strides.accumulation, "repeat_s": speed.repeat_s}
+            )
         capacity = Capacity(
             least=limits.least if can_slice else limits.batch,
             most=limits.batch,
             grain=limits.grain,
             items_per_s=speed.batch_s and part / speed.seconds(part),
             alone_per_s=speed.batch_s and limits.batch / speed.batch_s,
-            noise=self._steps.noise * limits.batch,
+            noise=self._steps.strides.noise * limits.batch,
             pace=pace,
         )
         self._link.report(capacity)
@@ -119,7 +121,7 @@ class Pacing:
         if not status.part:  # A spare would pass the batches that it may soon be asked to train.
             return 0
         share = 1.0 if status.turns is None else status.turns.own_share
-        own_step = self._step_length * max(1.0, 1 / share / self._steps.accumulation)
+        own_step = self._step_length * max(1.0, 1 / share / self._steps.strides.accumulation)
         report_batches: float = MAX_REPORT_BATCHES
         if self.speed.batch_s:
             report_batches = min(report_batches, REPORT_DELAY_S / self.speed.seconds(status.part) / share)

@@ -1,30 +1,17 @@
-"""Scales the optimizers' steps for this worker's share of the examples, as in other jobs (`job/optimizer/`).
-
-The merge takes a weighted mean, so each worker's update must estimate the script's whole progress. A worker that
-trains a quarter of the batches therefore makes each of them count four times. With an accumulation of 4, it
-multiplies the gradient by 4. Without one, it multiplies the rate by 4, which is its *stride*. With an accumulation of
-2, it multiplies each by 2.
-"""
+"""Follows the optimizers' steps, and applies the factors of `strides.py` to them."""
 
 from __future__ import annotations
 
-from collections import deque
 from contextlib import ExitStack
-from dataclasses import replace
-from statistics import fmean
 from typing import Any
 
 import torch
 
 from anabranch.frontends.every_step.patches.loaders import TrackedBatch
+from anabranch.frontends.every_step.stepping.strides import Strides
 from anabranch.frontends.every_step.tracking.registry import parameters_of
 from anabranch.job.optimizer.response import OptimizerResponse
-from anabranch.job.optimizer.scaling import Scaling
-from anabranch.job.optimizer.step import WHOLE, BatchPart, OptimizerStep
-from anabranch.job.optimizer.transient_signal import TransientSignal
-
-NOISE_REST_STEPS = 32  # These loops have many short steps, for which sampling the gradients is a noticeable cost.
-REMEMBERED_STEPS = 4  # The accumulation of the next step is estimated from so many.
+from anabranch.job.optimizer.step import OptimizerStep
 
 
 class ScaledSteps:
@@ -32,6 +19,7 @@ class ScaledSteps:
 
     Attributes:
         has_begun: Whether `begin` was called for the current step.
+        strides: The source of the factors.
     """
 
     def __init__(
@@ -45,15 +33,9 @@ class ScaledSteps:
     ) -> None:
         """Without `responses`, the job uses fixed factors."""
         self.has_begun = False
-        self._scalings = [Scaling(response or OptimizerResponse(), 1) for response in responses or ()]
+        self.strides = Strides(responses)
         self._step = OptimizerStep(optimizers)
-        noises = [scaling.noise for scaling in self._scalings]
-        for noise in noises:
-            noise.rest_steps = NOISE_REST_STEPS
-            noise.transient = TransientSignal()
-        self._step.install(stack, scales_clipping=scales_clipping, noises=noises)
-        self._part = WHOLE
-        self._accumulations: deque[int] = deque(maxlen=REMEMBERED_STEPS)  # the batches of the last steps
+        self._step.install(stack, scales_clipping=scales_clipping, noises=self.strides.noises)
         self._dropped: list[tuple[torch.Tensor, torch.Tensor | None]] = []  # the gradients of a no-op step
         self._stepping: set[int] = set()  # the optimizers that have ever stepped
         known = set(map(id, synchronized))
@@ -72,52 +54,16 @@ class ScaledSteps:
         are_the_same = list(map(id, parameters_of(optimizer))) == list(map(id, self._parameters[id(optimizer)]))
         return not are_the_same or any(one.requires_grad for one in self._local[id(optimizer)])
 
-    @property
-    def accumulation(self) -> int:
-        """The usual number of batches in a step."""
-        return round(fmean(self._accumulations or [1]))
-
-    @property
-    def noise(self) -> float:
-        """In the squared gradient of the script's step, the ratio of the rest to the part that limits a stride."""
-        transients = [scaling.noise.transient for scaling in self._scalings]
-        share = max((transient.share for transient in transients if transient is not None), default=1.0)
-        return (1 / share - 1) * self._part.items / self._part.batch
-
-    @property
-    def _expected_batches(self) -> int:
-        """The gradients are scaled before the step's length is known. An epoch's last step may be shorter."""
-        return max(self._accumulations, default=1)
-
-    def gradient_factor(self, share: float) -> float:
-        """Return the factor on the loss of a batch, for a worker that trains this share of the batches."""
-        return min(1 / share, self._expected_batches)
-
     def begin(self, batch: TrackedBatch) -> None:
-        """Begin a real step. A late worker's rate has no warm-up, which would lose its share of the progress."""
+        """Begin a real step."""
         assert batch.share
         self.has_begun = True
-        whole = batch.whole * self._expected_batches
-        items = round(batch.size * max(1.0, batch.share * self._expected_batches))
-        factors = []
-        for scaling in self._scalings:
-            scaling.batch = whole
-            factors.append(scaling.next(items, 1.0, whole))
-        self._part = BatchPart(items, whole, factors=factors)
-        self._step.begin(self._part)
+        self._step.begin(self.strides.begin(batch.share, batch.size, batch.whole))
 
     def set_stride(self, optimizer: torch.optim.Optimizer, share: float, batches: int) -> None:
         """Call this before an optimizer's step, when the number of its batches is known."""
-        if share == 1:
-            return
-        gradient_factor = min(1 / share, batches)
-        gradients = [parameter.grad for parameter in parameters_of(optimizer) if parameter.grad is not None]
-        if gradients and gradient_factor != self.gradient_factor(share):
-            with torch.no_grad():
-                torch._foreach_mul_(gradients, gradient_factor / self.gradient_factor(share))
-        stride = 1 / share / gradient_factor
-        factors = [replace(one, rate=stride * one.rate, stride=stride) for one in self._part.factors]
-        self._step.set_factors(factors)
+        if share != 1:
+            self._step.set_factors(self.strides.before_step(optimizer, share, batches))
 
     def make_no_op(self, optimizer: torch.optim.Optimizer) -> None:
         """Keep the optimizer's next step from changing the weights or its state."""
@@ -162,7 +108,7 @@ class ScaledSteps:
 
     def end(self, batches: int) -> None:
         self._stepping |= self._step.made
-        self._accumulations.append(batches)
+        self.strides.end(batches)
         self.has_begun = False
         self._step.made.clear()
         self._step.tried.clear()
