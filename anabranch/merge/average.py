@@ -16,7 +16,8 @@ plain average lacks this protection, so each delta is first clipped to `LONGEST`
 
 `orthogonal` gives every direction the same step, as Muon and IsoLoCo (Horoi et al. 2026) do. That shrinks the few
 strong directions on which fine-tuning depends, so `lift` only raises the weak ones. Both are in `merge/spectrum.py`;
-`merge/matrices.py` defines what they are applied to, and `benchmarks/quality` compares them.
+`merge/matrices.py` defines what they are applied to, and `benchmarks/quality` compares them. Both mix the elements of
+a matrix, so their result is set to zero wherever the average was zero. Pruned and frozen elements then stay.
 
 Means take three passes over cache-sized blocks: norms of the deltas (unless they are known), combination (and its
 norm), scaling. Values that leave float32's comfortable range take a float64 path.
@@ -30,6 +31,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, get_args
 
 import numpy as np
+from numpy.typing import NDArray
 
 from anabranch.errors import SpecError
 from anabranch.merge._blocks import (
@@ -99,6 +101,7 @@ class MergeRules:
     truncated: bool = False  # spectral rules decompose only the strongest directions of large matrices
     stacked: bool = True  # `lift` handles thin matrices together; archives from before 0.7.0 have other rounding
     averaged: bool = False  # the plain average replaces the radial one, also as the input of spectral rules
+    masked: bool = True  # spectral rules keep the zeros of the average; not in archives from before 0.18.0
 
     def __post_init__(self) -> None:
         for key, rule in (("matrix", self.matrix), ("embedding", self.embedding)):
@@ -152,6 +155,7 @@ def merge_fragment(
       zero, so is the result;
     - ‖Σ w φ(d)‖ <= 1e-6 Σ w (directions cancel): weighted average for that tensor;
     - a tensor of fewer than `RADIAL_FROM` elements, and a statistic: weighted average;
+    - an element that is zero in all deltas: zero;
     - a counter: the largest, which is the smallest delta;
     - any finite float32 in, denormals included, gives finite numbers out: norms are float64, and a radial
       result too large for float32 (norms beyond 3e38, which a vector can have) saturates at its largest
@@ -267,6 +271,7 @@ class _Merge:
         self.whole_tensors = rules.whole_tensors
         self.stacked = rules.stacked and not rules.whole_tensors
         self.spectral = TRUNCATED if rules.truncated else SPECTRAL
+        self.masked = rules.masked
         self.finish = finish
         self.map_blocks = map_blocks
         self.out = out
@@ -430,6 +435,7 @@ class _Merge:
         return stacks
 
     def _spectral(self, stack: list[int]) -> None:
+        masks = {block: self._changed(block) for position in stack for block in self.blocks[position]}
         done = [False]
         if self._is_stacked(stack[0]):
             segments = self.fragment.segments
@@ -438,8 +444,21 @@ class _Merge:
         for position, is_done in zip(stack, done, strict=True):
             if not is_done:
                 self._transform(position)
-            for _, low, high in self.blocks[position]:
-                self.finish(low, self.out[low:high])
+            for block in self.blocks[position]:
+                update = self.out[block.start : block.stop]
+                mask = masks[block]
+                if mask is not None:
+                    update *= mask
+                self.finish(block.start, update)
+
+    def _changed(self, block: _Block) -> NDArray[np.bool_] | None:
+        """Mark the elements that a spectral rule may change, or return None for all."""
+        if not self.masked:
+            return None
+        changed: NDArray[np.bool_] = self.out[block.start : block.stop] != 0
+        if changed.all():
+            return None
+        return changed
 
     def _transform(self, position: int) -> None:
         tensor, start, stop = self.fragment.segments[position]

@@ -2,9 +2,9 @@
 
 `anabranch replay merges RUN` recomputes it and reports the first version whose bits differ. Frames of a segment:
 
-    [RUN, spec, layout, "medians", matrix rule, embeddings, truncated, stacked]    the first frame. Releases before
-        0.7.0 wrote seven items, 0.3.0 six, those that treated every tensor as one matrix four, and those that merged
-        mean norms three
+    [RUN, spec, layout, "medians", matrix rule, embeddings, truncated, stacked, masked]    the first frame. Releases
+        before 0.18.0 wrote eight items, those before 0.7.0 seven, 0.3.0 six, those that treated every tensor as one
+        matrix four, and those that merged mean norms three
     [BASE, fragment, Θ, momentum, claims, weights]   where the last merge did not lead to it; momentum None: zeros;
         weights: the workers' copy, if differences led there
     [MERGED, fragment, round, base, codec, parts, claims]    and then `Merge.flags`
@@ -76,7 +76,8 @@ class Archive(Segments):
                 return
             begins = not self.open or self.full
             if begins:
-                merging = LENGTHS, rules.matrix, sorted(rules.embeddings), rules.truncated, rules.stacked
+                forms = rules.truncated, rules.stacked, rules.masked
+                merging = LENGTHS, rules.matrix, sorted(rules.embeddings), *forms
                 self.start(msgpack.packb([RUN, spec.model_dump(mode="json"), layout.to_wire(), *merging]))
                 self._reached = {}
                 for fragment, version in enumerate(versions):  # members may hold one that is never merged again
@@ -254,9 +255,10 @@ def _merger(spec: RunSpec, recorded: list[Any]) -> Merger:
     """Return the merger of the release that wrote a segment, from the end of the segment's first frame."""
     merger = merger_for(spec)
     if len(recorded) <= 1:
-        return replace(merger, rules=replace(merger.rules, means=not recorded, whole_tensors=True))
+        return replace(merger, rules=replace(merger.rules, means=not recorded, whole_tensors=True, masked=False))
     rules = replace(merger.rules, matrix=recorded[1], embeddings=frozenset(recorded[2]))
-    return replace(merger, rules=replace(rules, truncated=any(recorded[3:4]), stacked=any(recorded[4:])))
+    rules = replace(rules, truncated=any(recorded[3:4]), stacked=any(recorded[4:5]), masked=any(recorded[5:6]))
+    return replace(merger, rules=rules)
 
 
 def _as_uploaded(old: VersionData, new: VersionData, exact: int, claims: list[list[Any]]) -> VersionData:
