@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from anabranch.merge.average import MergeRules
-from anabranch.merge.fragments import Layout, TensorSpec, plan_layout
+from anabranch.merge.fragments import Layout, TensorSpec, indivisible_groups, plan_layout
 from anabranch.merge.merger import Merger
 from anabranch.merge.names import Kind, Rule
 from anabranch.merge.outer import OuterOptimizer
@@ -23,20 +23,21 @@ def layout_for(
     tensors: Sequence[tuple[str, Sequence[int]]],
     buffers: Mapping[str, Kind] | None = None,
     exact: Collection[str] = (),
+    copied: Collection[str] = (),
 ) -> Layout:
     """Compute the layout of (name, shape) pairs, independently of their order.
 
     Tensors are sorted by name, because an `--init` file orders them differently from the model. `buffers` maps buffer
-    names to kinds. They come last, after the trained tensors that are `exact`. Tensors are never split, so there are
-    at most as many fragments as tensors.
+    names to kinds. They come last, after the trained tensors that are `exact`, and end with the `copied` ones.
+    Tensors are never split, so there are at most as many fragments as tensors.
     """
 
     def kind(name: str) -> Kind:
         return (buffers or {}).get(name) or ("embedding" if spec.merge.is_embedding(name) else "weights")
 
-    named = [TensorSpec(name, tuple(shape), kind(name), name in exact) for name, shape in tensors]
-    named.sort(key=lambda tensor: (tensor.is_buffer, tensor.is_exact, tensor.name))
-    return plan_layout(named, min(spec.rounds.fragments, max(1, len(named))))
+    named = [TensorSpec(name, tuple(shape), kind(name), name in exact, name in copied) for name, shape in tensors]
+    named.sort(key=lambda tensor: (tensor.is_buffer, tensor.is_exact, tensor.is_copied, tensor.name))
+    return plan_layout(named, min(spec.rounds.fragments, max(1, len(indivisible_groups(named)))))
 
 
 def merger_for(spec: RunSpec, description: Mapping[str, Any] | None = None) -> Merger:

@@ -157,6 +157,7 @@ def merge_fragment(
     - a tensor of fewer than `RADIAL_FROM` elements, and a statistic: weighted average;
     - an element that is zero in all deltas: zero;
     - a counter: the largest, which is the smallest delta;
+    - a copied buffer: zero, because it has no gradient (`Merger.advance` writes its values);
     - any finite float32 in, denormals included, gives finite numbers out: norms are float64, and a radial
       result too large for float32 (norms beyond 3e38, which a vector can have) saturates at its largest
       value.
@@ -279,8 +280,9 @@ class _Merge:
         self.rules = [rules.rule(tensor) for tensor in fragment.tensors]
         self.is_radial = [rule != "average" and not rules.averaged for rule in self.rules]
         self.norms_are_means = rules.means
-        self.counters = [at for at, tensor in enumerate(fragment.tensors) if tensor.kind == "counter"]
-        self.means = [at for at, tensor in enumerate(fragment.tensors) if tensor.kind != "counter"]
+        combined = [(at, tensor) for at, tensor in enumerate(fragment.tensors) if not tensor.is_copied]
+        self.counters = [at for at, tensor in combined if tensor.kind == "counter"]
+        self.means = [at for at, tensor in combined if tensor.kind != "counter"]
         self.blocks = [
             [_Block(position, low, high) for low, high in spans(start, stop)]
             for position, (_, start, stop) in enumerate(fragment.segments)
@@ -299,6 +301,9 @@ class _Merge:
             _, start, stop = self.fragment.segments[position]
             counted = [delta[start:stop] for delta, free in zip(self.deltas, self.free, strict=True) if free]
             np.minimum.reduce(counted, out=self.out[start:stop])
+            self.finish(start, self.out[start:stop])
+        for start, stop in spans(self.fragment.copied.start, self.fragment.size):
+            self.out[start:stop] = 0
             self.finish(start, self.out[start:stop])
         return self.out
 

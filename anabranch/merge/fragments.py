@@ -28,13 +28,15 @@ _MAX_ELEMENTS = 1 << 44
 class TensorSpec:
     """One float32 tensor of the model: its name, its shape, and its kind (see `MergeRules`).
 
-    A trained tensor `is_exact` if it is never rounded on the wire.
+    A trained tensor `is_exact` if it is never rounded on the wire. A buffer `is_copied` if a merge takes it from one
+    worker (`copied_buffers.py`).
     """
 
     name: str
     shape: tuple[int, ...]
     kind: Kind = "weights"
     is_exact: bool = False
+    is_copied: bool = False
 
     @property
     def size(self) -> int:
@@ -99,6 +101,11 @@ class Fragment:
     def buffer_size(self) -> int:
         return self.size - self.weights
 
+    @cached_property
+    def copied(self) -> slice:
+        """The place of the copied buffers, which are the last ones."""
+        return slice(self.size - sum(tensor.size for tensor in self.tensors if tensor.is_copied), self.size)
+
 
 @dataclass(frozen=True)
 class Layout:
@@ -120,13 +127,19 @@ class Layout:
     def to_wire(self) -> dict[str, object]:
         """For msgpack: `{"tensors": [[name, [dim, ...], kind], ...], "fragments": P}`.
 
-        A layout with exact tensors also has `"exact"`, the list of their names.
+        A layout with exact tensors also has `"exact"`, the list of their names, and likewise `"copied"`.
         """
         tensors = [[tensor.name, list(tensor.shape), tensor.kind] for tensor in self.tensors]
         wire: dict[str, object] = {"tensors": tensors, "fragments": len(self.fragments)}
         if self.exact_names:
             wire["exact"] = sorted(self.exact_names)
+        if self.copied_names:
+            wire["copied"] = sorted(self.copied_names)
         return wire
+
+    @cached_property
+    def copied_names(self) -> frozenset[str]:
+        return frozenset(tensor.name for tensor in self.tensors if tensor.is_copied)
 
     @cached_property
     def exact_names(self) -> frozenset[str]:
@@ -135,8 +148,10 @@ class Layout:
     @staticmethod
     def from_wire(obj: object) -> Layout:
         """Validate the output of `to_wire` and plan its fragments. Raise MalformedMessage for the first problem."""
-        if not isinstance(obj, dict) or set(obj) - {"exact"} != {"tensors", "fragments"}:
-            raise MalformedMessage("layout: must be a map with the keys 'tensors', 'fragments' and perhaps 'exact'")
+        if not isinstance(obj, dict) or set(obj) - {"exact", "copied"} != {"tensors", "fragments"}:
+            raise MalformedMessage(
+                "layout: must be a map with the keys 'tensors', 'fragments' and perhaps 'exact' and 'copied'"
+            )
         rows = obj["tensors"]
         fragments = obj["fragments"]
         if not isinstance(rows, list | tuple) or len(rows) > _MAX_TENSORS:
@@ -146,6 +161,8 @@ class Layout:
         tensors = [_tensor_from_wire(position, row) for position, row in enumerate(rows)]
         if "exact" in obj:
             tensors = _with_exact(tensors, obj["exact"])
+        if "copied" in obj:
+            tensors = _with_copied(tensors, obj["copied"])
         if sum(tensor.size for tensor in tensors) > _MAX_ELEMENTS:
             raise MalformedMessage(f"layout: the model has more than {_MAX_ELEMENTS} elements")
         try:
@@ -170,6 +187,8 @@ class Layout:
                 return f"tensor {ours.name!r} is of the kind {ours.kind!r} here, {theirs.kind!r} in the run"
             if ours.is_exact != theirs.is_exact:
                 return f"tensor {ours.name!r} is rounded to bfloat16 either here or in the run"
+            if ours.is_copied != theirs.is_copied:
+                return f"buffer {ours.name!r} is copied from one worker either here or in the run"
         if there:
             return f"tensor {next(iter(there))!r} of the run does not exist here"
         if len(self.fragments) != len(other.fragments):
@@ -184,16 +203,16 @@ def plan_layout(tensors: Sequence[TensorSpec], fragments: int) -> Layout:
 
     Whole tensors, largest first (ties: model order), each into the lightest fragment so far (ties: lowest
     index); inside a fragment they stand in model order. The heaviest fragment is at most 4/3 of the best
-    possible (Graham 1969). Raises SpecError where that cannot be done.
+    possible (Graham 1969). The copied buffers count as one tensor. Raises SpecError where that cannot be done.
     """
     _check_plan(tensors, fragments)
-    by_size = sorted(range(len(tensors)), key=lambda position: -tensors[position].size)
+    sized = [(sum(tensors[position].size for position in group), group) for group in indivisible_groups(tensors)]
     members: list[list[int]] = [[] for _ in range(fragments)]
     loads = [(0, index) for index in range(fragments)]  # a heap: lightest first, then lowest index
-    for position in by_size:
+    for size, group in sorted(sized, key=lambda pair: -pair[0]):
         load, index = loads[0]
-        members[index].append(position)
-        heapq.heapreplace(loads, (load + BYTES_PER_ELEMENT * tensors[position].size, index))
+        members[index] += group
+        heapq.heapreplace(loads, (load + BYTES_PER_ELEMENT * size, index))
     return Layout(
         tensors=tuple(tensors),
         fragments=tuple(
@@ -203,15 +222,25 @@ def plan_layout(tensors: Sequence[TensorSpec], fragments: int) -> Layout:
     )
 
 
+def indivisible_groups(tensors: Sequence[TensorSpec]) -> list[list[int]]:
+    """Group the positions of the tensors that must share a fragment."""
+    groups = [[position] for position, tensor in enumerate(tensors) if not tensor.is_copied]
+    copied = [position for position, tensor in enumerate(tensors) if tensor.is_copied]
+    if copied:
+        groups.append(copied)
+    return groups
+
+
 def _check_plan(tensors: Sequence[TensorSpec], fragments: int) -> None:
     if not tensors:
         raise SpecError("model: has no tensors; at least one is needed: pass the model's trainable parameters")
+    most = len(indivisible_groups(tensors))
     if fragments < 1:
-        raise SpecError(f"fragments = {fragments}: must be 1 to {len(tensors)}; 24 is a good start")
-    if len(tensors) < fragments:
+        raise SpecError(f"fragments = {fragments}: must be 1 to {most}; 24 is a good start")
+    if most < fragments:
         raise SpecError(
             f"fragments = {fragments}: this model has {len(tensors)} tensors and a fragment holds whole "
-            f"tensors, so 1 to {len(tensors)} are allowed; set fragments to {len(tensors)} or fewer"
+            f"tensors, so 1 to {most} are allowed; set fragments to {most} or fewer"
         )
     name, times = Counter(tensor.name for tensor in tensors).most_common(1)[0]
     if times > 1:
@@ -222,6 +251,9 @@ def _check_plan(tensors: Sequence[TensorSpec], fragments: int) -> None:
     trained = [tensor.is_exact for tensor in tensors if not tensor.is_buffer]
     if trained != sorted(trained):
         raise SpecError("model: exact tensors must come after the rounded ones")
+    copied = [tensor.is_copied for tensor in tensors]
+    if copied != sorted(copied):
+        raise SpecError("model: copied buffers must come after the other ones")
     for tensor in tensors:
         if any(dim < 1 for dim in tensor.shape):
             raise SpecError(
@@ -241,6 +273,14 @@ def _with_exact(tensors: list[TensorSpec], names: object) -> list[TensorSpec]:
         raise MalformedMessage("layout: 'exact' must be a list with names of its trained tensors")
     exact = set(names)
     return [replace(tensor, is_exact=tensor.name in exact) for tensor in tensors]
+
+
+def _with_copied(tensors: list[TensorSpec], names: object) -> list[TensorSpec]:
+    buffers = {tensor.name for tensor in tensors if tensor.is_buffer}
+    if not isinstance(names, list | tuple) or not all(isinstance(name, str) and name in buffers for name in names):
+        raise MalformedMessage("layout: 'copied' must be a list with names of its buffers")
+    copied = set(names)
+    return [replace(tensor, is_copied=tensor.name in copied) for tensor in tensors]
 
 
 def _tensor_from_wire(position: int, row: object) -> TensorSpec:

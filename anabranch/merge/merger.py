@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from anabranch.errors import UnusablePayload
+from anabranch.merge import copied_buffers
 from anabranch.merge._blocks import Float32, MapBlocks, spans, sum_squares
 from anabranch.merge.average import MergeRules, merge_fragment
 from anabranch.merge.fragments import Fragment
@@ -90,4 +91,5 @@ class Merger:
             return "nothing to merge: all weights are zero"
         if not step.finite:
             return "the outer step overflowed float32: the weights are unchanged"
+        merged[fragment.copied] = copied_buffers.next_values(fragment, theta, deltas, weights)
         return merged, step.momentum

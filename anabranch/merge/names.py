@@ -11,4 +11,5 @@ COARSE: frozenset[Codec] = frozenset({"int4"})
 Rule = Literal["lift", "orthogonal", "radial", "average"]
 
 Kind = Literal["weights", "embedding", "statistic", "counter"]
-"""Buffers change without a gradient and skip the outer step: statistics are averaged, counters take the maximum."""
+"""Buffers change without a gradient and skip the outer step: statistics are averaged, counters take the maximum.
+If a buffer is copied (`copied_buffers.py`), its kind only says whether it holds real or whole numbers."""

@@ -5,6 +5,8 @@ A worker's update then costs the synchronizer half a byte per parameter instead 
 
 from __future__ import annotations
 
+from copy import copy
+
 import numpy as np
 from numpy.typing import NDArray
 
@@ -86,6 +88,16 @@ def add_multiple(update: Update, total: Float32, start: int, coefficient: np.flo
         update.add_to(total, start, coefficient)
     else:
         total += np.multiply(update[start : start + total.size], coefficient, out=scratch(np.float32, total.size))
+
+
+def with_tail(update: Update, tail: Float32) -> Update:
+    """Return a copy that ends with `tail`, which must lie within the exact elements."""
+    update = copy(update)
+    if isinstance(update, PackedUpdate):
+        update.tail = np.concatenate([update.tail[: -tail.size], tail])
+    else:
+        update[-tail.size :] = tail
+    return update
 
 
 def open_update(codec: Codec, payload: bytes | memoryview, size: int, exact: int = 0) -> Update:

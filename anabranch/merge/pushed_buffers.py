@@ -8,13 +8,12 @@ each worker's values, and merges those. A worker keeps the changes that were not
 from __future__ import annotations
 
 from collections.abc import Sequence
-from copy import copy
 
 import numpy as np
 
 from anabranch.merge._blocks import Float32
 from anabranch.merge.fragments import Fragment
-from anabranch.merge.packed import PackedUpdate, Update
+from anabranch.merge.packed import Update, with_tail
 
 # These limit one fragment's history.
 _MAX_BYTES = 16 << 20
@@ -38,10 +37,10 @@ class BufferHistory:
         pushed_on: Sequence[int | None],
     ) -> dict[int, Update]:
         """Remember `theta`, and return replacements by position. `pushed_on` has each base, or None for an answer."""
-        if not fragment.buffers:
-            return {}
-        tail = slice(fragment.weights, fragment.size)
+        tail = slice(fragment.weights, fragment.copied.start)
         now = theta[tail].copy()
+        if not now.size:
+            return {}
         kept = min(_MAX_VERSIONS, max(_MIN_VERSIONS, _MAX_BYTES // now.nbytes))
         self._values = {n: old for n, old in self._values.items() if version - kept < n < version} | {version: now}
         answers = [at for at, base in enumerate(pushed_on) if base is None and weights[at] > 0]
@@ -54,7 +53,11 @@ class BufferHistory:
                 return _towards(now, self._values[base], deltas[at][tail])
             return np.zeros_like(now)
 
-        return {at: _with_tail(deltas[at], change(at, base)) for at, base in enumerate(pushed_on) if base is not None}
+        return {
+            at: with_tail(deltas[at], np.concatenate([change(at, base), deltas[at][fragment.copied]]))
+            for at, base in enumerate(pushed_on)
+            if base is not None
+        }
 
 
 def _towards(now: Float32, base: Float32, delta: Float32) -> Float32:
@@ -64,12 +67,3 @@ def _towards(now: Float32, base: Float32, delta: Float32) -> Float32:
         change = now - theirs
     passed = (np.minimum(base, now) <= theirs) & (theirs <= np.maximum(base, now))
     return np.where(passed | ~np.isfinite(change), np.float32(0), change)
-
-
-def _with_tail(delta: Update, tail: Float32) -> Update:
-    delta = copy(delta)
-    if isinstance(delta, PackedUpdate):
-        delta.tail = np.concatenate([delta.tail[: -tail.size], tail])
-    else:
-        delta[-tail.size :] = tail
-    return delta

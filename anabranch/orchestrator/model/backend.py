@@ -16,6 +16,7 @@ from anabranch._util.loops import off_loop
 from anabranch.errors import BlobMissing, PayloadError, UnusablePayload
 from anabranch.merge.agreement import RecentDirection
 from anabranch.merge.codecs import encoded_bytes
+from anabranch.merge.copied_buffers import BufferSource, Sender
 from anabranch.merge.fragments import Fragment
 from anabranch.merge.merger import inspect, norm, total_norm
 from anabranch.merge.next_version import VersionData, next_version
@@ -93,6 +94,7 @@ class LocalBackend(MergeBackend):
         self._directions: dict[int, RecentDirection] = {}
         self._duplicates: defaultdict[int, Duplicates] = defaultdict(Duplicates)  # by fragment
         self._histories: defaultdict[int, BufferHistory] = defaultdict(BufferHistory)  # by fragment
+        self._source = BufferSource()
         self._seed = secrets.randbits(64)  # Workers must not know which elements are sampled.
         self._merge_threads = ThreadPoolExecutor(2, thread_name_prefix="merge")
         self._verify_threads = ThreadPoolExecutor(os.cpu_count(), thread_name_prefix="verify")
@@ -155,7 +157,7 @@ class LocalBackend(MergeBackend):
         parts = await self._gather(fragment, [offer for offer, _ in order.parts])
         if fragment.buffers:
             await off_loop(
-                4 * fragment.buffer_size * len(parts), self._restate_pushed_buffers, fragment, old.theta, order, parts
+                4 * fragment.buffer_size * len(parts), self._restate_buffers, fragment, old.theta, order, parts
             )
         weights = [weight for _, weight in order.parts]
         bounded = [offer.message.parcel > 0 for offer, _ in order.parts]
@@ -194,14 +196,15 @@ class LocalBackend(MergeBackend):
         self._duplicates[fragment.index].merged((part.offer.sender, part.sample) for part in parts)
         return new
 
-    def _restate_pushed_buffers(
-        self, fragment: Fragment, theta: Float32, order: Merge, parts: list[Verified]
-    ) -> None:
-        """Replace the buffers of the pushed `parts`, also for the archive, whose replay then needs no history."""
+    def _restate_buffers(self, fragment: Fragment, theta: Float32, order: Merge, parts: list[Verified]) -> None:
+        """Replace the buffers that cannot count as sent, also for the archive, whose replay then needs no history."""
         bases = [offer.message.base if offer.message.parcel else None for offer, _ in order.parts]
         deltas = [part.delta for part in parts]
         weights = [weight for _, weight in order.parts]
         restated = self._histories[fragment.index].restate(fragment, order.base, theta, deltas, weights, bases)
+        deltas = [restated.get(at, delta) for at, delta in enumerate(deltas)]
+        senders = [Sender(offer.sender, offer.message.base < order.base) for offer, _ in order.parts]
+        restated |= self._source.restate(fragment, theta, deltas, weights, senders)
         for at, delta in restated.items():
             part = parts[at]
             tail = delta[fragment.weights :].astype("<f4").tobytes()

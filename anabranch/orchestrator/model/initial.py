@@ -43,6 +43,7 @@ async def from_worker(store: VersionStore, offer: messages.Init) -> ModelVersion
         [(t.name, t.shape) for t in layout.tensors],
         {t.name: t.kind for t in layout.tensors if t.is_buffer},
         layout.exact_names,
+        layout.copied_names,
     )
     if expected.hash != layout.hash:
         raise LayoutMismatch(expected.first_difference(layout) or "its tensors are in a different order")

@@ -138,6 +138,7 @@ class Index:
     thetas: dict[int, Float32] = field(default_factory=dict)
     worker_weights: dict[bytes, tuple[str, Payload]] = field(default_factory=dict)
     sent: dict[tuple[int, int, bytes | int], tuple[int, Payload]] = field(default_factory=dict)
+    copies_buffers: bool = False
 
     def note(self, fragment: int, parts: list[list[Any]]) -> None:
         for part in parts:
@@ -188,6 +189,8 @@ def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
         return
     spec = parse_spec(first[1])
     layout = Layout.from_wire(first[2])
+    if index is not None:
+        index.copies_buffers = bool(layout.copied_names)
     merger = _merger(spec, first[3:])
     broadcast = spec.workers.broadcast
     reached: dict[int, VersionData] = {}  # by fragment

@@ -207,7 +207,7 @@ class Island(Participation):
         if introduction.took_over:
             self._take_over(introduction.fragments)
         parameters = dict(trainable(self._selection))
-        buffers = buffers_of(self._selection, _ANY_BUFFER)
+        buffers = buffers_of(self._selection, _ANY_BUFFER, copies=True)
         fragments = introduction.fragments
         self._parts = [[(name, parameters[name]) for name in names if name in parameters] for names in fragments]
         self._buffers = [[buffers[name] for name in names if name not in parameters] for names in fragments]
@@ -427,7 +427,8 @@ class Island(Participation):
     def _compare_models(self) -> None:
         """Raise `IslandBroken` unless all ranks have the same model: else they would hang, or mix up tensors."""
         mine: list[tuple[str, tuple[int, ...]]] = [(name, tuple(shape)) for name, shape in shapes(self._model)]
-        mine += [(name, tuple(buffer.shape)) for name, buffer in buffers_of(self._model, _ANY_BUFFER).items()]
+        buffers = buffers_of(self._model, _ANY_BUFFER, copies=True)
+        mine += [(name, tuple(buffer.shape)) for name, buffer in buffers.items()]
         rank_0 = self._ranks.broadcast_object(mine)
         if self._ranks.sum([float(mine != rank_0)])[0] > 0:
             odd = next((f"{m} here, {r} on rank 0" for m, r in zip(mine, rank_0, strict=False) if m != r), "")

@@ -223,6 +223,10 @@ class ShardedStore(PackedParameters):
         assert self._own is not None
         self._own.pushing(fragment)  # Only rank 0 has the buffers.
 
+    def prefer_global_buffers(self, fragment: int) -> None:
+        assert self._own is not None
+        self._own.prefer_global_buffers(fragment)
+
     def expect(self, fragment: int, theta: Float32, applied: Float32 | None) -> None:
         self._prefetch(fragment, [theta] if applied is None else [theta, applied], packed=False)
 

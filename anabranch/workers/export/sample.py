@@ -41,7 +41,7 @@ def load_checkpoint_model(
     model = loaded.build_model()
     selection = Selection(model)
     follow(selection, restored.layout, restored.description)
-    buffers = buffers_of(selection, whole.merge)
+    buffers = buffers_of(selection, whole.merge, copies=bool(restored.layout.copied_names))
     _fill(selection, buffers, unflatten(restored.layout, restored.thetas), restored.location)
     warn_of_staying(selection, buffers, trains=False)
     return loaded, model.eval()

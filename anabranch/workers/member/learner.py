@@ -371,6 +371,8 @@ class Learner:
         if self.ledger.was_refused(fragment):
             return False
         held = self.ledger.tokens_since_base(fragment)
+        if not held and self._shape(fragment).buffers:  # A spare's forward passes are not training.
+            self.store.prefer_global_buffers(fragment)
         applied = self._pushed(fragment)
         if applied:
             # Pushed buffers are newer than the version, so they must not be overwritten.

@@ -47,6 +47,9 @@ class NumpyStore:
     def snapshot(self, fragment: int) -> Float32:
         return self.delta(fragment)
 
+    def prefer_global_buffers(self, fragment: int) -> None:
+        pass
+
     def pushing(self, fragment: int) -> None:
         pass
 

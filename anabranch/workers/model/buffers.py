@@ -13,6 +13,9 @@ worker had sent, less the distance that the element has travelled since:
 
 The result lies between the worker's value and the version's. It treats workers above and below the average alike, so
 their mean follows the data at full speed, and they differ by no more than the changes of a few steps.
+
+That rule suits the statistics of normalization layers. Copied buffers (`merge/copied_buffers.py`) are never mixed: a
+worker either keeps all its own, or takes all of the version's.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from anabranch.merge.names import Kind
 from anabranch.workers.model.tensors import Buffer, is_sharded, joined, local, replacement
 
 SMALL = 1 << 12  # elements up to which calling an operation takes longer than its work
+_HALF = (torch.float16, torch.bfloat16)
 
 
 class _Form(NamedTuple):
@@ -47,6 +51,10 @@ class FragmentBuffers:
         self._sizes = [place.stop - place.start for _, place in parts]
         self._counters = [at for at, (buffer, _) in enumerate(parts) if buffer.kind == "counter"]
         self._base = torch.zeros(size, dtype=torch.float32, device="cpu")
+        self._copied_size = sum(buffer.shape.numel() for buffer, _ in parts if buffer.is_copied)
+        self._copied = slice(size - self._copied_size, size)
+        self._unrounded = self._base[self._copied]  # the copied buffers as the version has them
+        self.gives_way = False  # whether any new copied buffers in the next version replace the live ones
         self._carried: torch.Tensor | None = None  # Δ right after the last adoption; None: zeros
         self.pushed = False  # whether updates on this base were pushed, each with the buffers' whole Δ
 
@@ -69,8 +77,17 @@ class FragmentBuffers:
         return out
 
     def delta(self, out: torch.Tensor) -> torch.Tensor:
-        if self._parts:
-            return torch.sub(self._base.to(out.device), self.read(out), out=out)
+        """Write Δ into `out`, but for copied buffers their values."""
+        if not self._parts:
+            return out
+        base = self._base.to(out.device)
+        self.read(out)
+        if not self._copied_size:
+            return torch.sub(base, out, out=out)
+        live = out[self._copied]
+        values = torch.where(live == base[self._copied], self._unrounded.to(out.device), live)
+        torch.sub(base, out, out=out)
+        out[self._copied] = values
         return out
 
     def show_base(self) -> None:
@@ -130,11 +147,27 @@ class FragmentBuffers:
         if self._counters:  # A number in between may mean nothing, as for an index.
             values = self._with_counters(values, torch.where(own > 0, highest, live))
         values = torch.where(own == 0, target, values)
-        return torch.where(values.isfinite() & live.isfinite(), values, version)
+        values = torch.where(values.isfinite() & live.isfinite(), values, version)
+        if self._copied_size:
+            values[self._copied] = self._carry_copied(live[self._copied], version[self._copied], applied)
+        return values
+
+    def _carry_copied(self, live: torch.Tensor, version: torch.Tensor, applied: torch.Tensor | None) -> torch.Tensor:
+        device = version.device
+        if self.gives_way or self.pushed:  # Its values count only while nobody else changes them.
+            keeps = (version == self._unrounded.to(device)).all()
+        elif applied is None:  # It has missed the round, and may be the source of the next one.
+            keeps = (live != self._base[self._copied].to(device)).any()
+        else:  # The source's live values continue the version's.
+            keeps = (version == applied[self._copied].to(device)).all()
+        return torch.where(keeps & live.isfinite().all(), live, version)
 
     def adopt(self, version: torch.Tensor, values: torch.Tensor | None) -> None:
         """Make `version` the base, and `values` live if given. It can be repeated after a lack of memory."""
         self._base = self._rounded(version)
+        self._unrounded = self._base[self._copied]
+        if self._copied_size and any(there.dtype in _HALF for there in self.tensors):
+            self._unrounded = version[self._copied].clone()
         if values is None:
             self._put(self._base)
             self._carried = None
@@ -142,6 +175,7 @@ class FragmentBuffers:
             self._put(values)
             self._carried = self.delta(torch.empty_like(version))
         self.pushed = False
+        self.gives_way = False
 
     def _rounded(self, version: torch.Tensor) -> torch.Tensor:
         """Round as the buffers do, so that Δ is exactly zero until they change."""

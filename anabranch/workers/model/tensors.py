@@ -19,6 +19,8 @@ from anabranch.workers.common.torch_versions import FSDP2_TORCH, has_torch, requ
 #: Name components added by torch.compile and by activation checkpointing or offloading, which may differ by worker.
 WRAPPERS = frozenset({"_orig_mod", "_checkpoint_wrapped_module"})
 
+MAX_FLAGS = 1 << 16  # A larger boolean buffer is taken for a constant mask, which would only cost traffic.
+
 _DTENSOR_MODULE = "torch.distributed.tensor" if has_torch((2, 5)) else "torch.distributed._tensor"
 
 
@@ -179,6 +181,7 @@ class Buffer:
     name: str
     shape: torch.Size
     kind: Kind
+    is_copied: bool = False
 
     @property
     def value(self) -> torch.Tensor | None:
@@ -200,7 +203,7 @@ class Buffer:
 def replacement(there: torch.Tensor, new: torch.Tensor, kind: Kind) -> torch.Tensor:
     """Return what `Buffer.put` stores for the float32 values `new`, in the type of `there`."""
     same = there.float() == new
-    if kind == "counter":
+    if kind == "counter" and there.dtype != torch.bool:
         limits = torch.iinfo(there.dtype)
         most = limits.max - limits.max // 2**24  # in float32: MPS has no wider numbers
         new = new.round().clamp(limits.min, most)
@@ -212,9 +215,12 @@ def joined(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
     return torch.cat([tensor if tensor.ndim == 1 else tensor.reshape(-1) for tensor in tensors])
 
 
-def buffers_of(model: torch.nn.Module, settings: MergeSpec) -> dict[str, Buffer]:
+def buffers_of(model: torch.nn.Module, settings: MergeSpec, *, copies: bool = False) -> dict[str, Buffer]:
     """Select the persistent real-valued buffers to synchronize (`MergeSpec.carries`), in model order. Non-finite ones
-    are treated as masks and skipped, unless the settings name them. Raises `UsageError` if one is unsupported."""
+    are treated as masks and skipped, unless the settings name them. Raises `UsageError` if one is unsupported.
+
+    In a run that `copies` buffers, only the statistics of normalization layers are combined, and flags count too.
+    """
     inner = unwrapped(model)
     whole = all(parameter.requires_grad for parameter in inner.parameters())
     child = model.child if isinstance(model, Selection) else None
@@ -223,7 +229,8 @@ def buffers_of(model: torch.nn.Module, settings: MergeSpec) -> dict[str, Buffer]
     found: dict[str, Buffer] = {}
     for name, module, there in persistent_buffers(inner):
         trained = whole or name.partition(".")[0] == child  # A frozen teacher or loss does not make it a base model.
-        kind = _kind(there)
+        is_copied = copies and not is_running(name)
+        kind = _kind(there, is_copied=is_copied)
         if kind is None or not settings.carries(name, whole=trained):
             continue
         reason = _unfit(name, there)
@@ -231,7 +238,7 @@ def buffers_of(model: torch.nn.Module, settings: MergeSpec) -> dict[str, Buffer]
             raise UsageError(f"buffer {name!r} {reason}")
         if there.numel() == 0 or (settings.buffers is None and not is_running(name) and not _finite(there)):
             continue
-        found[name] = Buffer(module, name.rpartition(".")[2], there.shape, kind)
+        found[name] = Buffer(module, name.rpartition(".")[2], there.shape, kind, is_copied)
     return found
 
 
@@ -250,11 +257,13 @@ def _finite(buffer: torch.Tensor) -> bool:
     return not buffer.is_floating_point() or bool(torch.isfinite(buffer).all())
 
 
-def _kind(buffer: torch.Tensor) -> Kind | None:
-    """The kind of a buffer; None if neither an average nor a largest value of it makes sense."""
+def _kind(buffer: torch.Tensor, *, is_copied: bool) -> Kind | None:
+    """The kind of a buffer; None if it stays with each worker."""
     if buffer.is_floating_point():
         return "statistic"
-    if buffer.dtype == torch.bool or buffer.is_complex() or buffer.is_quantized:
+    if buffer.dtype == torch.bool and not (is_copied and buffer.numel() <= MAX_FLAGS):
+        return None
+    if buffer.is_complex() or buffer.is_quantized:
         return None
     return "counter"
 
@@ -269,4 +278,5 @@ def layout_of(
 ) -> Layout:
     """Compute the layout of the model's trainable parameters and these buffers."""
     named = [*shapes(model), *((name, tuple(buffer.shape)) for name, buffer in buffers.items())]
-    return layout_for(spec, named, {name: buffer.kind for name, buffer in buffers.items()}, exact)
+    copied = {name for name, buffer in buffers.items() if buffer.is_copied}
+    return layout_for(spec, named, {name: buffer.kind for name, buffer in buffers.items()}, exact, copied)

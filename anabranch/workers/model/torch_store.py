@@ -194,6 +194,9 @@ class TorchStore:
     def pushing(self, fragment: int) -> None:
         self._buffers[fragment].pushed = True
 
+    def prefer_global_buffers(self, fragment: int) -> None:
+        self._buffers[fragment].gives_way = True
+
     def expect(self, fragment: int, theta: Float32, applied: Float32 | None) -> None:
         pass
 
@@ -206,6 +209,7 @@ class TorchStore:
 
     @torch.no_grad()
     def blend(self, fragment: int, theta: Float32, alpha: float) -> bool:
+        self.prefer_global_buffers(fragment)  # They cannot be blended.
         return self._replace(fragment, theta, lambda live, base, new, place: torch.lerp(new, live, alpha))
 
     @torch.no_grad()

@@ -47,13 +47,16 @@ class ParameterStore(Protocol):
     """
 
     def delta(self, fragment: int) -> Float32:
-        """Δ = Θ_base − θ as a new vector."""
+        """Δ = Θ_base − θ as a new vector. For copied buffers it has θ itself."""
 
     def snapshot(self, fragment: int) -> Float32 | ComingDelta:
         """Like `delta`, but the result may be gathered asynchronously."""
 
     def pushing(self, fragment: int) -> None:
         """Note that the next Δ is pushed, with all changes of its buffers since the base (`pushed_buffers.py`)."""
+
+    def prefer_global_buffers(self, fragment: int) -> None:
+        """If the next version changes the copied buffers, take those, whatever has happened to them here."""
 
     def expect(self, fragment: int, theta: Float32, applied: Float32 | None) -> None:
         """Hint that the fragment will next adopt `theta`, which includes this worker's `applied` Δ."""
