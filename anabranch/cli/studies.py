@@ -269,7 +269,8 @@ def train(
     merged = replay_merges(run, index=index)
     if merged.difference is not None:
         raise UsageError(f"the run's merges could not be reproduced: {merged.difference}")
-    done = retrain(diaries or run / "diaries", index.worker_weights, index.sent, progress)
+    folder = diaries or run / "diaries"
+    done = retrain(folder, index.worker_weights, index.sent, progress, copies_buffers=index.copies_buffers)
     _print_comparison(done, as_json=as_json)
 
 

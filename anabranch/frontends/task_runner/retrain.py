@@ -54,12 +54,14 @@ def retrain(
     versions: Versions,
     sent: Sent,
     on_worker: Callable[[str, Retrained], None] = lambda name, so_far: None,
+    *,
+    copies_buffers: bool = False,
 ) -> Retrained:
     """Replay each trace in `folder` until a contribution differs. Raises `UsageError` if inputs are missing."""
     total = Retrained()
     for path in sorted(folder.glob(f"*{SUFFIX}")):
         total.workers += 1
-        again = _Replay(path, versions, sent, total)
+        again = _Replay(path, versions, sent, total, copies_buffers)
         again.go()
         on_worker(again.name, total)
         if total.difference is not None:
@@ -77,6 +79,7 @@ class _Replay:
     versions: Versions
     sent: Sent
     total: Retrained
+    copies_buffers: bool
     name: str = ""
     encoded: dict[int, dict[int, EncodedDelta]] = field(default_factory=dict)  # by fragment and tokens, of its base
     pushes: dict[int, list[EncodedDelta]] = field(default_factory=dict)  # by fragment, while in the parameters
@@ -127,7 +130,7 @@ class _Replay:
     def _prepare(self, spec: RunSpec, options: MemberOptions) -> None:
         self.task, self.model, _ = build(spec, options)
         self.optimizer = self.task.build_optimizer(self.model)
-        buffers = buffers_of(self.model, spec.merge)
+        buffers = buffers_of(self.model, spec.merge, copies=self.copies_buffers)
         self.layout = layout_of(spec, self.model, buffers)
         adopter = adopter_for(dict(trainable(self.model)), self.optimizer, None)
         self.copies = adopter.copies.keys
@@ -173,11 +176,10 @@ class _Replay:
         if merged != tokens:
             return  # not sent, or not merged
         self.total.contributions += 1
-        # The archive has a pushed update's buffers as the synchronizer restated them.
-        if encoded.exact and isinstance(which, int):
-            end = -4 * encoded.exact
-        else:
-            end = None
+        # The archive has a pushed update's buffers, and all copied ones, as the synchronizer restated them.
+        fragment = self.layout.fragments[index]
+        restated = encoded.exact if isinstance(which, int) else fragment.size - fragment.copied.start
+        end = -4 * restated or None
         if bytes(encoded.data())[:end] != bytes(payload)[:end]:
             self.total.difference = (
                 f"{self.name}, incarnation {self.incarnation}: after {self.total.steps} steps its contribution to "

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from anabranch.errors import LayoutMismatch
+from anabranch.merge import copied_buffers
 from anabranch.merge.fragments import Layout
 from anabranch.queue.protocol.messages import Claim
 from anabranch.queue.protocol.records import RunRecord
@@ -69,7 +70,7 @@ class LocalModel:
         self.joined_before_model = record.layout is None
         if record.layout is not None:
             follow(selection, record.layout, record.description)
-        self.buffers = buffers_of(selection, record.spec.merge)
+        self.buffers = buffers_of(selection, record.spec.merge, copies=self._copies_buffers(record))
         layout = layout_of(record.spec, selection, self.buffers, self._exact_names(record))
         if record.layout is not None and (difference := layout.first_difference(record.layout)) is not None:
             raise LayoutMismatch(f"this model differs from the run's: {difference}")
@@ -97,6 +98,11 @@ class LocalModel:
         self.store = own
         self._prepared = record, self.companion.store(own, layout)
         return self._prepared[1], layout
+
+    def _copies_buffers(self, record: RunRecord) -> bool:
+        if record.layout is not None:
+            return bool(record.layout.copied_names)
+        return record.schema >= copied_buffers.SCHEMA
 
     def _exact_names(self, record: RunRecord) -> Collection[str]:
         if record.layout is not None:
