@@ -23,7 +23,7 @@ from anabranch.workers.model.torch_store import TorchStore
 from tests.support import warm_starts, zygote
 from tests.support.training import standin
 
-RIGHT = {"loss": 1.0, "weights": "a", "shapes": [32], "batches": 100}
+RIGHT = {"loss": 1.0, "weights": "a", "shapes": [32], "batches": 100, "peak_mb": None}
 MACHINE = {"device", "device_type", "device_memory_gb", "torch", "cuda", "driver", "python", "processor", "cores"}
 STALL = {"snapshot_ms", "adopt_ms", "carry_ms", "idle_ms", "share_of_step", "share_of_training"}
 
@@ -76,6 +76,13 @@ def test_a_difference_from_the_script_alone_is_a_fault(change, words):
 def test_an_unchanged_loop_that_is_not_divided_is_a_fault(kind, words):
     [fault] = faults(RIGHT, RIGHT, [RIGHT, RIGHT], kind)
     assert words in fault
+
+
+@pytest.mark.parametrize(("peaks", "count"), [((139, 139, 139), 0), ((141, 100, 100), 1), ((100, 100, 141), 1)])
+def test_an_unchanged_loop_may_add_only_the_documented_memory(peaks, count):
+    alone = RIGHT | {"peak_mb": 100, "parameters": 10_000_000, "exact_parameters": 1_000_000}
+    one, *two = (alone | {"peak_mb": peak, "batches": 50} for peak in peaks)
+    assert ["limit of 140.00 MB" in fault for fault in faults(alone, one, two, "turns")] == [True] * count
 
 
 @pytest.mark.processes

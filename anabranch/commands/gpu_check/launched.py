@@ -1,6 +1,7 @@
 """The checks of launched scripts: each runs one alone, on one worker and on two, and reports what differs.
 
-One worker shows the added time and memory. Two share the device, so they show only the shapes and the merged model.
+One worker shows the added time and memory. Two share the device, so they show the shapes, the merged model
+and the memory of a divided loop.
 """
 
 from __future__ import annotations
@@ -25,6 +26,11 @@ TRAINING_S = 8.0
 MIN_STEPS = 100
 MAX_STEPS = 500
 TOLERANCE = 0.05  # by which a launched script's loss may exceed its loss alone
+UNCHANGED_LOOPS = ("turns", "slices")
+# Their peak memory may be this multiple of that alone, plus the bytes that `docs/gpu/README.md` states.
+PEAK_FACTOR = 1.05
+BYTES_PER_PARAMETER = 3
+BYTES_PER_EXACT_PARAMETER = 8  # Its base and its update are float32.
 
 
 def size(quick: bool) -> str:
@@ -44,7 +50,7 @@ def compare(kind: str, bench: Bench) -> Outcome:
     script = [SCRIPT, kind, device, size(bench.quick), str(steps(bench))]
     launch_options = ["--loss", "mean"] if kind == "slices" else []
     # Workers that share a device slow each other down, so the host would rather keep one as a spare.
-    host_options = ["--set=job.spares=false", "--set=job.exact_epochs=true"] if kind in ("turns", "slices") else []
+    host_options = ["--set=job.spares=false", "--set=job.exact_epochs=true"] if kind in UNCHANGED_LOOPS else []
     [alone], [one], two = (runs.run(script, workers, host_options, launch_options) for workers in range(3))
     found = list(faults(alone, one, two, kind))
     return Outcome({"alone": alone, "one": one, "two": two}, found, list(_rows(alone, one, two)))
@@ -69,6 +75,8 @@ def _rows(alone: Figures, one: Figures, two: list[Figures]) -> Iterator[tuple[st
     yield "median step", added("usual_ms", "ms")
     yield "mean step", added("mean_ms", "ms")
     yield "peak memory", added("peak_mb", "MB")
+    if alone["peak_mb"] is not None:
+        yield "peak on two", f"{two[0]['peak_mb']:.2f} and {two[1]['peak_mb']:.2f} MB"
     yield "batch sizes", f"{alone['shapes']} alone, {two[0]['shapes']} and {two[1]['shapes']} on two workers"
     yield "real batches", f"{alone['batches']} alone, {two[0]['batches']} and {two[1]['batches']} on two workers"
     yield "held-out loss", f"{alone['loss']:.3f} alone, {one['loss']:.3f} on one worker, {two[0]['loss']:.3f} on two"
@@ -89,3 +97,14 @@ def faults(alone: Figures, one: Figures, two: list[Figures], kind: str = "share"
         yield "the two workers have not taken turns"
     if kind == "slices" and all(result["shapes"] == alone["shapes"] for result in two):
         yield "the two workers have not sliced their batches"
+    if kind in UNCHANGED_LOOPS and alone["peak_mb"] is not None:
+        allowed_mb = _allowed_peak_mb(alone)
+        peak_mb = max(result["peak_mb"] for result in (one, *two))
+        if peak_mb > allowed_mb:
+            yield f"a worker's peak memory of {peak_mb:.2f} MB is above the limit of {allowed_mb:.2f} MB"
+
+
+def _allowed_peak_mb(alone: Figures) -> float:
+    exact = alone["exact_parameters"]
+    added_bytes = BYTES_PER_PARAMETER * (alone["parameters"] - exact) + BYTES_PER_EXACT_PARAMETER * exact
+    return float(PEAK_FACTOR * alone["peak_mb"] + added_bytes / 1e6)

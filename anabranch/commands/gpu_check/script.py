@@ -29,6 +29,7 @@ from anabranch.frontends.task_runner.fit import choose_device, describe, make_cu
 from anabranch.queue.client.url import URL_VARIABLE
 from anabranch.workers.common.torch_versions import FSDP2_TORCH, require_torch
 from anabranch.workers.model.devices import memory_of
+from anabranch.workers.model.exact_parameters import choose_exact
 
 BATCH = 32
 VOCABULARY = 32
@@ -178,8 +179,8 @@ def main(kind: str, wish: str, size: str, steps: int) -> dict[str, Any]:
     data = examples(steps * BATCH, length)
     device = model.head.weight.device
     heldout = {name: values.to(device) for name, values in examples(BATCH, length).datasets.items()}
+    count = sum(parameter.numel() for parameter in model.parameters())
     if kind == "probe":
-        count = sum(parameter.numel() for parameter in model.parameters())
         step_s = min(_step_s(model, heldout) for _ in range(3))
         return _description(device) | {"parameters": count, "step_s": step_s}
     shapes: set[int] = set()
@@ -212,6 +213,8 @@ def main(kind: str, wish: str, size: str, steps: int) -> dict[str, Any]:
             "usual_ms": 1000 * median(seconds),
             "mean_ms": 1000 * sum(seconds) / len(seconds),
             "peak_mb": None if memory is None else memory.peak / 1e6,
+            "parameters": count,
+            "exact_parameters": sum(model.get_parameter(name).numel() for name in choose_exact(model)),
             "shapes": sorted(shapes),
             "batches": len(times),
         }
