@@ -79,6 +79,9 @@ OwnFolder = Annotated[
 Alike = Annotated[
     bool, typer.Option("--alike", help="All workers of the run have the same files and packages.", hidden=True)
 ]
+OnlyGpu = Annotated[
+    str, typer.Option("--only-gpu", help="The GPU to which this worker must keep under --per-gpu.", hidden=True)
+]
 OwnGpu = Annotated[
     str, typer.Option("--own-gpu", help="The one GPU that the launcher has chosen for this worker.", hidden=True)
 ]
@@ -140,6 +143,7 @@ class _WorkerOptions:
     own_folder: OwnFolder
     alike: Alike
     own_gpu: OwnGpu
+    only_gpu: OnlyGpu
     starting: Starting
     placeholders: Placeholders
     writers_before: list[str]
@@ -187,6 +191,7 @@ def launch(
     own_folder: OwnFolder = "",
     alike: Alike = False,
     own_gpu: OwnGpu = "",
+    only_gpu: OnlyGpu = "",
     starting: Starting = 0,
     placeholders: Placeholders = False,
     writer_before: WriterBefore = None,
@@ -218,6 +223,7 @@ def launch(
         own_folder=own_folder,
         alike=alike,
         own_gpu=own_gpu,
+        only_gpu=only_gpu,
         starting=starting,
         placeholders=placeholders,
         writers_before=writer_before or [],
@@ -371,6 +377,7 @@ def _passed_to_program(worker: _WorkerOptions) -> dict[str, Any]:
         "own_folder": worker.own_folder,
         "are_alike": worker.alike,
         "own_gpu": worker.own_gpu,
+        "only_gpu": worker.only_gpu,
         "starting": worker.starting,
         "has_placeholders": worker.placeholders,
         "writers_before": worker.writers_before,

@@ -46,6 +46,7 @@ class LaunchOptions:
     dry_run: bool = False
     own_folder: str = ""  # under `launch --on`, which may take the results from any one worker
     own_gpu: str = ""  # that `launch --on` has chosen, although the script may need all of the machine's
+    only_gpu: str = ""  # likewise under `--per-gpu`, where the script gets no second try with all
     has_placeholders: bool = False  # for the outputs of earlier launches
     writers_before: list[str] = field(default_factory=list)  # own folders of the machine's workers that come first
     are_alike: bool = False  # One launcher has given all workers of the run the same files and packages.
@@ -115,8 +116,9 @@ def note_start() -> None:
     options = launched()
     if options is None or not Path(options.started).parent.is_dir():
         return
-    if options.own_gpu:
-        guards.check_visible_gpus(options.own_folder, options.own_gpu)
+    gpu = options.own_gpu or options.only_gpu
+    if gpu:
+        guards.check_visible_gpus(options.own_folder, gpu)
     trainers.add_this_process(Path(options.started))
 
 

@@ -71,7 +71,8 @@ def shared(tmp_path_factory):
 
 
 class Installed:
-    def __init__(self, shared, root, here, python="", own="helper>=2", floors=None, **wishes):
+    def __init__(self, shared, root, here, python="", own="helper>=2", floors=None, backend=None, **wishes):
+        self._backend = backend
         self.said = []
         self.folder = shared / "a 'folder'"
         here = here.model_copy(update={"version": sys.version_info[:2]})
@@ -86,7 +87,7 @@ class Installed:
     async def _install(self, shared, python):
         machine = MachineShell(LOCAL, self._root / "socket")
         async with machine.connected(probe.script(str(self.folder))) as output:
-            found = replace(probe.read(output), driver="", gpus=[])
+            found = replace(probe.read(output), driver="", gpus=[], backend=self._backend)
             installer = Installer(
                 machine, found, self._packages, lambda: variables(shared), self.said.append, lambda _: "the log"
             )
@@ -121,6 +122,14 @@ def variables(shared):
 
 def bare(**versions):
     return environment(has_torch=False, **versions)
+
+
+@pytest.mark.release
+def test_a_gpu_for_which_no_build_works_still_gets_an_environment(shared, tmp_path):
+    (tmp_path / "requirements.txt").write_text("helper")
+    installed = Installed(shared, tmp_path, bare(torch="2.13.0+rocm6.4"), backend="ROCm")
+    assert installed.versions() == {"torch": "2.13.0", "helper": "2.0"}
+    assert "it has another build of torch than you: 2.13.0 for 2.13.0+rocm6.4" in installed.said
 
 
 def test_requirements_get_the_local_versions_where_they_allow_them_and_are_cached(shared, tmp_path):

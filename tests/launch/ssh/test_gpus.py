@@ -8,12 +8,13 @@ import pytest
 from rich.console import Console
 
 from anabranch.launch.hook import guards, marks
-from anabranch.launch.hook.options import LaunchOptions, writes_for_its_machine
+from anabranch.launch.hook.options import LaunchOptions, note_start, writes_for_its_machine
 from anabranch.launch.ssh.display import machine_states, screen
 from anabranch.launch.ssh.display.activity import MachineActivity
 from anabranch.launch.ssh.launch_folder import LaunchPlan
 from anabranch.launch.ssh.machines import probe
 from anabranch.launch.ssh.workers import layout
+from anabranch.launch.ssh.workers.worker_command import WorkerCommand
 
 SAID = "@folder /h\n@system Linux x86_64\n@connection \n@addresses \n@free 1000000\n@visible {}\n{}"
 #: A desktop, a filled GPU, a small job and a free GPU.
@@ -86,6 +87,32 @@ def test_a_script_that_leaves_its_gpu_asks_for_all(tmp_path, monkeypatch, check,
     monkeypatch.setattr(guards.os, "_exit", (exits := []).append)
     check(str(tmp_path))
     assert (bool(exits), marks.NEEDS_ALL_GPUS in marks.read(str(tmp_path))) == (halts, halts)
+
+
+@pytest.mark.parametrize(("visible", "halts"), [("0", True), ("3", False)])
+def test_under_per_gpu_a_script_may_not_take_the_gpu_of_another_worker(tmp_path, monkeypatch, visible, halts):
+    plan = LaunchPlan(command=["accelerate", "launch", "a.py"], per_gpu=True)
+    machine = machine_with()
+    machine.worker_path = str
+    _, slot = layout.choose(plan, machine)
+    folder = SimpleNamespace(path="", has_placeholders=False)
+    words = WorkerCommand(SimpleNamespace(plan=plan), machine, slot, folder)._options(None, False)
+    assert [word for word in words if "-gpu=" in word] == ["--only-gpu=3"]
+    launch = LaunchOptions(str(tmp_path / "started"), own_folder=str(tmp_path), only_gpu="3")
+    monkeypatch.setattr("anabranch.launch.hook.options.launched", lambda: launch)
+    monkeypatch.setattr("anabranch.launch.hook.trainers.add_this_process", lambda _: None)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    monkeypatch.setattr(guards.os, "_exit", (exits := []).append)
+    note_start()
+    assert bool(exits) == halts
+
+
+@pytest.mark.parametrize(("visible", "warnings"), [("all", 1), ("3", 0)])
+def test_two_addresses_of_one_gpu_are_named(visible, warnings):
+    machine = machine_with(visible)
+    machine.notify = (said := []).append
+    layout.warn_of_shared_gpus(machine, [machine, machine_with("0", name="alias")])
+    assert ["the same GPU as alias" in line for line in said] == [True] * warnings
 
 
 def test_the_next_worker_of_a_machine_writes_only_once_the_first_has_failed(tmp_path):

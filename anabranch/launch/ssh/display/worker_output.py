@@ -54,7 +54,9 @@ class WorkerOutput:
             )
         elif worker.state == WorkerState.NEEDS_ALL_GPUS:
             self._screen.notify(
-                f"{worker.name} has ended, because the script does not keep to the GPU that it was given"
+                f"{worker.name} has ended, because the script does not keep to the GPU that it was given. "
+                "Remove its own choice, such as CUDA_VISIBLE_DEVICES, `device=0` or Accelerate's `gpu_ids`, or use "
+                "--per-machine"
             )
         elif worker.state == WorkerState.FAILED:
             self._show_failure(worker)

@@ -33,10 +33,11 @@ from anabranch.launch.ssh.plan.local_environment import PROBE, PythonEnvironment
 from anabranch.launch.ssh.plan.packages import USABLE_PYTHONS, Packages
 from anabranch.launch.ssh.plan.versions import problem_of
 from anabranch.launch.ssh.release import module_arguments
-from anabranch.launch.ssh.remote import foreign_output, gpu_probe, install
+from anabranch.launch.ssh.remote import foreign_output, gpu_probe, install, torch_builds
 
 OTHER_WAYS = "--setup COMMAND can install what uv cannot, and --conda or --python names the machine's own environment"
 
+_ROCM_PREFIXES = ("HSA_", "HIP_", "ROCR_")  # Many Radeon GPUs work only with HSA_OVERRIDE_GFX_VERSION.
 _HAS_HEADERS = 'import os, sysconfig; exit(not os.path.exists(sysconfig.get_path("include") + "/Python.h"))'
 
 
@@ -108,25 +109,40 @@ class Installer:
         )
 
     async def gpu_problem(self, installation: Installation) -> str:
-        """Say why torch cannot use the machine's free NVIDIA GPUs, or return "". A success is remembered."""
+        """Say why torch cannot use the machine's free GPUs, or return "". A success is remembered."""
         gpus = self.facts.free_gpus
-        if not gpus:
+        if not self._has_free_gpu:
             return ""
         torch = (os.path.dirname(installation.python), installation.paths[1:], installation.packages_digest)
         name = f"gpu-works-{_digest(torch, self.facts.driver, self.facts.addresses, gpus)}"
         if name in self.facts.installed:  # The probe imports torch and starts CUDA, which takes seconds.
             return ""
-        choice = f"export CUDA_VISIBLE_DEVICES={quote(gpus[0])} CUDA_DEVICE_ORDER=PCI_BUS_ID\n"
+        script = f"{self._gpu_choice()}{installation.command(gpu_probe.__name__)} {self.facts.backend}"
         try:
-            result = json.loads(last_line(await self.shell.run(choice + installation.command(gpu_probe.__name__))))
+            result = json.loads(last_line(await self.shell.run(script)))
         except ConnectionLost:
             raise
         except MachineFailed as error:  # A broken driver can crash the process.
             result = {"build": "as installed", "problem": str(error)}
         if result["problem"]:
-            return f"torch {result['build']} cannot use its GPU with driver {self.facts.driver} ({result['problem']})"
+            driver = f" with driver {self.facts.driver}" if self.facts.driver else ""
+            return f"torch {result['build']} cannot use its GPU{driver} ({result['problem']})"
         await self._ensure_folder(name, ":")
         return ""
+
+    @property
+    def _has_free_gpu(self) -> bool:
+        """Only NVIDIA's GPUs report their load."""
+        if self.facts.backend == "CUDA":
+            return bool(self.facts.free_gpus)
+        return self.facts.has_gpu
+
+    def _gpu_choice(self) -> str:
+        """Return shell commands after which a probe sees the GPU as a worker will."""
+        variables = {name: value for name, value in self.variables().items() if name.startswith(_ROCM_PREFIXES)}
+        if self.facts.free_gpus:
+            variables = {"CUDA_VISIBLE_DEVICES": self.facts.free_gpus[0], "CUDA_DEVICE_ORDER": "PCI_BUS_ID"}
+        return "".join(f"export {name}={quote(value)}\n" for name, value in variables.items())
 
     async def _describe(self, python: str, typed: str) -> PythonEnvironment:
         """Ask a Python for its packages. `python` is a word for the shell, and `typed` the user's name for it."""
@@ -165,6 +181,15 @@ class Installer:
             local = packages.expected[name].partition("+")[0]
             if local and local != versions[name].partition("+")[0]:
                 changed.append(f"{name} {versions[name]} for {local}")
+        own_torch = packages.expected.get("torch", "")
+        its_torch = versions.get("torch", "")
+        if (
+            self.facts.has_gpu
+            and own_torch
+            and its_torch
+            and own_torch.partition("+")[2] != its_torch.partition("+")[2]
+        ):
+            self.notify(f"it has another build of torch than you: {its_torch} for {own_torch}")
         if changed:
             self.notify(f"it has other versions than you: {list_some(changed, 12)}")
         if missing and not self.has_setup:
@@ -240,11 +265,14 @@ class Installer:
     async def _build_environment(self) -> str:
         packages = self.packages
         request = packages.model_dump(include={"files", "lock_options", "follows_local", "local_only"})
-        request["has_driver"] = bool(self.facts.driver)
+        builds = torch_builds.candidates(packages.torch_build, self.facts.backend)
+        request["torch_builds"] = builds
+        request["gpu_backend"] = self.facts.backend if self._has_free_gpu and len(builds) > 1 else None
         request["tolerates_failures"] = packages.follows_local or self.has_setup
-        name = f"environment-{_digest(request, packages.version, self.facts.system, self.facts.driver)}"
+        hardware = self.facts.system, self.facts.driver, self.facts.gpu_models
+        name = f"environment-{_digest(request, packages.version, hardware)}"
         create = '"$uv" venv --quiet --no-project --clear env --python'
-        before = f"{create} {quote(packages.version)} || {create} {quote(USABLE_PYTHONS)}"
+        before = f"{self._gpu_choice()}{create} {quote(packages.version)} || {create} {quote(USABLE_PYTHONS)}"
         if self.facts.driver:  # Triton compiles against the headers, which a system's Python often lacks.
             before += f"""
                 env/bin/python -c {quote(_HAS_HEADERS)} || {create} {quote(packages.version)} --managed-python || :"""

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from anabranch._util.values import size_text
 from anabranch.errors import MachineFailed
 from anabranch.launch.ssh.machines import gpus, login
+from anabranch.launch.ssh.remote.gpu_probe import Backend
 
 MIN_FREE_BYTES = 100e6  # for Anabranch, uv and the logs
 MAX_ADDRESSES = 8
@@ -19,7 +20,9 @@ echo "@free $(df -Pk . | awk 'NR == 2 { print $4 }')"
 for one in installed/*; do [ -e "$one" ] && echo "@installed ${one#*/}"; done
 echo "@addresses $(hostname -I 2>/dev/null)"
 command -v rsync >/dev/null && echo "@rsync yes"
-[ -e /dev/kfd ] && echo "@other yes"
+[ -e /dev/kfd ] && echo "@amd yes"
+cat /proc/driver/nvidia/gpus/*/information /sys/class/kfd/kfd/topology/nodes/*/properties 2>/dev/null |
+  sed -n 's/^Model:/@model /p; s/^gfx_target_version/@model /p'
 """
 LIST_GPUS = f"""
 PATH=$PATH:/usr/lib/wsl/lib
@@ -41,9 +44,15 @@ class MachineFacts:
     gpus: list[str]  # of NVIDIA that are assigned to the user, as CUDA_VISIBLE_DEVICES names them
     busy_gpus: dict[str, str]  # those of them that somebody is using, each with its load
     driver: str
-    has_gpu: bool  # of any maker
+    backend: Backend | None  # by which torch would use its GPUs
+    gpu_models: list[str]  # Machines that share a home folder may need different builds of torch.
+    gpu_uuids: set[str]  # of the free GPUs
     login_file: str  # with the variables of a login, or "" if there is none
     conda_prefix: str  # of the environment that the user has named
+
+    @property
+    def has_gpu(self) -> bool:
+        return self.backend is not None
 
     @property
     def free_gpus(self) -> list[str]:
@@ -75,6 +84,14 @@ def read(output: str, chosen_gpus: str | None = None, *, needs_room: bool = True
     else:
         assigned = gpus.assigned(installed_gpus, chosen_gpus)
         busy = {}
+    free = [name for name in assigned if name not in busy]
+    backend: Backend | None = None
+    if assigned:
+        backend = "CUDA"
+    elif "amd" in values and not installed_gpus:  # Beside NVIDIA's GPUs, it is usually the processor's graphics.
+        backend = "ROCm"
+    elif values["system"] == "Darwin arm64":
+        backend = "MPS"
     connection = values["connection"].split() or ["", "", ""]
     return MachineFacts(
         folder=values["folder"],
@@ -86,7 +103,9 @@ def read(output: str, chosen_gpus: str | None = None, *, needs_room: bool = True
         gpus=assigned,
         busy_gpus=busy,
         driver=installed_gpus[0].driver if installed_gpus else "",
-        has_gpu=bool(assigned) or "other" in values or values["system"] == "Darwin arm64",
+        backend=backend,
+        gpu_models=sorted({value.strip() for key, value in pairs if key == "model"}),
+        gpu_uuids={gpu.uuid for gpu in installed_gpus if gpu.uuid and any(map(gpu.has_name, free))},
         login_file=values.get("login", ""),
         conda_prefix=values.get("conda", ""),
     )

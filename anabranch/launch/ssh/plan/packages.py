@@ -30,6 +30,7 @@ from anabranch.launch.ssh.plan.project_folders import ProjectFolders
 from anabranch.launch.ssh.plan.requirements import Requirements, table_of, text_of
 from anabranch.launch.ssh.plan.uv_lock import UvLock
 from anabranch.launch.ssh.remote.install import name_of
+from anabranch.launch.ssh.remote.torch_builds import build_of
 
 INSTALLED = "installed"
 USABLE_PYTHONS = ">={}.{}".format(*OLDEST_PYTHON)
@@ -63,6 +64,7 @@ class Packages(BaseModel):
     follows_local: bool = False  # The pins hold even against the requirements of other packages.
     local_only: list[str] = []  # packages from local folders, which a published one must not replace
     expected: dict[str, str] = {}  # the local versions, or "" for a package that is only listed
+    torch_build: str = ""  # the local one, which a machine tries first
     version: str = ""  # of Python, as uv is asked for it
     local_version: str = ""
     local_python: str = ""  # that would run the script alone
@@ -99,6 +101,7 @@ def choose(
     packages = Packages(local_python=local_env.python, own=release.requirements())
     packages.local_version = "{}.{}".format(*local_env.version)
     packages.version = "{}.{}".format(*max(local_env.version, OLDEST_PYTHON))
+    packages.torch_build = build_of(local_env.versions().get("torch", ""), local_env.markers.get("sys_platform", ""))
     packages.paths = _import_paths(root, local_env)
     packages.distributions = _distributions(root, local_env)
     if installs:
@@ -338,7 +341,7 @@ def _pins(root: Path, local_env: PythonEnvironment) -> tuple[dict[str, str], lis
         elif origin.get("url", "").startswith("http"):
             pins[name] = f"{name} @ {origin['url']}"
         elif version:
-            pins[name] = f"{name}=={version.partition('+')[0]}"  # `+cpu` names a build for this machine.
+            pins[name] = f"{name}=={version.partition('+')[0]}"  # A machine may need another build.
     return pins, local_only
 
 

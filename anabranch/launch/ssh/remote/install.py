@@ -13,12 +13,14 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from anabranch.launch.ssh.remote import foreign_output, pip_settings
+from anabranch.launch.ssh.remote import foreign_output, gpu_probe, pip_settings, torch_builds
 
+PROBE_S = 300.0  # to import torch from a slow disk and start the GPU
 #: Packages such as flash-attn import these in `setup.py`, without declaring them.
 BUILD_TOOLS = ("setuptools", "wheel", "packaging", "psutil", "ninja")
 _NAME = re.compile(r"([A-Za-z0-9][\w.-]*)\s*(?:$|[\[<>=!~;@( ])")
@@ -168,33 +170,70 @@ class EnvironmentBuilder:
         return remaining
 
     def _choose_sources(self, wanted: list[str]) -> list[str]:
-        """Take the first sources that have torch. pip also goes on without an extra index that it cannot reach."""
-        uv = self._uv
-        torch = [line for line in wanted if name_of(line) == "torch" and "://" not in line]
-        for lines in (torch, list(map(nearby, torch))):
-            for index_options, torch_options in self._sources():
-                uv.index_options = index_options
-                uv.torch_options = torch_options
-                if not lines or uv.has_wheels(lines):
-                    return self._with_torch(wanted, torch, lines)
-        raise UvFailed(uv.errors)
-
-    def _sources(self) -> Iterator[tuple[list[str], list[str]]]:
+        """Take the first indexes that have torch. pip also goes on without an extra index that it cannot reach."""
         named = self._lists.get("options.txt", [])
-        names_a_build = any("torch" in line for line in named)
+        torch = [line for line in wanted if name_of(line) == "torch" and "://" not in line]
+        if not torch:
+            self._uv.index_options = named
+            if "torch" in map(name_of, wanted) or "uv.lock" in self._request["files"]:  # Its build is settled.
+                self._uv.torch_options = torch_builds.uv_options(self._builds()[0])
+            elif self._request["gpu_backend"]:  # Another package may bring it.
+                self._choose_build(["torch"])
+            return wanted
         choices: list[list[str]] = [named, []] if named else [[]]
-        for index_options in choices:
-            if self._request["has_driver"] and not (index_options and names_a_build):
-                yield index_options, ["--torch-backend", "auto"]  # the build that suits the driver
-            yield index_options, []
+        for lines in (torch, list(map(nearby, torch))):
+            for index_options in choices:
+                self._uv.index_options = index_options
+                if self._choose_build(lines):
+                    return self._with_torch(wanted, torch, lines)
+        raise UvFailed(self._uv.errors)
+
+    def _builds(self) -> list[str]:
+        builds: list[str] = self._request["torch_builds"]
+        if any("torch" in line for line in self._uv.index_options):  # The project names a build by its index.
+            return list(dict.fromkeys([torch_builds.DEFAULT, *builds]))
+        return builds
+
+    def _choose_build(self, torch: list[str]) -> bool:
+        """Take the first build that runs on the GPU, or else the first that exists. Return whether any exists."""
+        failed: list[str] = []
+        for build in self._builds():
+            self._uv.torch_options = torch_builds.uv_options(build)
+            if not self._uv.has_wheels(torch):
+                continue
+            if not self._request["gpu_backend"] or self._runs_on_the_gpu(torch):
+                return True
+            sys.stderr.write(f"the build {build!r} of torch cannot use the GPU\n")
+            failed.append(build)
+        self._uv.torch_options = torch_builds.uv_options(failed[0]) if failed else []
+        return bool(failed)
+
+    def _runs_on_the_gpu(self, torch: list[str]) -> bool:
+        """Try a build in a folder of its own, because the libraries of two CUDA releases overwrite each other.
+
+        uv keeps the download for the real installation.
+        """
+        with tempfile.TemporaryDirectory() as folder:
+            if not self._install(torch, target=folder):
+                return False
+            variables = os.environ | {"PYTHONPATH": folder}
+            source = Path(gpu_probe.__file__).read_text(encoding="utf-8")
+            command = [sys.executable, "-c", source, self._request["gpu_backend"]]
+            try:
+                output = subprocess.check_output(command, env=variables, stderr=subprocess.DEVNULL, timeout=PROBE_S)
+                return not json.loads(output.splitlines()[-1])["problem"]
+            except (subprocess.SubprocessError, ValueError):  # A build for another GPU can crash or hang.
+                return False
 
     def _with_torch(self, wanted: list[str], asked: list[str], available: list[str]) -> list[str]:
         replaced = dict(zip(asked, available, strict=True))
         self._lists["pins.txt"] = [replaced.get(line, line) for line in self._lists["pins.txt"]]
         return [replaced.get(line, line) for line in wanted]
 
-    def _install(self, lines: list[str], *words: str, without: Sequence[str] = (), **variables: str) -> bool:
-        """`without` names the packages that must not come along as dependencies."""
+    def _install(
+        self, lines: list[str], *words: str, without: Sequence[str] = (), target: str = "", **variables: str
+    ) -> bool:
+        """`without` names the packages that must not come along as dependencies. A `target` is a temporary folder."""
         excluded = {*without, *self._request["local_only"]} - {"", *map(name_of, lines)}
         overrides = [f"{name}; {_NEVER}" for name in sorted(excluded)]
         pins = [line for line in self._lists["pins.txt"] if name_of(line) not in excluded]
@@ -212,7 +251,8 @@ class EnvironmentBuilder:
             if not self._uv.pip("compile", lines, *options, "--no-annotate", "-o", resolved, shows=True, **variables):
                 return False
             options += ["-c", resolved]
-        return self._uv.pip("install", lines, *options, *_COMPILE, shows=True, **variables)
+        options += ["--target", target] if target else _COMPILE
+        return self._uv.pip("install", lines, *options, shows=True, **variables)
 
     def _install_in_stages(self, wanted: list[str]) -> None:
         torch = [line for line in wanted if name_of(line) == "torch"]

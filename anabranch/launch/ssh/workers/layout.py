@@ -6,7 +6,7 @@ before they have trained, the machine therefore gets a second try, as one worker
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from anabranch.launch.ssh.launch_folder import LaunchPlan
 from anabranch.launch.ssh.machines import gpus
@@ -37,8 +37,19 @@ def recorded(plan: LaunchPlan, machine: Machine) -> list[WorkerSlot]:
 
 def _slots(plan: LaunchPlan, workers: Mapping[str, str | None]) -> list[WorkerSlot]:
     names = list(workers)
-    is_tentative = len(names) > 1 and not plan.per_gpu
-    return [WorkerSlot(name, workers[name], names[:index], is_tentative) for index, name in enumerate(names)]
+    has_siblings = len(names) > 1
+    is_tentative = has_siblings and not plan.per_gpu
+    return [
+        WorkerSlot(name, workers[name], names[:index], is_tentative, has_siblings) for index, name in enumerate(names)
+    ]
+
+
+def warn_of_shared_gpus(machine: Machine, others: Iterable[Machine]) -> None:
+    """Two addresses may lead to one machine, or to containers with the same GPU."""
+    for other in others:
+        if other is not machine and other.facts.gpu_uuids & machine.facts.gpu_uuids:
+            machine.notify(f"it has the same GPU as {other.name}, so their workers share it. Name only one in --on")
+            return
 
 
 def all_are_busy(machine: Machine) -> str:

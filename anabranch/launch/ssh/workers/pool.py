@@ -186,6 +186,7 @@ class WorkerPool:
             self._notify(f"{machine.name} gets no worker: {reason}")
             self._states.set_idle(machine.name, "unused", reason)
         else:
+            layout.warn_of_shared_gpus(machine, [worker.machine for worker in self._runs if worker.is_active])
             self._fill_slots(machine, layout.choose(self._plan, machine), may_be_running=False)
 
     def _fill_slots(self, machine: Machine, slots: list[WorkerSlot], *, may_be_running: bool) -> None:

@@ -25,6 +25,7 @@ class WorkerSlot:
     gpus: str | None = None  # its CUDA_VISIBLE_DEVICES, unless that stays as it is
     earlier_workers: list[str] = field(default_factory=list)  # the machine's workers that come first
     is_tentative: bool = False  # The launcher has given it one GPU, although the script may need them all.
+    has_siblings: bool = False  # Other workers have the machine's other GPUs.
 
 
 @dataclass(frozen=True)
@@ -76,6 +77,8 @@ class WorkerCommand:
             options.append(f"--starting={self.starting}")
         if self.slot.is_tentative:
             options.append(f"--own-gpu={self.slot.gpus}")
+        elif self.slot.has_siblings:
+            options.append(f"--only-gpu={self.slot.gpus}")
         if self.folder.has_placeholders:
             options.append("--placeholders")
         for name in self.slot.earlier_workers:
