@@ -14,6 +14,7 @@ from anabranch.launch.hook.options import launched, member_name, note_start, wit
 from anabranch.queue.client.url import RunUrl
 from anabranch.serving.readings import Hook, Source
 from anabranch.workers.common.arguments import whole
+from anabranch.workers.common.unused_gpu import warn_of_training_on_the_cpu
 from anabranch.workers.distributed.island import Island
 from anabranch.workers.model.optimizer_copies import OnAdopt, Optimizers
 from anabranch.workers.model.selection import AlsoSync
@@ -113,6 +114,8 @@ def start_session(
     """Do `join`. The other `options` are those of `Session`, including its internal ones."""
     note_start()
     launch = launched()
+    if launch is not None:
+        warn_of_training_on_the_cpu(model)
     if launch is not None and launch.own_folder:
         marks.note_first_join(launch.own_folder)
     device = next((str(parameter.device) for parameter in model.parameters()), "")

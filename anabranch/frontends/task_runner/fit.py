@@ -13,9 +13,9 @@ import torch
 
 from anabranch._util.values import brief
 from anabranch.errors import UsageError
-from anabranch.frontends.task_runner.unused_gpu import warn_of_unused_gpu
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.spec import WorkersSpec
+from anabranch.workers.common.unused_gpu import warn_of_unused_gpu
 from anabranch.workers.model.devices import forked_rng, is_out_of_memory
 from anabranch.workers.model.tensors import trainable
 from anabranch.workers.muon import Muon
@@ -33,7 +33,7 @@ def prepare_device(wish: str, threads: int | None) -> tuple[torch.device, str]:
     if threads is not None or first.type == "cpu":
         torch.set_num_threads(threads or 1)
     if first.type == "cpu" and wish in ("auto", "all"):
-        warn_of_unused_gpu()
+        warn_of_unused_gpu("--device cpu silences this warning")
     counts = Counter(map(describe, devices))
     words = ", ".join(name if count == 1 else f"{count} × {name}" for name, count in counts.items())
     log.info("device: %s (--device %s, torch %s)", words, wish, torch.__version__)

@@ -4,7 +4,8 @@ import pytest
 import torch
 
 from anabranch.cli.errors import one_line
-from anabranch.frontends.task_runner import fit, unused_gpu
+from anabranch.frontends.task_runner import fit
+from anabranch.workers.common import unused_gpu
 
 LISTED = "GPU 0: NVIDIA GeForce RTX 3090 (UUID: GPU-1)"
 
@@ -36,6 +37,19 @@ def test_an_unintended_fallback_is_reported(tmp_path, monkeypatch, caplog, wish,
     *warnings, device = caplog.messages
     assert device.startswith("device: cpu, 1 thread")
     assert [warning in message for message in warnings] == [True] * bool(warning)
+
+
+@pytest.mark.parametrize(
+    ("device", "is_usable", "warning"),
+    [("cpu", False, "(AMD) that torch"), ("cpu", True, "although torch can use a GPU"), ("meta", True, "")],
+)
+def test_a_script_on_the_cpu_of_a_gpu_machine_is_reported(tmp_path, monkeypatch, caplog, device, is_usable, warning):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setattr(unused_gpu, "_AMD_DRIVER", tmp_path)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: is_usable)
+    unused_gpu.warn_of_training_on_the_cpu(torch.nn.Linear(1, 1, device=device))
+    assert [warning in message for message in caplog.messages] == [True] * bool(warning)
 
 
 def test_a_gpu_without_kernels_gets_a_remedy():

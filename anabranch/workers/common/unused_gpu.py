@@ -17,8 +17,18 @@ _AMD_DRIVER = Path("/dev/kfd")
 _INSTALL = "install a matching build from https://pytorch.org/get-started/locally/"
 
 
-def warn_of_unused_gpu() -> None:
-    """Call this when torch has found no accelerator."""
+def warn_of_training_on_the_cpu(model: torch.nn.Module) -> None:
+    """Most scripts take the CPU without a word if torch finds no GPU, and Accelerate's settings can ask for it."""
+    if any(parameter.device.type != "cpu" for parameter in model.parameters()):
+        return
+    if torch.cuda.is_available():
+        log.warning("the script's model is on the CPU, although torch can use a GPU of this machine")
+    elif not torch.backends.mps.is_available():
+        warn_of_unused_gpu("The script trains on the CPU")
+
+
+def warn_of_unused_gpu(ending: str) -> None:
+    """Call this when torch has found no accelerator. `ending` is the warning's last sentence."""
     if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):  # The GPUs are hidden on purpose.
         return
     gpu = _nvidia_gpu()
@@ -34,8 +44,8 @@ def warn_of_unused_gpu() -> None:
     else:
         return
     log.warning(
-        "this machine has a GPU (%s) that torch %s cannot use: %s. --device cpu silences this warning",
-        gpu, torch.__version__, remedy,
+        "this machine has a GPU (%s) that torch %s cannot use: %s. %s",
+        gpu, torch.__version__, remedy, ending,
     )  # fmt: skip
 
 
