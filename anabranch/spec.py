@@ -57,6 +57,7 @@ MUTABLE = frozenset(
         "job.micro_batch",
         "job.min_inner_steps",
         "job.spares",
+        "job.stop_on_divergence",
         "job.rate_boost",
         "job.scale_clipping",
         "evaluation.by",
@@ -101,6 +102,7 @@ _SINCE: dict[str, int] = {
     "job.min_inner_steps": 8,
     "job.spares": 8,
     "job.divide_evaluation": 9,
+    "job.stop_on_divergence": 14,
 }
 _NEWEST = max(_SINCE.values())
 
@@ -316,6 +318,7 @@ class JobSpec(Section):
     min_inner_steps: Annotated[int, Field(ge=1, le=8)] = 1  # the lowest automatic H (`rounds/short_interval.py`)
     spares: bool = True  # use fewer workers where the links are too slow for all (`core/job/spares.py`)
     divide_evaluation: bool = True  # `job/evaluation/`
+    stop_on_divergence: bool = True  # `core/job/strides.py`
 
 
 class EvaluationSpec(Section):

@@ -333,6 +333,7 @@ ELSEWHERE |= {"job.measured_rates"}  # job/test_scaling.py
 ELSEWHERE |= {"job.rate_boost", "job.scale_clipping"}  # job/test_rate_boost.py and test_clipping.py
 ELSEWHERE |= {"job.min_inner_steps", "job.spares"}  # core/job/test_short_interval.py and test_spares.py
 ELSEWHERE |= {"job.divide_evaluation"}  # job/evaluation/test_division.py
+ELSEWHERE |= {"job.stop_on_divergence"}  # orchestrator/core/job/test_strides.py
 
 
 def settings(model: type[BaseModel] = RunSpec, path: str = "") -> set[str]:

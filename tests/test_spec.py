@@ -300,6 +300,7 @@ CHANGES: dict[str, object] = {
     "evaluation.patience": 2,
     "evaluation.prompt": "Why?",
     "job.divide_evaluation": False,
+    "job.stop_on_divergence": False,
     "job.exact_epochs": True,
     "job.global_batch": True,
     "job.micro_batch": "keep",

@@ -15,7 +15,7 @@ from anabranch.job.host_client import HostClient
 from anabranch.job.loss_checks import LossChecks
 from anabranch.job.optimizer.fixed_scaling import can_boost
 from anabranch.job.optimizer.rate_checks import RateComparison
-from anabranch.job.optimizer.response import OptimizerResponse, response_of
+from anabranch.job.optimizer.response import OptimizerResponse, response_of, summarize
 from anabranch.job.optimizer.scaling import Scaling
 from anabranch.job.remedies import how_to_set
 from anabranch.job.selection import choice_of
@@ -196,7 +196,8 @@ class Admission:
         responses = [response_of(optimizer) for optimizer in optimizers]
         may_average = settings.measures_rates and not own_data and _schema(controls) >= AVERAGING_SCHEMA
         is_averaged = may_average and bool(responses) and all(responses)
-        recipe = self._own_recipe.model_copy(update={"averaged": is_averaged})
+        summary = summarize(responses, _schema(controls)) if may_average else ""
+        recipe = self._own_recipe.model_copy(update={"averaged": is_averaged, "response": summary})
         client = HostClient(controls, recipe, sizes, source.size, source.fingerprint(), own_data=own_data)
         self.client = client
         client.planner.boosts = (
@@ -214,7 +215,8 @@ class Admission:
                 uncorrected = optimizers[responses.index(None)]
                 show(
                     f"the steps of {type(uncorrected).__name__} cannot be corrected for a "
-                    "divided batch, so several workers may learn more slowly per step than one. Compare the loss"
+                    "divided batch, so several workers may learn more slowly per step than one. Compare the loss. "
+                    "Workers beyond those that one batch can be divided among save no time"
                 )
         if status.recipe.averaged:
             earlier_steps = self._script.start // self.steps_per_generation

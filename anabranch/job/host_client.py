@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from anabranch.errors import AnabranchError, ServerError, UsageError
-from anabranch.job.optimizer.scaling import Factors, Scaling, noise_of
+from anabranch.job.optimizer.scaling import Factors, Scaling, exchange_tuned_rates, noise_of
 from anabranch.job.spares import SpareNotice
 from anabranch.job.step_clock import StepClock
 from anabranch.queue.protocol import messages
@@ -148,7 +148,9 @@ class HostClient:
                 self.planner.sizes.record(size, seconds)
             self.planner.end(self._current, None)
             self.planner.sizes.noise = noise_of(self.scalings) if self._reports_noise else 0.0
-            self._vitals.capacity = self.planner.sizes.capacity
+            self._vitals.capacity = exchange_tuned_rates(
+                self.scalings, self.planner.status, self.planner.sizes.capacity
+            )
             self._current = None
 
     def _wait(self, *, idle: bool) -> bool:

@@ -7,6 +7,7 @@ from typing import Any
 import torch
 
 from anabranch.job.optimizer.fixed_scaling import is_adam
+from anabranch.job.optimizer.prodigy import is_prodigy
 
 
 class ScaledRates:
@@ -41,9 +42,10 @@ class ScaledRates:
 
 
 class ShortenedMomentum:
-    """Lets the momentum of Adam or SGD fade as fast per step of the job as it does alone, and restores it exactly.
+    """Lets the momentum of Adam fade as fast per step of the job as it does alone, and restores it exactly.
 
     With β₁ = 0.9, the momentum trails the gradient by ten steps. If each step stands for two, that would be twenty.
+    SGD keeps its momentum, because a smaller one lowers the highest rate at which it is stable.
     """
 
     def __init__(self) -> None:
@@ -57,15 +59,8 @@ class ShortenedMomentum:
             betas = group.get("betas", [None])
             if is_adam(optimizer) and isinstance(betas[0], float):
                 self._change(group, "betas", (betas[0] ** stride, *betas[1:]))
-            elif isinstance(optimizer, torch.optim.SGD):
-                self._shorten_sum(group, stride)
-
-    def _shorten_sum(self, group: dict[str, Any], stride: float) -> None:
-        """SGD's momentum is a sum and not a mean, so the rate makes up for its fewer terms."""
-        momentum = group["momentum"]
-        if isinstance(group["lr"], float) and 0 < momentum < 1:
-            self._change(group, "momentum", momentum**stride)
-            self._change(group, "lr", group["lr"] * (1 - momentum**stride) / (1 - momentum))
+            elif is_prodigy(optimizer):  # It has no bias correction by default, so β₂ acts as a schedule.
+                self._change(group, "betas", (betas[0] ** stride, betas[1] ** stride))
 
     def _change(self, group: dict[str, Any], key: str, value: Any) -> None:
         self._changes.append((group, key, group[key], value))

@@ -8,11 +8,12 @@ too. The measured ratio of the norms undoes this (docs/algorithm.md).
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from anabranch.job.optimizer.gradient_noise import GradientNoise
 from anabranch.job.optimizer.response import OptimizerResponse
+from anabranch.queue.protocol.messages import MAX_TUNED_RATES, Capacity, JobStatus
 
 MAX_NORM_RATIO = 4.0  # A worker with noisier gradients takes shorter steps, or its own copy might diverge.
 MIN_CHANGE = 1.05  # A factor changes only by more than this, because a compiled optimizer may compile each new rate.
@@ -26,6 +27,7 @@ class Factors:
     limit: float = 1.0
     decay: float = 1.0
     stride: float = 1.0  # the script's steps that this one stands for, if that is more than one
+    tuned_rate: float = 0.0  # the rate to which Prodigy must raise its own; 0 for any other optimizer
 
 
 class Scaling:
@@ -40,6 +42,9 @@ class Scaling:
         self._division = 1.0  # batch ÷ part, averaged as the optimizer averages squared gradients
         self._normalizer = 1.0
         self._stride = 1.0
+        self.tuned = response.tuned
+        self.agreed_rate = 0.0  # `exchange_tuned_rates` sets these two.
+        self.job_step: float | None = None
 
     def next(self, items: int, stride: float, fleet_items: float) -> Factors:
         """A step trains `items`, while all workers train `fleet_items` and the job advances by `stride` steps."""
@@ -55,7 +60,10 @@ class Scaling:
         decay = 1.0
         if response.decays_with_rate:  # The weight decay is not normalized, so it must not get that correction.
             decay = self._normalizer**-1
-        return Factors(self._stride * self._normalizer, ratio, decay, max(1.0, self._stride))
+        rate = self._stride * self._normalizer
+        if self.tuned is not None and self.job_step is not None:
+            rate *= self.tuned.late_start_factor(self.job_step)
+        return Factors(rate, ratio, decay, max(1.0, self._stride), self.agreed_rate)
 
     def _norm_ratio(self, division: float) -> float:
         """Return the expected norm of the gradient of batch ÷ `division` items, relative to the whole batch's."""
@@ -66,6 +74,17 @@ class Scaling:
 def noise_of(scalings: Iterable[Scaling]) -> float:
     """Return the noise scale that limits a step of all optimizers, or 0 if none is known."""
     return min((scaling.noise.scale for scaling in scalings if scaling.noise.scale), default=0.0)
+
+
+def exchange_tuned_rates(scalings: Sequence[Scaling], job: JobStatus | None, capacity: Capacity) -> Capacity:
+    """Take the rates that the workers agree on from the `job`, and add this worker's own to its report."""
+    tuning = [scaling for scaling in scalings if scaling.tuned is not None][:MAX_TUNED_RATES]
+    if not tuning or job is None or not job.recipe.response:  # The host of an earlier release knows neither field.
+        return capacity
+    for scaling, rate in zip(tuning, job.tuned_rates, strict=False):
+        scaling.agreed_rate = rate
+        scaling.job_step = job.done / job.recipe.batch
+    return capacity.model_copy(update={"tuned_rates": [scaling.tuned.own for scaling in tuning if scaling.tuned]})
 
 
 def _sticky(old: float, new: float) -> float:

@@ -15,19 +15,19 @@ from numpy.typing import NDArray
 NEAR_LAGS = 3  # Gradients that are at most so many steps apart are neighbors.
 COMPARED_STEPS = 16  # A gradient is compared with at most so many earlier ones.
 DECAY = 0.99  # An old measurement keeps this share of its weight in each step.
-STANDARD_ERRORS = 2.5  # Chance explains a difference up to this size. Cosines of a small adapter scatter widely.
 MIN_SHARE = 0.003  # A smaller share cannot be told from none.
+MAX_SHARE = 1 - MIN_SHARE
 
 
 class TransientSignal:
     """Call `add` with the directions of successive gradients.
 
     Attributes:
-        share: The changing part's share of a gradient's squared norm.
+        share: The changing part's share of a gradient's squared norm. Whatever is uncertain counts as changing.
     """
 
     def __init__(self) -> None:
-        self.share = MIN_SHARE
+        self.share = MAX_SHARE
         self._earlier: NDArray[Any] | None = None
         self._counts = np.zeros(NEAR_LAGS + 1)  # These have an entry for each near lag, and one for all others.
         self._sums = np.zeros(NEAR_LAGS + 1)
@@ -58,8 +58,8 @@ class TransientSignal:
         means = self._sums / self._counts
         variance = max(0.0, (self._squares - self._sums * means).sum()) / (self._counts.sum() - len(means))
         errors = np.sqrt(variance * (1 / self._counts[:-1] + 1 / self._counts[-1]))
-        certain = np.abs(means[:-1] - means[-1]) - STANDARD_ERRORS * errors
-        return float(np.clip(certain.max(), MIN_SHARE, 1 - MIN_SHARE))
+        plausible = np.hypot(means[:-1] - means[-1], errors)
+        return float(np.clip(plausible.max(), MIN_SHARE, MAX_SHARE))
 
 
 def _mean_cosines(later: NDArray[Any], earlier: NDArray[Any]) -> NDArray[Any]:

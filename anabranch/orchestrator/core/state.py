@@ -12,6 +12,7 @@ from typing import Annotated, Literal, TypeVar
 from pydantic import PlainSerializer
 
 from anabranch.orchestrator.core.events import Offer
+from anabranch.orchestrator.core.job.earned_stride import Stability
 from anabranch.orchestrator.core.ledger import Account
 from anabranch.orchestrator.core.rounds.grace import RoundTimes
 from anabranch.orchestrator.core.rounds.stages import TRANSITIONS, Stage
@@ -118,6 +119,7 @@ class JobState:
     spares: dict[int, int] = field(default_factory=dict)  # their last items per step (`job/spares.py`)
     larger_parts: bool | None = None  # `job/larger_parts.py`; None for a job that keeps earlier rules
     link_factor: int = 1  # by which slow links enlarge the parts (`job/larger_parts.py`)
+    stability: Stability | None = None  # `job/strides.py`; None for a task, and for a job that keeps earlier rules
 
     @property
     def expected_steps(self) -> int:

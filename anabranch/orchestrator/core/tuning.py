@@ -73,6 +73,10 @@ AWAITED_STEP_FACTOR = 1.5
 TOLERATED_OVERSIZE = 1.3
 #: A stride halfway between √k and k needs a ratio of noise to signal of this many times H · (k − 1).
 STRIDE_RISK = 20.0
+#: The same for the turns of an optimizer such as Adam, whose steps stay bounded whatever the gradient does.
+NORMALIZED_STRIDE_RISK = 0.7
+#: With such an optimizer, an H below this earns no longer stride. The risk above was fitted at this H.
+NORMALIZED_STRIDE_H = 8
 #: The least work that a trained item counts as, in items. It keeps a job finite, whatever its workers report.
 MIN_DISCOUNT = 0.05
 #: The speed in items per second up to which a worker counts as standing still.

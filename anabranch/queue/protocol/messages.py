@@ -148,7 +148,13 @@ class RangeProgress(_Body):
 
 
 Items = Annotated[int, Field(ge=1, le=2**31)]  # per step
+MAX_TUNED_RATES = 16
 Rate = Annotated[float, Field(ge=0, le=1e15, allow_inf_nan=False)]
+
+
+#: How a job's optimizers respond to a larger gradient: with a larger step as SGD, or with the same one as Adam.
+Response = Literal["", "unknown", "linear", "normalized"]
+TunedRates = Annotated[list[Rate], Field(max_length=MAX_TUNED_RATES)]  # Prodigy's `d`, for each such optimizer
 
 
 class JobRecipe(_Extended):
@@ -161,6 +167,7 @@ class JobRecipe(_Extended):
     seed: Count = 0  # of the data order
     averaged: Later[bool] = False  # from schema 8: the workers scale their steps for a plain mean of the updates
     sliced: Later[bool] = False  # from schema 11: every worker makes every step, and nobody knows how many there are
+    response: Later[Response] = ""  # from schema 14; "" if the optimizers were not tried
 
     @property
     def is_of_a_script(self) -> bool:
@@ -193,6 +200,7 @@ class Capacity(_Extended):
     alone_per_s: Rate = 0.0  # with the recipe's whole batch
     noise: Later[Rate] = 0.0  # from schema 9: the items whose mean gradient is half noise; 0 if unknown
     pace: Later[ScriptPace | None] = None  # from schema 11: in a sliced job
+    tuned_rates: Later[TunedRates] = []  # from schema 14
 
 
 Leased = Annotated[list[Lease], Field(max_length=64)]
@@ -617,6 +625,8 @@ class JobStatus(Message, _Extended):
     no_best: Text = ""  # or why there is none
     initial: Later[Digest | None] = None  # from schema 10: a worker with this model may join the head start
     positions: Later[Positions | None] = None  # from schema 11: in a sliced job
+    tuned_rates: Later[TunedRates] = []  # from schema 14: those that the workers agree on
+    setbacks: Later[Count] = 0  # from schema 14: whenever this grows, the workers drop their unmerged work
 
 
 class Facts(Message):

@@ -246,6 +246,10 @@ def _reset_non_finite(
         fresh = _fresh(optimizer, *parameters[place], kept[place])
         for key in fresh.keys() - copies:
             kept[place][key] = _overwritten(kept[place].get(key), fresh[key])
+    for state in kept:
+        # SGD's momentum may be huge although it is finite, and nothing divides by its size.
+        if isinstance(optimizer, torch.optim.SGD) and state.get("momentum_buffer") is not None:
+            state["momentum_buffer"].zero_()
     return len(non_finite)
 
 

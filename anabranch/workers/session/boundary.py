@@ -16,6 +16,7 @@ from anabranch.workers.member.updates.outgoing import DeclinedCall, Outgoing
 from anabranch.workers.session.arrival import Arrival
 from anabranch.workers.session.local_model import LocalModel
 from anabranch.workers.session.membership import Membership
+from anabranch.workers.session.recovery import Recovery
 from anabranch.workers.session.weight_checks import WeightChecks
 
 
@@ -44,6 +45,7 @@ class StepBoundary:
     on_warm_start: Callable[[], None]  # called when that state was loaded
     stage: ModelStage = field(default=ModelStage.FOLLOWING, init=False)
     _traced: Incarnation | None = field(default=None, init=False)  # the last incarnation in the diary
+    _recovery: Recovery = field(default_factory=Recovery, init=False)
     _is_held: bool = field(default=False, init=False)
 
     @contextmanager
@@ -85,7 +87,7 @@ class StepBoundary:
         def send(item: Outgoing | DeclinedCall) -> None:
             background.call_soon(partial(incarnation.outbox.submit, item))
 
-        adopted = incarnation.learner.boundary(client.vitals.loss, send, step_s)
+        adopted = self._exchange(incarnation, send, step_s)
 
         if local.store is not None:
             local.store.forget_checks()
@@ -97,6 +99,25 @@ class StepBoundary:
             incarnation.learner.non_finite = False
             local.reset_non_finite()
         return adopted
+
+    def _exchange(
+        self, incarnation: Incarnation, send: Callable[[Outgoing | DeclinedCall], None], step_s: float
+    ) -> list[int]:
+        """Run the learner's boundary. In a script's job, also act on explosions."""
+        client = self.membership.client
+        learner = incarnation.learner
+        job = client.job
+        if job is None or not job.recipe.is_of_a_script or self.local.store is None:
+            return learner.boundary(client.vitals.loss, send, step_s)
+        reset = []
+        if self._recovery.must_go_back(job):
+            with self.local.store.distrusted():
+                reset = learner.recover()
+        was_reset = learner.non_finite
+        adopted = learner.boundary(client.vitals.loss, send, step_s)
+        if learner.non_finite and not was_reset and incarnation.settings.job.stop_on_divergence:
+            self._recovery.count_divergence(job)
+        return [*reset, *adopted]
 
     def load_final(self, within_s: float, published: Claim | None = None) -> None:
         """Load a job's result: the exact global model, or a `published` checkpoint."""

@@ -16,9 +16,10 @@ import torch
 
 from anabranch.frontends.every_step.tracking.registry import parameters_of
 from anabranch.job.optimizer.response import OptimizerResponse
-from anabranch.job.optimizer.scaling import Factors, Scaling
+from anabranch.job.optimizer.scaling import Factors, Scaling, exchange_tuned_rates
 from anabranch.job.optimizer.step import WHOLE, BatchPart
 from anabranch.job.optimizer.transient_signal import TransientSignal
+from anabranch.queue.protocol.messages import Capacity, JobStatus
 
 NOISE_REST_STEPS = 32  # These loops have many short steps, for which sampling the gradients is a noticeable cost.
 REMEMBERED_STEPS = 4  # The accumulation of the next step is estimated from so many.
@@ -82,6 +83,10 @@ class Strides:
                 torch._foreach_mul_(gradients, gradient_factor / self.gradient_factor(share))
         stride = 1 / share / gradient_factor
         return [replace(one, rate=stride * one.rate, stride=stride) for one in self._part.factors]
+
+    def exchange(self, job: JobStatus | None, capacity: Capacity) -> Capacity:
+        """Follow the job's tuned rates, and return the report with this worker's own."""
+        return exchange_tuned_rates(self._scalings, job, capacity)
 
     def end(self, batches: int) -> None:
         """End a step of so many batches, whether it was real or not."""

@@ -11,7 +11,9 @@ from collections.abc import Mapping
 from statistics import fmean, median
 
 from anabranch.orchestrator.core import tuning
-from anabranch.queue.protocol.messages import Capacity
+from anabranch.queue.protocol.messages import Capacity, Response
+
+MIN_NOISE = 1e-6  # Formulas divide by it.
 
 
 def shares(workers: Mapping[int, Capacity]) -> dict[int, float]:
@@ -51,7 +53,16 @@ def noise(batch: int, workers: Mapping[int, Capacity]) -> float | None:
     return median(measured) / batch
 
 
-def discount(oversize: float, noise: float | None = None, inner_steps: int | None = None) -> float:
+def usable_noise(noise: float | None, response: Response) -> float | None:
+    """SGD gets no stride while half of its gradient is signal, because it may be oscillating at its highest rate."""
+    if noise is None or response != "linear":
+        return noise
+    return max(MIN_NOISE, noise - 1)
+
+
+def discount(
+    oversize: float, noise: float | None = None, inner_steps: int | None = None, risk: float = tuning.STRIDE_RISK
+) -> float:
     """Return the work that one item counts as, which is the gain divided by the oversize.
 
     The gain is at most AdaScale's (Johnson et al. 2020). Without `inner_steps`, it is also at most √k.
@@ -60,16 +71,16 @@ def discount(oversize: float, noise: float | None = None, inner_steps: int | Non
         return 1.0
     worth: float = oversize**-0.5
     if noise is not None and inner_steps is not None:
-        worth += (1 - worth) * _trust_in_long_strides(oversize, noise, inner_steps)
+        worth += (1 - worth) * _trust_in_long_strides(oversize, noise, inner_steps, risk)
     if noise is not None:
         worth = min(worth, (1 + noise) / (oversize + noise))
     return max(tuning.MIN_DISCOUNT, round(worth, 2))
 
 
-def _trust_in_long_strides(oversize: float, noise: float, inner_steps: int) -> float:
+def _trust_in_long_strides(oversize: float, noise: float, inner_steps: int, risk: float) -> float:
     """Return 1 if a stride of k is harmless, and 0 if the stride must stay at √k.
 
     A long stride harms in proportion to the signal in the gradients, and more so if the workers merge rarely.
     """
-    risk = tuning.STRIDE_RISK * (oversize - 1) * inner_steps / noise
+    risk *= (oversize - 1) * inner_steps / noise
     return 1 / (1 + risk**2)

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from anabranch.orchestrator.core import ending, evaluations, ranges
 from anabranch.orchestrator.core.events import Received
 from anabranch.orchestrator.core.instructions import Consume, Instruction, Note
-from anabranch.orchestrator.core.job import progress, scores, slices, spares
+from anabranch.orchestrator.core.job import progress, scores, slices, spares, strides
 from anabranch.orchestrator.core.rounds import eligibility, outcomes
 from anabranch.orchestrator.core.state import DataQueue, JobState, Member, State
 from anabranch.queue.protocol.messages import JobReport
@@ -34,7 +34,9 @@ def reported(state: State, event: Received, report: JobReport) -> Iterator[Instr
         case "evaluated":
             yield from scores.measured(state, member, report)
         case "stop" if job.recipe.sliced:
-            slices.end(state, job, member)
+            yield from strides.stop_if_diverged(state, job)
+            if job.stability is None or not state.stopped:
+                slices.end(state, job, member)
         case "stop":
             yield from _stop_early(state, job, f"{member.name} stopped the job early: {report.reason}")
         case "best" if job.stage == "trained":
@@ -114,6 +116,9 @@ def finish_training(state: State, now: float) -> Iterator[Instruction]:
         return
     job.stage = "closing"
     if state.rounds:
+        return
+    yield from strides.stop_if_diverged(state, job)
+    if job.stability is not None and state.stopped:
         return
     job.stage = "trained"
     job.reason = job.reason or f"the job's {job.recipe.steps:,} steps are done"

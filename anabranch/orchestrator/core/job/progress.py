@@ -12,7 +12,8 @@ from itertools import islice
 
 from anabranch.orchestrator.core import tuning
 from anabranch.orchestrator.core.instructions import Instruction, LogHints, Note, Send
-from anabranch.orchestrator.core.job import division, larger_parts, links
+from anabranch.orchestrator.core.job import division, larger_parts, links, strides
+from anabranch.orchestrator.core.job.earned_stride import Stability
 from anabranch.orchestrator.core.state import DataQueue, JobState, Member, State
 from anabranch.queue.protocol.messages import (
     BEGUN_STEPS,
@@ -46,6 +47,8 @@ def declare_script(state: State, member: Member, request: RangeRequest, recipe: 
     before = float(data.epoch * data.items + data.next * data.range_items)
     state.data = data
     state.job = JobState(recipe, request.items, before, before)
+    if state.revision >= 14:
+        state.job.stability = Stability()
     state.initial = None if state.initialized else request.initial
     if recipe.sliced:
         declared = f"{member.name} declared the job: the steps of an unchanged loop"
@@ -142,7 +145,7 @@ def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[I
     batches = division.divide(job.recipe.batch * larger_parts.factor(job), fleet, job.batches)
     oversize = division.oversize(job.recipe.batch, _measured(fleet) if state.revision >= 8 else fleet, batches)
     exact = state.spec.job.exact_epochs or not job.recipe.steps
-    noise = division.noise(job.recipe.batch, fleet)
+    noise = division.usable_noise(division.noise(job.recipe.batch, fleet), job.recipe.response)
     if exact:
         discount = 1.0
     elif fleet:
@@ -151,10 +154,16 @@ def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[I
         discount = division.discount(oversize, noise, state.inner_steps if allows_long_strides else None)
     else:
         discount = job.discount
+    unlimited = discount
+    discount = strides.limit_parts(job, fleet, oversize, discount, exact=exact)
     if (discount < 1) != (job.discount < 1) and job.stage == "training" and larger_parts.factor(job) == 1:
-        yield Note(_explain(oversize, discount), "job", {"discount": discount})
+        yield Note(
+            _explain(oversize, discount, is_growing=discount < unlimited and job.recipe.averaged),
+            "job",
+            {"discount": discount},
+        )
     if noise is not None and discount < 1 and job.stage == "training":
-        yield from _note_little_gain(state, job, oversize, discount * oversize)
+        yield from _note_little_gain(state, job, oversize, unlimited * oversize)
     advanced = abs(done - job.done) * JOB_RESOLUTION > (length(state, job) or job.dataset_items)
     if always or advanced or (batches, discount) != (job.batches, job.discount):
         job.batches = batches
@@ -168,13 +177,14 @@ def _measured(fleet: dict[int, Capacity]) -> dict[int, Capacity]:
     return {number: capacity for number, capacity in fleet.items() if capacity.items_per_s} or fleet
 
 
-def _explain(oversize: float, discount: float) -> str:
+def _explain(oversize: float, discount: float, *, is_growing: bool) -> str:
     if discount == 1:
         return "the workers' batches add up to the script's batch again, and every example counts in full"
+    at_first = " at first" if is_growing else ""
     return (
         f"the workers' batches add up to {oversize:.1f} times the script's batch and cannot be smaller, so an "
-        f"example counts as {discount:.2f}. It now takes up to four times as many machines to halve the time "
-        "(job.exact_epochs turns this off)"
+        f"example counts as {discount:.2f}{at_first}. It now takes up to four times as many machines to halve "
+        "the time (job.exact_epochs turns this off)"
     )
 
 
@@ -196,6 +206,7 @@ def status(state: State, job: JobState) -> JobStatus:
     shares = division.shares(fleet)
     end = state.job_end
     parts = {number: job.batches[number] for number in fleet} | job.spares
+    stride = (job.stability or Stability()).stride
     return JobStatus(
         recipe=job.recipe,
         done=job.done,
@@ -207,6 +218,8 @@ def status(state: State, job: JobState) -> JobStatus:
         no_best=end.no_best,
         initial=state.initial if job.done <= (job.recipe.start + BEGUN_STEPS) * job.recipe.batch else None,
         positions=_positions(state, list(parts)),
+        tuned_rates=stride.tuned_rates,
+        setbacks=stride.setbacks if job.recipe.response else 0,  # Both fields need schema 14.
     )
 
 

@@ -11,9 +11,10 @@ from collections.abc import Mapping
 from statistics import fmean
 from typing import NamedTuple
 
+from anabranch.orchestrator.core import tuning
 from anabranch.orchestrator.core.job import division, equal_loss
 from anabranch.orchestrator.core.job.slice_sizes import HARMFUL_FACTOR
-from anabranch.queue.protocol.messages import Capacity
+from anabranch.queue.protocol.messages import Capacity, Response
 
 MOST_TURNS = 12  # The fastest worker has at most so many turns in a cycle.
 EQUAL_SPEED = 0.9  # A worker with this share of the highest speed counts as equally fast.
@@ -49,8 +50,8 @@ def deal(costs: Mapping[int, TurnCost], accumulation: int, *, most_workers: int,
         slowest = chosen.pop()
         without_the_slowest = _in_proportion(speeds, chosen)
         is_harmful = batch_s(costs, turns) > HARMFUL_FACTOR * batch_s(costs, without_the_slowest)
-        longest_stride = MAX_STRIDE_RATIO * _stride(turns, chosen[0], accumulation)
-        if not is_harmful and _stride(turns, slowest, accumulation) <= longest_stride:
+        allowed = MAX_STRIDE_RATIO * _stride(turns, chosen[0], accumulation)
+        if not is_harmful and _stride(turns, slowest, accumulation) <= allowed:
             break
         turns = without_the_slowest
     return turns
@@ -67,10 +68,20 @@ def _stride(turns: Mapping[int, int], number: int, accumulation: int) -> float:
     return max(1.0, sum(turns.values()) / turns[number] / accumulation)
 
 
-def passes(turns: Mapping[int, int], accumulation: int, noise: float | None, inner_steps: int) -> float:
+def longest_stride(turns: Mapping[int, int], accumulation: int) -> float:
+    """Return the slowest worker's stride without further batches."""
+    return max((_stride(turns, number, accumulation) for number in turns), default=1.0)
+
+
+def passes(
+    turns: Mapping[int, int], accumulation: int, noise: float | None, inner_steps: int, response: Response = ""
+) -> float:
     """Return how many batches the workers train for each of the script's, so that their stride is not too long."""
     oversize = equal_loss.equal_workers(list(turns.values())) / accumulation
-    return 1 / division.discount(oversize, noise, inner_steps)
+    if response == "normalized":
+        inner_steps = max(inner_steps, tuning.NORMALIZED_STRIDE_H)
+        return 1 / division.discount(oversize, noise, inner_steps, tuning.NORMALIZED_STRIDE_RISK)
+    return 1 / division.discount(oversize, division.usable_noise(noise, response), inner_steps)
 
 
 def batch_s(costs: Mapping[int, TurnCost], turns: Mapping[int, int], passes: float = 1.0) -> float:

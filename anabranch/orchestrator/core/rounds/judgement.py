@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from anabranch.orchestrator.core.events import Fetched, FetchFailed, Offer, Received
 from anabranch.orchestrator.core.instructions import Consume, Drop, Fetch, Instruction, Note
+from anabranch.orchestrator.core.job import strides
 from anabranch.orchestrator.core.rounds import closing, credit, outcomes
 from anabranch.orchestrator.core.state import FragmentState, Member, State
 from anabranch.queue.protocol.messages import Contribution, Decline
@@ -98,10 +99,11 @@ def fetched(state: State, event: Fetched, now: float) -> Iterator[Instruction]:
     else:
         member.twins[fragment.index] = event.twin
     offer = replace(offer, length=event.length, agreement=event.agreement)
-    reason = credit.excessive_norm(state, member, offer, now)
+    reason = credit.excessive_norm(state, member, offer, now) or strides.judge(state, offer)
     if reason is not None:
         yield Drop(reason, offer.sender, offer.entry)
         yield from outcomes.refuse(state, member, fragment, offer, reason)
+        yield from strides.refused(state, offer, reason)
     else:
         counted = credit.capped_tokens(state, member, offer, now)
         if counted is not None:
@@ -125,6 +127,7 @@ def fetch_failed(state: State, event: FetchFailed, now: float) -> Iterator[Instr
         yield from outcomes.ask_again(member, offer, event.reason)
     else:
         yield from outcomes.refuse(state, member, fragment, offer, event.reason)
+        yield from strides.refused(state, offer, event.reason)
         round_ = state.round_of(fragment.index)
         if round_ is not None:
             yield from closing.review(state, round_, now)

@@ -63,7 +63,7 @@ def test_slices_are_kept_unless_turns_are_clearly_faster_or_keep_the_recipe_too(
 def test_the_workers_train_further_batches_where_their_stride_would_be_too_long(accumulation, noise, passes):
     job = whole_batches("a", "b", "c", "d", accumulation=accumulation)
     job.noise = noise
-    job.run(2, "a", "b", "c", "d")
+    job.run(9, "a", "b", "c", "d")
     assert job.announced.passes == pytest.approx(passes)
 
 
