@@ -18,6 +18,7 @@ import torch
 from anabranch.job.optimizer.clipping import ClippingLimit
 from anabranch.job.optimizer.fixed_scaling import fixed_factors
 from anabranch.job.optimizer.gradient_noise import GradientNoise
+from anabranch.job.optimizer.prodigy import raise_tuned_rate
 from anabranch.job.optimizer.rates import ScaledRates, ShortenedMomentum
 from anabranch.job.optimizer.scaling import Factors
 from anabranch.workers.common.patching import replace
@@ -227,6 +228,7 @@ class OptimizerStep:
         self._rates.scale(optimizer, rate)
         self._decays.scale(optimizer, factors.decay)
         self._momentum.shorten(optimizer, factors.stride)
+        raise_tuned_rate(optimizer, factors.tuned_rate)
 
     def _observe(self, optimizer: Any) -> None:
         """Sample the gradients once: before the optimizer may overwrite them, unless a closure computes them."""

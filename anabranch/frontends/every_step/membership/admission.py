@@ -18,7 +18,7 @@ from anabranch.frontends.every_step.tracking.registry import Trained, parameters
 from anabranch.identity.script import Script
 from anabranch.job.departure import UNFINISHED
 from anabranch.job.facts import JobFacts
-from anabranch.job.optimizer.response import OptimizerResponse, response_of
+from anabranch.job.optimizer.response import OptimizerResponse, response_of, summarize
 from anabranch.job.selection import choice_of, join_job
 from anabranch.job.verification import check_joined
 from anabranch.launch.hook.options import note_unfinished, with_launch_options
@@ -135,7 +135,8 @@ def _enter(
     )
     responses = [response_of(optimizer) for optimizer in trained.optimizers]
     is_averaged = settings.measures_rates and all(responses)
-    own = JobRecipe(steps=0, batch=batch, seed=script.seed, averaged=is_averaged, sliced=True)
+    summary = summarize(responses, incarnation.record.schema) if settings.measures_rates else ""
+    own = JobRecipe(steps=0, batch=batch, seed=script.seed, averaged=is_averaged, sliced=True, response=summary)
     link = RunLink(controls)
     if not link.can_take_turns:
         pace = ScriptPace(position=pace.position)

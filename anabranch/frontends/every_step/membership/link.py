@@ -105,6 +105,10 @@ class RunLink:
         return status
 
     @property
+    def job(self) -> JobStatus | None:
+        return self._client.job
+
+    @property
     def can_take_turns(self) -> bool:
         """The host of an earlier release only slices batches."""
         incarnation = self._client.current

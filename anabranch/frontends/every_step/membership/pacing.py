@@ -102,7 +102,7 @@ class Pacing:
             noise=self._steps.strides.noise * limits.batch,
             pace=pace,
         )
-        self._link.report(capacity)
+        self._link.report(self._steps.strides.exchange(self._link.job, capacity))
 
     def await_others(self, position: int) -> None:
         """The run stops waiting for a worker that hangs or has died, which ends this wait too."""

@@ -72,4 +72,4 @@ class LoopCosts:
         if not dealt or self._state.spec.job.exact_epochs:
             return 1.0
         noise = division.noise(self._job.recipe.batch, {number: self._workers[number] for number in dealt})
-        return turns.passes(dealt, self._accumulation, noise, self._state.inner_steps)
+        return turns.passes(dealt, self._accumulation, noise, self._state.inner_steps, self._job.recipe.response)

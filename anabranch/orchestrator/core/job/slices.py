@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from anabranch.orchestrator.core.instructions import Instruction, Note, Send
-from anabranch.orchestrator.core.job import progress
+from anabranch.orchestrator.core.job import progress, strides
 from anabranch.orchestrator.core.job.loop_division import LoopCosts, LoopDivision
 from anabranch.orchestrator.core.state import JobState, Member, Stall, State
 from anabranch.orchestrator.core.status.findings import several
@@ -52,6 +52,7 @@ def review(state: State, now: float, *, rebalances: bool = False) -> Iterator[In
         has_changed = not job.batches.keys() <= ready.keys() or not paces.keys() <= {*job.batches, *job.spares}
         if rebalances or has_changed:
             yield from _divide(state, job, ready, now)
+            strides.limit_turns(job, slicing.turns, ready, exact=state.spec.job.exact_epochs)
     elif not state.rounds:
         job.stage = "trained"
         yield Note(f"the final model is ready: {job.reason}", "job")
