@@ -398,6 +398,8 @@ def test_members_of_an_older_schema_are_told_what_they_know():
     """They refuse any other key, and hear of no differences."""
     spec = parse_spec({"rounds": {"quorum": 3}})
     told = spec.model_dump(mode="json")
+    del told["job"]["stop_on_divergence"]
+    assert spec.to_wire(13) == told
     del told["job"]["divide_evaluation"]
     assert spec.to_wire(8) == told
     del told["job"]["spares"]
