@@ -9,7 +9,6 @@ from contextlib import ExitStack, suppress
 
 from anabranch.frontends.every_step.membership.link import LoopStatus
 from anabranch.frontends.every_step.membership.speed import BatchTimes
-from anabranch.frontends.every_step.repetition.replay import Obstacle
 from anabranch.frontends.every_step.slicing.slices import SliceLimits
 from anabranch.workers.common.notes import show
 
@@ -79,21 +78,14 @@ class Advice:
                 "flat",
                 f"{NO_GAIN}, because passing through another worker's batch takes "
                 f"{speed.repeat_s / speed.batch_s:.0%} of the time of training it. The script spends its time "
-                "outside its modules and backward passes",
+                "in loading data or elsewhere outside its modules",
             )
         if status.turns.passes > MANY_PASSES:
             self._once(
                 "passes",
                 f"the workers now train {status.turns.passes:.1f} times the script's batches, because longer steps "
-                "would harm this model. They gain less time, but the model is not affected",
+                "are not known to be safe for this model. They therefore gain less time",
             )
-
-    def explain(self, obstacle: Obstacle) -> None:
-        self._once(
-            "obstacle",
-            f"the script {obstacle.value}, so every worker makes the forward pass of every batch. They divide only "
-            "the backward passes, which saves less time",
-        )
 
     def after_passing(self, position: int, status: LoopStatus) -> None:
         """Call this after a step that this worker has passed as a spare."""

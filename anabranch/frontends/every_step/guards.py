@@ -5,16 +5,18 @@ What one worker finds stops all of them.
 
 from __future__ import annotations
 
+from anabranch.frontends.every_step.evidence.obstacles import Obstacle
 from anabranch.frontends.every_step.membership.link import LoopStatus
-from anabranch.frontends.every_step.repetition.stand_ins import MAX_HELD_COPIES
 from anabranch.frontends.every_step.slicing.schedule import ScheduleCheck
 from anabranch.frontends.every_step.tracking.batches import BatchTracker
 from anabranch.job.facts import JobFacts
 from anabranch.job.refusal import refuse
 
 MAX_SKIPPED_SLICES = 8  # A script may skip so many slices or copies in a row, as for a loss that is not finite.
+MAX_STORED_COPIES = 5
 REPLAYED_STEPS = 4  # So many steps in a row without a new batch show that the script has kept its batches.
 _SKIPPED_FACT = "skipped slices"
+_HARM_FACT = "harm of repetitions"
 _COUNTED_FACT = "schedule that counts examples"
 
 
@@ -32,6 +34,14 @@ class Guards:
         self._check_schedule()
         self._check_kept_slices(status)
         self._stop_if_skipped()
+
+    def stop_if_harmed(self, harm: Obstacle | None = None) -> None:
+        number = self._facts.known(_HARM_FACT) if harm is None else self._facts.agree(_HARM_FACT, harm.number)
+        if number is not None:
+            refuse(
+                f"the script {Obstacle.numbered(number).value}, which has shown only now. Each worker has kept "
+                "values of its own batches in place of the others'. Run the script on one worker"
+            )
 
     def _check_schedule(self) -> None:
         if self.schedule_check.follows_examples:
@@ -75,7 +85,7 @@ class Guards:
         if self._batches.replayed < REPLAYED_STEPS or source is None:
             self._replayed_with = None
         elif self._replayed_with is None:
-            if sum(batch.is_copy for batch in source.used) > MAX_HELD_COPIES + 2:
+            if sum(batch.is_copy for batch in source.used) > MAX_STORED_COPIES:
                 refuse(
                     "the script keeps the batches of its first pass, as itertools.cycle does, and this worker has "
                     "loaded only some of them. Iterate over the loader again instead"

@@ -15,13 +15,17 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from anabranch.errors import AnabranchError, UsageError
-from anabranch.frontends.backward import BackwardPass, outside_graphs, watch_backward
 from anabranch.frontends.every_step.membership.catching_up import CatchUp
-from anabranch.frontends.every_step.patches.loaders import LoaderPass, TrackedBatch, watch_loaders
+from anabranch.frontends.every_step.patches.backward import BackwardPass, script_thread, watch_backward
+from anabranch.frontends.every_step.patches.eager import outside_graphs
+from anabranch.frontends.every_step.patches.loaders import LoaderPass, watch_loaders
+from anabranch.frontends.every_step.patches.operations import observe_operations, unobserved
+from anabranch.frontends.every_step.patches.optimizer_steps import watch_steps
+from anabranch.frontends.every_step.patches.private_names import check_torch
 from anabranch.frontends.every_step.slicing.tools import known_loss
+from anabranch.frontends.every_step.states import StepState, TrackedBatch
 from anabranch.frontends.every_step.tracking import other_optimizers
 from anabranch.frontends.every_step.tracking.accumulation import AccumulationCheck
 from anabranch.frontends.every_step.tracking.batches import BatchTracker
@@ -78,7 +82,7 @@ class _UnchangedLoop:
     def attach(self) -> None:
         watch_loaders(self, self._stack)
         watch_backward(self, self._stack)
-        register_optimizer_step_pre_hook(outside_graphs(self._before_step))
+        watch_steps(self, self._stack)
         os.register_at_fork(after_in_child=self._after_fork)
         # An `atexit` function would come after the thread pools have shut down, which the session needs. These
         # functions run in reverse order, and the pools' was registered by the import above.
@@ -87,6 +91,7 @@ class _UnchangedLoop:
     def _after_fork(self) -> None:
         self._catch_up = CatchUp()  # A child of `multiprocessing` runs the exit handlers too.
         if self._worker is not None:  # A loader's process has inherited the job.
+            observe_operations(None)
             self._worker.ending.is_open = False
             self._worker = None
             self._is_active = False
@@ -109,7 +114,7 @@ class _UnchangedLoop:
     def _current(self) -> LoopWorker | None:
         """Return the worker, if this is the thread that trains."""
         worker = self._worker
-        if worker is not None and worker.is_open and self._is_active and threading.current_thread() is worker.thread:
+        if worker is not None and worker.is_open and self._is_active and script_thread() is worker.thread:
             return worker
         return None
 
@@ -118,7 +123,8 @@ class _UnchangedLoop:
         """Keep Anabranch's own steps and batches unseen, and a failure lasting, since the script may catch it."""
         self._is_active = False
         try:
-            yield
+            with unobserved():
+                yield
         except (AnabranchError, SystemExit) as failure:
             self._failure = failure
             raise
@@ -142,7 +148,7 @@ class _UnchangedLoop:
             may_train = self._is_watching and may_last_until_training and torch.is_grad_enabled()
         else:
             with self._handling():
-                worker.check_skipped_slices()
+                worker.begin_pass(source)
             may_train = worker.mode.may_train_now()
         if may_train and not source.is_stream:  # A stream's seed may decide its order too.
             return secrets.randbits(62)
@@ -151,11 +157,12 @@ class _UnchangedLoop:
     def choose(self, source: LoaderPass, indices: Any) -> tuple[Any, TrackedBatch]:
         is_list = source.has_indices and hasattr(indices, "__getitem__")
         size = len(indices) if is_list else 1
-        batch = TrackedBatch(size, size)
+        batch = TrackedBatch(size, size, indices=indices)
         worker = self._worker
         if worker is None or not worker.is_open:
             return indices, batch
-        return worker.choose(source, indices, batch), batch
+        batch.indices = worker.choose(source, indices, batch)
+        return batch.indices, batch
 
     def before_batch(self, source: LoaderPass) -> None:
         worker = self._current()
@@ -165,13 +172,11 @@ class _UnchangedLoop:
 
     def after_batch(self, source: LoaderPass, batch: TrackedBatch, data: Any) -> Any:
         worker = self._current()
-        if not batch.is_loaded:
-            batch.is_copy = True
+        if batch.is_copy:
             data = source.stand_in.copy()
-        elif worker is not None:
+        if worker is not None:
             data = worker.deliver(source, batch, data)
-        elif self._worker is None and self._is_watching and self._registry.has_optimizers and torch.is_grad_enabled():
-            batch.is_kept = source.stand_in.keep(data)  # This may be the first step of a job.
+        batch.indices = None
         if self._is_watching or self._worker is not None:
             self._batches.receive(source, batch)
         if worker is not None:
@@ -190,38 +195,42 @@ class _UnchangedLoop:
     def before_backward(self, backward: BackwardPass) -> float:
         if not self._is_watching:
             return 1.0
-        loaded = self._batches.use() if backward.loss is not None else []
+        loaded = self._batches.use() if backward.loss is not None or self._batches.awaits_first_pass else []
         worker = self._current()
         with self._handling():
             if worker is not None:
                 return worker.before_backward(backward, loaded)
             if self._worker is None:
-                self._check_before_job(backward)
+                self._accumulation.before_backward(backward)
+                self._check_other_optimizer(backward.roots)
         return 1.0
 
-    def _check_before_job(self, backward: BackwardPass) -> None:
-        self._accumulation.before_backward(backward)
-        if not self._has_joined and self._other_optimizer.observe(backward) and not self._uses_other_front_end():
+    def _check_other_optimizer(self, roots: list[torch.Tensor]) -> None:
+        if not self._has_joined and self._other_optimizer.observe(roots) and not self._uses_other_front_end():
             raise UsageError(other_optimizers.PROBLEM)
 
     def after_backward(self, backward: BackwardPass) -> None:
         worker = self._current()
         if worker is not None:
-            worker.after_backward()
+            with self._handling():
+                worker.after_backward(backward)
         elif self._is_watching:
             self._accumulation.after_backward()
 
     def gradients(self, compute: Callable[[], Any], outputs: list[torch.Tensor], inputs: list[torch.Tensor]) -> Any:
         worker = self._current()
-        if worker is None:
-            return compute()
-        return worker.replay.gradients(compute, outputs, inputs)
+        if worker is not None:
+            return worker.replay.gradients(compute, outputs, inputs)
+        if self._is_watching:
+            with self._handling():
+                self._check_other_optimizer(outputs)
+        return compute()
 
     def _uses_other_front_end(self) -> bool:
         """Steps before a trainer or `share` are a probe, such as a rate finder, unless --loss says otherwise."""
         return not self._declared_loss and other_front_ends.is_used_by_project()
 
-    def _before_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+    def before_step(self, optimizer: torch.optim.Optimizer) -> None:
         if not self._is_active:
             return
         if self._is_left_alone or (not self._has_joined and self._uses_other_front_end()):
@@ -242,16 +251,39 @@ class _UnchangedLoop:
 
     def _needs_a_job(self, optimizer: torch.optim.Optimizer) -> bool:
         worker = self._worker
-        if worker is None or not worker.optimizers.knows(optimizer):
-            return self._registry.is_for_a_model(optimizer)
-        worker.before_step(optimizer)
-        return worker.must_restart
+        if worker is not None and worker.optimizers.knows(optimizer):
+            worker.before_step(optimizer)
+            return worker.must_restart
+        if self._registry.is_for_a_model(optimizer):
+            return True
+        if worker is not None and not worker.mode.is_evaluating:
+            worker.optimizer_checks.note_other_optimizer(optimizer, worker.steps)
+        return False
 
-    def _after_step(self, *_: object) -> None:
+    def suppresses(self, optimizer: torch.optim.Optimizer) -> bool:
+        worker = self._current()
+        if worker is None or not worker.optimizers.knows(optimizer):
+            return False
+        return worker.optimizers.state is StepState.SUPPRESSED
+
+    def after_skipped_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Overflows differ between the workers, so a step counts as soon as the script attempts it."""
+        from anabranch.workers.model.optimizer_copies import has_hooks, inner
+
+        optimizer = inner(optimizer)
+        if not has_hooks(optimizer):
+            return
+        self.before_step(optimizer)
+        worker = self._current()
+        if worker is not None and worker.optimizers.knows(optimizer):
+            worker.optimizers.note_skipped(optimizer)
+            self._after_step(optimizer)
+
+    def _after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         worker = self._current()
         if worker is not None and not worker.optimizers.is_stepping:
             with self._handling():
-                worker.after_step()
+                worker.after_step(optimizer)
 
     # --- jobs ---------------------------------------------------------------------------------------------
 
@@ -265,6 +297,7 @@ class _UnchangedLoop:
         if source is None and self._has_used_a_loader:  # Such steps may calibrate a job's model, on every worker.
             batches.end_step()
             return
+        check_torch()
         trained = self._registry.find(optimizer)
         loss = ""
         batch_size = 1
@@ -277,11 +310,12 @@ class _UnchangedLoop:
         passes = self._accumulation.passes if len(trained.optimizers) == 1 else 0
         accumulation = len(batches.step_batches) if batches.takes_one_at_a_time else max(1, passes)
         self._accumulation = AccumulationCheck()
+        is_first_job = not self._has_joined
         self._has_joined = True
         self._has_used_a_loader |= source is not None
         pace = ScriptPace(position=batches.position, accumulation=max(1, accumulation))
         admitted = admit(trained, source, batch_size, loss, pace, follows_lead=self._follows_lead)
-        loop = LoopSetup(trained, batches, self._catch_up, loss, not self._declared_loss, passes)
+        loop = LoopSetup(trained, batches, self._catch_up, loss, not self._declared_loss, passes, is_first_job)
         self._worker = LoopWorker(admitted, loop, outside_graphs(self._after_step))
         self._worker.before_step(optimizer)
 
@@ -303,7 +337,8 @@ class _UnchangedLoop:
     def _at_exit(self) -> None:
         """An exception here would not change the exit status, so `anabranch launch` does that."""
         try:
-            self._end_last_job()
+            with unobserved():
+                self._end_last_job()
         finally:
             self._catch_up.settle_files(restores=not starts_again())
 
@@ -320,7 +355,7 @@ class _UnchangedLoop:
         reason = worker.ending.signal_name or self._failures.reason(worker.thread)
         try:
             if self._failure is not None or reason:
-                worker.abandon(reason or type(self._failure).__name__)
+                worker.abandon(reason or type(self._failure).__name__, may_be_misled=self._failures.may_be_misled)
             else:
                 worker.finish(continues=False)
         except SystemExit:

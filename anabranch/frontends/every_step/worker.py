@@ -10,39 +10,47 @@ from typing import Any, NamedTuple, NoReturn
 
 import torch
 
-from anabranch.frontends.backward import BackwardPass
 from anabranch.frontends.every_step.advice import Advice, warn_of_a_shared_folder
+from anabranch.frontends.every_step.evidence.examination import Examination
+from anabranch.frontends.every_step.evidence.obstacles import Evidence, Obstacle
+from anabranch.frontends.every_step.evidence.optimizer_checks import OptimizerChecks
 from anabranch.frontends.every_step.guards import Guards
 from anabranch.frontends.every_step.membership import ending
 from anabranch.frontends.every_step.membership.admission import Admitted
 from anabranch.frontends.every_step.membership.arrivals import Arrivals
 from anabranch.frontends.every_step.membership.catching_up import CatchUp
+from anabranch.frontends.every_step.membership.course import Course
 from anabranch.frontends.every_step.membership.pacing import Pacing
 from anabranch.frontends.every_step.membership.pauses import Pauses, writing_weights
+from anabranch.frontends.every_step.membership.rehearsal import Rehearsal
 from anabranch.frontends.every_step.membership.sync_triggers import (
     EVALUATING,
     OUTSIDE_STEPS,
     SyncPredictor,
-    SyncTrigger,
     TriggerFilter,
-    watch_triggers,
 )
-from anabranch.frontends.every_step.patches.loaders import LoaderPass, TrackedBatch
+from anabranch.frontends.every_step.patches.backward import BackwardPass, script_thread
+from anabranch.frontends.every_step.patches.eager import is_in_backward
+from anabranch.frontends.every_step.patches.loaders import LoaderPass
+from anabranch.frontends.every_step.patches.operations import unobserved
+from anabranch.frontends.every_step.patches.triggers import SyncTrigger, watch_triggers
 from anabranch.frontends.every_step.repetition.replay import Replay
-from anabranch.frontends.every_step.repetition.zero_gradients import ZeroGradients
 from anabranch.frontends.every_step.slicing.saves import SaveHistory
 from anabranch.frontends.every_step.slicing.slice_check import SliceCheck, SliceObstacle
 from anabranch.frontends.every_step.slicing.slices import Slicer
+from anabranch.frontends.every_step.states import LoopEvent, StepState, TrackedBatch
 from anabranch.frontends.every_step.stepping.decisions import share_plateau_metrics
-from anabranch.frontends.every_step.stepping.slower_optimizers import SlowerOptimizers
+from anabranch.frontends.every_step.stepping.passes import BackwardPasses
 from anabranch.frontends.every_step.stepping.steps import ScaledSteps
 from anabranch.frontends.every_step.tracking.batches import BatchTracker
 from anabranch.frontends.every_step.tracking.modes import ScriptMode
 from anabranch.frontends.every_step.tracking.registry import Trained, parameters_of
 from anabranch.frontends.every_step.turns.draws import RandomStates
+from anabranch.frontends.every_step.turns.running_statistics import RunningStatistics
 from anabranch.frontends.every_step.turns.turn_taking import TurnTaking
 from anabranch.job.optimizer.rate_checks import LeadRateComparison
-from anabranch.launch.hook.options import note_lead
+from anabranch.launch.hook.options import launched, note_lead
+from anabranch.workers.model.comparison import allowed
 
 MAX_HELD_STEPS = 16  # Updates are exchanged after so many steps, even if the script may still hold a graph.
 
@@ -54,6 +62,7 @@ class LoopSetup(NamedTuple):
         loss: "mean" or "sum" if its batches may be sliced, and otherwise "".
         is_known_tool: Whether that comes from `tools.py`, and not from the user.
         accumulated_passes: The independent backward passes of that step, or 0.
+        is_first_job: Whether the script has had no other.
     """
 
     trained: Trained
@@ -62,6 +71,7 @@ class LoopSetup(NamedTuple):
     loss: str
     is_known_tool: bool
     accumulated_passes: int
+    is_first_job: bool
 
 
 class LoopWorker:
@@ -83,7 +93,7 @@ class LoopWorker:
 
     def __init__(self, admitted: Admitted, loop: LoopSetup, post_hook: Callable[..., None]) -> None:
         """`post_hook` is added to the optimizers, after those that scale their steps."""
-        self.thread = threading.current_thread()
+        self.thread = script_thread()
         self.steps = 0
         self.must_restart = False
         self._admitted = admitted
@@ -94,7 +104,8 @@ class LoopWorker:
         self._catch_up.begin_job()
         self._stack = ExitStack()
         self._position = loop.batches.position - len(loop.batches.step_batches)  # at the end of the last step
-        self._last_loss: torch.Tensor | None = None
+        self._has_stepped_in_pass = False  # A gradient hook has made a step in the running backward pass.
+        self._evidence = Evidence()
         self._has_paused = False  # since the last step
         self._is_lead = False
         self._has_several_steps_per_batch = len(loop.trained.optimizers) > 1
@@ -103,7 +114,7 @@ class LoopWorker:
         self._attach_to_steps(loop, post_hook)
         self._attach_to_pauses(loop)
         self._prepare_slices(loop)
-        self.ending = ending.JobEnding(admitted, self._catch_up, self._pauses, self._stack)
+        self.ending = ending.JobEnding(admitted, self._catch_up, self._pauses, self._course, self._stack)
         self._advice = Advice(admitted.limits)
         self._advice.announce(admitted.session.name, loop.loss)
         warn_of_a_shared_folder(self._stack)
@@ -124,21 +135,39 @@ class LoopWorker:
         self._pacing = Pacing(admitted.link, admitted.limits, self.optimizers, loop.catch_up, store.accelerators)
         self.draws = RandomStates(admitted.seed, admitted.session.data_seed, stack, store.accelerators)
         on_inference = partial(self.on_trigger, SyncTrigger.INFERENCE)
-        self.replay = Replay(self.draws, set(map(id, trained.parts)), self.mode.may_train_now, on_inference, stack)
+        optimized = [one for optimizer in trained.optimizers for one in parameters_of(optimizer)]
+        self._examination = Examination(self._evidence, optimized, admitted.limits.batch, stack)
+        self.optimizer_checks = OptimizerChecks(self._evidence, optimized)
+        parts = set(map(id, trained.parts))
+        self.replay = Replay(self.draws, self._examination, parts, self.mode.may_train_now, on_inference, stack)
+        statistics = RunningStatistics(trained.model)
+        stack.callback(statistics.restore)
         self._turns = TurnTaking(
-            admitted.link, loop.batches, self.replay, trained.model, stack, accumulated_passes=loop.accumulated_passes
+            admitted.link,
+            loop.batches,
+            self.mode,
+            self.replay,
+            self._examination,
+            statistics,
+            accumulated_passes=loop.accumulated_passes,
         )
-        self._slower_optimizers = SlowerOptimizers(trained.optimizers)
-        self._zeros = ZeroGradients(one for optimizer in trained.optimizers for one in parameters_of(optimizer))
+        self._passes = BackwardPasses(trained.optimizers, self.optimizers, self._examination, loop.loss)
+        admitted.controls.weight_checks.accept_small_writes()
+        options = launched()
+        if options is not None and options.obstacle:
+            self._evidence.refuse(Obstacle[options.obstacle])
 
     def _attach_to_pauses(self, loop: LoopSetup) -> None:
         admitted = self._admitted
-        self._pauses = Pauses(admitted.controls, admitted.link)
+        swaps_weights = any(callable(getattr(optimizer, "eval", None)) for optimizer in loop.trained.optimizers)
+        self._pauses = Pauses(admitted.controls, admitted.link, swaps_weights=swaps_weights)
+        self._rehearsal = Rehearsal(admitted, self._pauses)
+        self._course = Course(admitted.link, admitted.facts, loop.batches, is_first_job=loop.is_first_job)
         self._arrivals = Arrivals(admitted.link, loop.catch_up.expected_workers)
         self._trigger_filter = TriggerFilter()
         self._sync_predictor = SyncPredictor(self._position)
         self._rate_check = LeadRateComparison(admitted.facts)
-        watch_triggers(loop.trained, self, self._stack)
+        watch_triggers(set(map(id, loop.trained.holders)), set(map(id, loop.trained.parts)), self, self._stack)
         share_plateau_metrics(admitted.facts, self.optimizers.knows, loop.catch_up, self._stack)
 
     def _prepare_slices(self, loop: LoopSetup) -> None:
@@ -165,15 +194,19 @@ class LoopWorker:
         status = self._link.status
         if not status.part or status.turns is not None:
             return self._turns.choose(source, indices, batch)
-        batch.share = 1.0
+        batch.take()
         if not status.others or not self._may_slice(source, batch) or self._slice_check.wants_whole_batch():
             return indices
         own = indices[self._slicer.slice_of(batch.whole, status.offset, status.part)]
         batch.size = len(own)
         return own
 
+    @property
+    def _can_slice(self) -> bool:
+        return self._slice_check.allows_slices and self._evidence.allows_slices and not self._batches.combines_loaders
+
     def _may_slice(self, source: LoaderPass, batch: TrackedBatch) -> bool:
-        if not source.has_indices or not self._batches.may_slice:
+        if not (source.has_indices and self._batches.may_slice and self._can_slice and self._examination.is_complete):
             return False
         # An epoch's short last batch stays whole, because each of its slices would be another shape.
         is_short = source.batch_size not in (None, batch.whole)
@@ -193,18 +226,16 @@ class LoopWorker:
         if self._pauses.is_paused and not self._pauses.has_other_weights():
             self._resume()
         if self._held_steps and not (self._pauses.is_paused or self.must_restart or self.optimizers.is_stepping):
-            self._admitted.session.skip()
+            self._exchange_updates()
             self._keep_pace()
             self._pacing.begin_step()
         self.draws.use_own()
 
     def deliver(self, source: LoaderPass, batch: TrackedBatch, data: Any) -> Any:
-        """Return what the script gets for a batch that was loaded."""
+        """Return what the script gets for a batch."""
         if not self.mode.is_training_batch(source):
             return data
-        delivered = self._turns.deliver(source, batch, data)
-        self._slice_check.after_loading(delivered)
-        return delivered
+        return self._turns.deliver(source, batch, data)
 
     def after_batch(self, source: LoaderPass) -> None:
         if self.mode.is_training_batch(source):
@@ -216,48 +247,53 @@ class LoopWorker:
             self.draws.use_common()
             self.mode.is_after_pass = not self._has_paused
 
-    def check_skipped_slices(self) -> None:
+    def begin_pass(self, source: LoaderPass) -> None:
         self._guards.check_skipped_slices()
+        if self._batches.is_for_training(source):
+            self._examination.begin_pass()
 
     # --- backward passes ----------------------------------------------------------------------------------
 
     def before_backward(self, backward: BackwardPass, loaded: list[TrackedBatch]) -> float:
-        """Return the factor on the loss, or 0 to skip the pass. `loaded` has the batches that it uses first."""
+        """Return the factor on the loss. `loaded` has the batches that it uses first."""
         self.optimizers.end_failed_step()
         if not self.replay.repeated_calls and self.mode.is_evaluation(loaded):
             return 1.0
         self.mode.note_training()
         self.draws.use_own()
-        is_first = not self._turns.has_used_batch or self._turns.batch is None
+        is_first = not self._turns.has_used_batch
+        begins_step = not self._turns.step_batches
         batch = self._turns.before_backward(backward, loaded)
         if is_first:
             self.mode.note_first_backward()
-        self._slower_optimizers.before_backward()
-        if not batch.share:
-            self._zeros.fill([*backward.roots, *self.replay.skipped_inputs])
-            return 0.0
-        if backward.loss is None:  # The gradient that it passes on has the factor already.
-            return 1.0
-        self._slice_check.before_backward(batch, backward, is_first=is_first)
-        if is_first:
-            self._last_loss = backward.loss.clone()  # A CUDA graph reuses the memory of its outputs.
-            if self._loss == "sum":
-                self._last_loss /= batch.size
-        if not self.optimizers.has_begun:
-            self.optimizers.begin(batch)
-        factor = self.optimizers.strides.gradient_factor(batch.share)
-        if self._loss == "sum":  # A slice's sum is scaled up to the whole batch's, since the updates are averaged.
-            factor *= batch.whole / batch.size
+        if batch.is_own:
+            self._slice_check.before_backward(batch, backward, is_first=is_first)
+        factor = self._passes.begin(backward, batch, is_first=is_first, begins_step=begins_step)
+        self._act_on_harm()
         return factor
 
-    def after_backward(self) -> None:
+    def after_backward(self, backward: BackwardPass) -> None:
         batch = self._turns.batch
+        has_stepped = self._has_stepped_in_pass
+        self._has_stepped_in_pass = False
         if self.mode.is_evaluating or batch is None:
             return
-        if batch.share:
-            self._zeros.after_real_pass()
-        self._slower_optimizers.after_backward(batch)
+        may_be_repeated = self._turns.needs_record or not self._examination.is_complete
+        self._passes.end(backward, batch, may_be_repeated=may_be_repeated, has_stepped=has_stepped)
         self._turns.after_backward()
+        if has_stepped:
+            self.ending.interruptions.watch()
+            self._end_complete_step()
+        elif batch.is_own:
+            self.optimizer_checks.check_gradient_hooks()
+
+    def _act_on_harm(self) -> None:
+        harm = self._evidence.harm
+        self._evidence.harm = None
+        if harm is not None and not allowed(False) and self._course.ask_to_start_again(harm):
+            self.ending.start_again_if_asked()
+        elif harm is not None:
+            self._guards.stop_if_harmed(harm)
 
     # --- steps --------------------------------------------------------------------------------------------
 
@@ -272,21 +308,47 @@ class LoopWorker:
             return
         if self._pauses.is_paused:
             self._resume()
-        batches = self._slower_optimizers.batches_of(optimizer, self._turns.batches_of_step())
-        trained = next((batch for batch in reversed(batches) if batch.share), None)
-        status = self._link.status
-        is_done_by_others = bool(status.others) and self._batches.position < status.position
-        if trained is None or not status.part or is_done_by_others or not self._link.has_weights:
-            self.optimizers.make_no_op(optimizer)
+        batches = self._turns.batches_of_step()
+        if is_in_backward():
+            self._has_stepped_in_pass = True
+            hooked = (parameter for parameter in parameters_of(optimizer) if parameter.grad is not None)
+            self.replay.hooked_parameters.update({id(parameter): parameter for parameter in hooked})
+        else:
+            batches = self._passes.slower_optimizers.batches_of(optimizer, batches)
+        self.optimizer_checks.before_step(optimizer)
+        trained = next((batch for batch in reversed(batches) if batch.is_own), None)
+        event = self._step_event(has_gradients=trained is not None)
+        if event is not LoopEvent.SUPPRESS:
+            self._passes.stand_ins.remove()
+            if self.optimizers.state is StepState.SUPPRESSED:  # This optimizer has an earlier batch's gradient.
+                self._end_step(is_between_batches=False)
+        if event is LoopEvent.REHEARSE:
+            with writing_weights(self._parameters):
+                self._rehearsal.before_step()
+        if trained is None or event is not LoopEvent.TRAIN:
+            self.optimizers.leave_out(event)
             return
-        if self.optimizers.is_no_op:  # This optimizer has accumulated a real gradient in an earlier batch.
-            self._end_step(is_between_batches=False)
-        if not self.optimizers.has_begun:
+        if self.optimizers.state is StepState.EMPTY:
             self.optimizers.begin(trained)
-        self.optimizers.set_stride(optimizer, trained.share or 1.0, len(batches))
+        self.optimizers.set_stride(optimizer, trained.share, len(batches))
 
-    def after_step(self) -> None:
-        self.optimizers.after_step()
+    def _step_event(self, *, has_gradients: bool) -> LoopEvent:
+        status = self._link.status
+        if self._rehearsal.has_own_copy:
+            return LoopEvent.REHEARSE
+        if not has_gradients or not self._link.has_weights:
+            return LoopEvent.SUPPRESS
+        if not status.part:
+            return LoopEvent.SUPPRESS if self._evidence.obstacle is None else LoopEvent.REHEARSE
+        is_done_by_others = bool(status.others) and self._batches.position < status.position
+        return LoopEvent.SUPPRESS if is_done_by_others else LoopEvent.TRAIN
+
+    def after_step(self, optimizer: torch.optim.Optimizer) -> None:
+        self.optimizer_checks.after_step(optimizer)
+        if not is_in_backward():  # The rest of that pass needs the weights as they are.
+            self._end_complete_step()
+
+    def _end_complete_step(self) -> None:
         if self.optimizers.is_complete:
             self._end_step()
 
@@ -298,7 +360,7 @@ class LoopWorker:
         has_new_batch = bool(self._batches.end_step()) or not self._batches.has_loader
         self._has_several_steps_per_batch |= not has_new_batch
         batches = self._turns.end_step()
-        is_no_op = self.optimizers.is_no_op
+        has_trained = self.optimizers.state is StepState.TRAINING
         self.optimizers.end(len(batches))
         self.steps += has_new_batch
         if self._admitted.controls.weight_checks.step_began_with_loaded_weights:
@@ -306,10 +368,10 @@ class LoopWorker:
         if self.must_restart:
             return
         position = self._batches.position
-        self._pacing.end_step(batches, position - self._position)
+        self._pacing.end_step(batches, position - self._position, has_trained=has_trained)
         self._saves.after_step(position, batches)
         self._position = position
-        count = self._pass_step if is_no_op else partial(self._count_step, [one for one in batches if one.share])
+        count = partial(self._count_step, [one for one in batches if one.is_own]) if has_trained else self._pass_step
         if self._may_hold_graph(is_between_batches=is_between_batches):
             self._held_steps += 1
             with self._admitted.controls.holding_weights():
@@ -334,7 +396,7 @@ class LoopWorker:
     def _count_step(self, trained: list[TrackedBatch]) -> None:
         self._catch_up.end_gap()
         self._link.set_idle(is_idle=False)
-        self._admitted.session.step(max(1, sum(batch.size for batch in trained)), self._last_loss)
+        self._admitted.session.step(max(1, sum(batch.size for batch in trained)), self._passes.last_loss)
         self._guards.schedule_check.observe(trained, self.optimizers.rates())
         self._advice.after_training(self._link.status, self._pacing.speed)
 
@@ -344,25 +406,38 @@ class LoopWorker:
         self._link.set_idle(is_idle=not status.part)
         if status.part:
             self._admitted.controls.count_passed_step()
-        self._admitted.session.skip()
+        self._exchange_updates()
         self._admitted.controls.weight_checks.after_adoption()
         if not status.part:
             self._advice.after_passing(self._position, status)
 
+    def _exchange_updates(self) -> None:
+        if not self._rehearsal.has_own_copy:
+            self._admitted.session.skip()
+
     def _report(self) -> None:
-        can_slice = self._slice_check.allows_slices and not self._batches.combines_loaders
-        self._pacing.report(self._batches.position, can_slice=can_slice)
+        can_repeat = self._evidence.obstacle is None
+        self._pacing.report(self._batches.position, can_slice=self._can_slice, can_repeat=can_repeat)
+
+    def _exchange_findings(self) -> None:
+        if self._evidence.stores_batches:
+            self._slice_check.refuse(SliceObstacle.STORED_BATCHES)
+        self._slice_check.exchange()
+        self._evidence.exchange(self._admitted.facts, can_slice=self._can_slice)
+        self._course.after_step()
+        self.ending.start_again_if_asked()
+        self._guards.stop_if_harmed()
 
     def _keep_pace(self) -> None:
         """Report the position, wait for slower workers, and act on the job's status. The weights may change."""
         position = self._position
         self._held_steps = 0
-        if self._turns.obstacle is not None:
-            self._advice.explain(self._turns.obstacle)
-        self._slice_check.exchange()
+        self._exchange_findings()
         self._report()
         self._compare_rates(position)
-        self._pacing.await_others(position)
+        with self._rehearsal.keeping_copy():
+            self._pacing.await_others(position, rehearses=self._evidence.obstacle is not None)
+        self._rehearsal.after_step()
         self._arrivals.note_workers()
         status = self._link.status
         reason = self.ending.reason_to_leave(position)
@@ -374,12 +449,18 @@ class LoopWorker:
         self._guards.after_step(status)
         if self._sync_predictor.expects_pause(position) and not self.ending.signal_name:
             # The script may still update its moving average before it pauses, and then evaluates and saves that.
-            self._arrivals.wait(position)
+            self._await_spares(position)
             self._pauses.begin(position, exact=False)
             self._pauses.end()
 
+    def _await_spares(self, position: int) -> None:
+        self._arrivals.wait(position)
+        if self._evidence.obstacle is not None:
+            self._arrivals.await_rehearsals(position, self._pacing.speed.batch_s)
+
     def _compare_rates(self, position: int) -> None:
         is_lead = self._link.status.is_lead
+        self._rate_check.note_step(self.optimizers.rates(), self.optimizers.skipped + self._batches.skipped)
         if self._has_paused or self._rate_check.is_due(position):
             self._rate_check.sample(position, self.optimizers.rates(), is_lead=is_lead)
         self._has_paused = False
@@ -394,8 +475,12 @@ class LoopWorker:
         """Pause if the script is about to evaluate or save. Any thread may call this, but only one can pause."""
         if trigger is SyncTrigger.NO_GRAD and not self.mode.is_after_pass:
             return
-        if not self.is_open or threading.current_thread() is not self.thread:
+        if not self.is_open or threading.current_thread() is not self.thread or is_in_backward():
             return
+        with unobserved():
+            self._pause_if_due(trigger)
+
+    def _pause_if_due(self, trigger: SyncTrigger) -> None:
         if trigger in OUTSIDE_STEPS:
             self.optimizers.end_failed_step()
         if self.optimizers.is_stepping:
@@ -404,7 +489,7 @@ class LoopWorker:
         self._end_pending_step()
         if self._trigger_filter.counts(trigger, self.steps) and not self.ending.signal_name:
             if not self._pauses.is_paused:
-                self._arrivals.wait(self._batches.position)
+                self._await_spares(self._batches.position)
             self._pause(exact=True)
             if trigger is SyncTrigger.STATE_DICT:
                 self._saves.note_save()
@@ -417,19 +502,22 @@ class LoopWorker:
     def before_save(self, file: Any) -> None:
         self.on_trigger(SyncTrigger.SAVE)
         self._saves.note_save(file)
+        self._course.note_save()
         self._catch_up.before_save(file)
 
     def _pause(self, *, exact: bool) -> None:
-        self.check_skipped_slices()
+        self._guards.check_skipped_slices()
         self._has_paused = True
         self.mode.note_pause()
         self._turns.pause()
         self._sync_predictor.note_pause(self._batches.position)
         self._pacing.discard_step_time()
+        self._course.before_pause()
         self._report()
         if not self.must_restart:
             self._pauses.begin(self._batches.position, exact=exact)
         if self._pauses.is_missed:
+            self._course.note_missed_pause()
             self._catch_up.miss_pause(self._pauses.checksum())
         elif self._catch_up.missed_pauses:
             self._catch_up.end_gap()
@@ -462,14 +550,32 @@ class LoopWorker:
         self._end_pending_step()
         self._guards.check_skipped_slices(is_last_chance=True)
         has_seen_result = self._has_paused or continues
-        if continues:
-            self._arrivals.wait(self._batches.position)
+        if continues or self._evidence.obstacle is not None:
+            self._await_spares(self._batches.position)
         self._pause(exact=continues)
         problem = self._saves.problem() if self._watches_saves else ""
-        self.ending.finish(self._batches.position, has_seen_result=has_seen_result, problem_of_files=problem)
+        self._guards.stop_if_harmed()
+        source = self._batches.source
+        is_after_pass = source is not None and source.is_exhausted and self._batches.takes_one_at_a_time
+        is_at_repetition = self.replay.has_answered_last and not is_after_pass
+        self.ending.finish(
+            self._batches.position,
+            self._move_to,
+            has_seen_result=has_seen_result,
+            is_at_repetition=is_at_repetition,
+            problem_of_files=problem,
+        )
 
-    def abandon(self, reason: str) -> None:
+    def _move_to(self, position: int) -> None:
+        if position != self._batches.position:
+            self._batches.position = position
+            self._report()
+
+    def abandon(self, reason: str, *, may_be_misled: bool) -> None:
         """Leave after an error or a signal. A step may be half done, so nothing more is sent."""
+        if may_be_misled and self.replay.repeated_calls and not self.ending.signal_name:
+            self._course.ask_to_start_again(Obstacle.OTHER_COURSE)
+            self.ending.start_again_if_asked()
         self.ending.abandon(reason, self._turns.batch, is_repeating=self.replay.repeated_calls > 0)
 
     def _leave(self, reason: str) -> NoReturn:

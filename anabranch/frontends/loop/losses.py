@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import torch
 
-from anabranch.frontends.backward import BackwardPass, watch_passes
+from anabranch.frontends.every_step.patches.backward import BackwardPass, watch_passes
 
 
 class LossRecorder:

@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import deque
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
+
+import torch
 
 from anabranch.errors import UsageError
 from anabranch.job.facts import JobFacts
@@ -23,6 +26,7 @@ MAX_SAMPLES = 256  # A job with a known length is compared at so many steps at m
 INTERVAL = 64  # An unchanged loop is compared after so many batches, and after each pause.
 PEAK_TOLERANCE = 0.01  # Its rates may also differ by this share of the highest, as a skipped step shifts a schedule.
 MAX_UNANSWERED = 8  # It keeps so many samples, because the lead worker may never sample the same batches.
+MAX_SHIFT = 256  # Its schedule may be so many skipped steps away from the lead worker's.
 
 
 class _Samples:
@@ -103,14 +107,38 @@ class RateComparison:
         log.warning("%s", problem)
 
 
+class _Comparison(NamedTuple):
+    """The rates at a position, where this worker's schedule may be up to `shift` steps from the lead worker's."""
+
+    position: int
+    step: int
+    shift: int
+    ours: list[float]
+    theirs: list[float]
+
+
 class LeadRateComparison:
-    """Compares the rates of an unchanged loop with those of its lead worker."""
+    """Compares the rates of an unchanged loop with those of its lead worker.
+
+    A script may hold its schedule back when it skips a step, as Accelerate does after an overflow. If the lead worker
+    has skipped two steps more, its rate may therefore be any that this worker has within two steps of the position.
+    """
 
     def __init__(self, facts: JobFacts) -> None:
         self._facts = facts
         self._samples = _Samples(facts, "rates at batch", MAX_UNANSWERED)
         self._sampled_interval = -1
         self._peak = 0.0
+        self._steps = 0
+        self._skipped = 0
+        self._history: deque[tuple[int, list[Any]]] = deque(maxlen=4 * MAX_SHIFT)  # the rates of the last steps
+        self._counts: dict[int, tuple[int, int]] = {}  # all steps and the skipped ones, at each sample's position
+        self._waiting: list[_Comparison] = []  # for the steps after their positions
+
+    def note_step(self, rates: list[Any], skipped: int) -> None:
+        self._steps += 1
+        self._skipped = skipped
+        self._history.append((self._steps, rates[:MAX_GROUPS]))
 
     def is_due(self, position: int) -> bool:
         return position // INTERVAL != self._sampled_interval
@@ -119,19 +147,37 @@ class LeadRateComparison:
         self._sampled_interval = position // INTERVAL
         numbers = _as_floats(rates)
         self._peak = max([self._peak, *numbers])
+        if is_lead and self._skipped:
+            self._facts.propose(f"skipped steps at batch {position}", self._skipped)
         if is_lead:
             self._facts.propose(self._samples.key(position), numbers)
         else:
             self._samples.add(position, numbers)
+            self._counts = dict(list(self._counts.items())[-MAX_UNANSWERED:])
+            self._counts[position] = (self._steps, self._skipped)
 
     def difference(self) -> str:
         """Describe a rate that is not the lead worker's, or return ""."""
         for position, ours, theirs in self._samples.take_answered():
-            pair = _differing_pair(ours, theirs, PEAK_TOLERANCE * self._peak)
-            if pair is not None:
+            step, skipped = self._counts.get(position, (self._steps, self._skipped))
+            their_skipped = self._facts.known(f"skipped steps at batch {position}") or 0
+            shift = min(MAX_SHIFT, abs(skipped - their_skipped))
+            self._waiting.append(_Comparison(position, step, shift, ours, theirs))
+        due = [one for one in self._waiting if one.step + one.shift <= self._steps]
+        self._waiting = [one for one in self._waiting if one not in due]
+        for comparison in due:
+            pair = _differing_pair(comparison.ours, comparison.theirs, PEAK_TOLERANCE * self._peak)
+            if pair is not None and not (comparison.shift and self._has_had_their_rates(comparison)):
                 own, other = pair
                 return (
-                    f"its learning rate at batch {position:,} is {own:.3g}, and that of the lead worker "
+                    f"its learning rate at batch {comparison.position:,} is {own:.3g}, and that of the lead worker "
                     f"is {other:.3g}"
                 )
         return ""
+
+    def _has_had_their_rates(self, comparison: _Comparison) -> bool:
+        nearby = [rates for step, rates in self._history if abs(step - comparison.step) <= comparison.shift]
+        if any(isinstance(rate, torch.Tensor) for rates in nearby for rate in rates):  # These have no history.
+            return True
+        slack = PEAK_TOLERANCE * self._peak
+        return any(_differing_pair(_as_floats(rates), comparison.theirs, slack) is None for rates in nearby)

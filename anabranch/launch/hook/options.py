@@ -51,6 +51,7 @@ class LaunchOptions:
     writers_before: list[str] = field(default_factory=list)  # own folders of the machine's workers that come first
     are_alike: bool = False  # One launcher has given all workers of the run the same files and packages.
     starting: int = 0  # the workers that `launch --on` is starting, with this one
+    obstacle: str = ""  # for which an unchanged loop is started again without repetitions
     integration: str = ""  # the module that gives trainers their callback
 
     def environment(self, url: str) -> dict[str, str]:
@@ -134,12 +135,12 @@ def note_unfinished(*, is_unfinished: bool) -> None:
                 mark.unlink()
 
 
-def ask_to_start_again() -> None:
+def ask_to_start_again(obstacle: str = "") -> None:
     """Let `anabranch launch` start the program from its beginning once it has ended, in a new job."""
     options = launched()
     if options is not None and options.started:
         with suppress(FileNotFoundError):
-            Path(f"{options.started}{AGAIN_SUFFIX}").touch()
+            Path(f"{options.started}{AGAIN_SUFFIX}").write_text(obstacle, encoding="ascii")
 
 
 def starts_again() -> bool:

@@ -137,17 +137,18 @@ def launch(url: str, command: Sequence[str], **options: Any) -> int:
 
     `options` are fields of `LaunchOptions`. Raises `UsageError` if the program cannot start, or never joins the run.
     """
-    status, asks_again = _run_program(url, command, options)
-    if asks_again:
+    status, obstacle = _run_program(url, command, options)
+    if obstacle is not None:
         log.warning("starting the program again from its beginning")
         # The host gives a launch of the same group its interrupted job.
         group = options.get("group") and f"{options['group'][-32:]}-again"
-        status, _ = _run_program(url, command, options | {"again": True, "job": 0, "first_job": None, "group": group})
+        changes = {"again": True, "job": 0, "first_job": None, "group": group, "obstacle": obstacle}
+        status, _ = _run_program(url, command, options | changes)
     return status
 
 
-def _run_program(url: str, command: Sequence[str], options: dict[str, Any]) -> tuple[int, bool]:
-    """Return the exit status, and whether the program has asked to be started again."""
+def _run_program(url: str, command: Sequence[str], options: dict[str, Any]) -> tuple[int, str | None]:
+    """Return the exit status, and the `obstacle` for its next start if the program has asked for one."""
     with tempfile.TemporaryDirectory(prefix="anabranch-launch-") as folder:
         started = Path(folder) / "started"
         environment = LaunchOptions(str(started), integration=ATTACH, **options).environment(url)
@@ -166,11 +167,11 @@ def _run_program(url: str, command: Sequence[str], options: dict[str, Any]) -> t
         if check.problem:
             raise UsageError(check.problem)
         if check.is_halted:
-            return 2, False
-        asks_again = status >= 0 and Path(f"{started}{AGAIN_SUFFIX}").exists()
-        if asks_again:
-            return status or _UNFINISHED, True
-        return _checked_status(status, started, command), False
+            return 2, None
+        again = Path(f"{started}{AGAIN_SUFFIX}")
+        if status >= 0 and again.exists():
+            return status or _UNFINISHED, again.read_text(encoding="ascii")
+        return _checked_status(status, started, command), None
 
 
 def _checked_status(status: int, started: Path, command: Sequence[str]) -> int:

@@ -24,8 +24,8 @@ _REDUCTIONS = frozenset(
     scatter_reduce""".split()  # noqa: SIM905
 )
 _PRODUCTS = frozenset({"matmul", "__matmul__", "mm", "addmm", "einsum"})
-_OVERWRITES = frozenset({"copy_", "zero_", "fill_", "normal_", "uniform_", "__setitem__"})
-_SHAPED_BY_ANOTHER = frozenset({"to", "type_as", "expand_as", "view_as", "reshape_as"})
+OVERWRITES = frozenset({"copy_", "zero_", "fill_", "normal_", "uniform_", "__setitem__"})
+SHAPED_BY_ANOTHER = frozenset({"to", "type_as", "expand_as", "view_as", "reshape_as"})
 
 
 @dataclass(frozen=True)
@@ -74,7 +74,7 @@ class Dataflow(TorchFunctionMode):
                 self._origins[memory_of(tensor)] = _Origin(has_examples=True)
 
     def note_loss(self, loss: Any) -> None:
-        self._read |= self._combined(_tensors([loss])).reads
+        self._read |= self._combined(tensors_among([loss])).reads
 
     def memories(self, kept: Kept) -> list[str]:
         """Name the memories among the tensors that are kept after the step."""
@@ -96,10 +96,10 @@ class Dataflow(TorchFunctionMode):
     def _follow(self, name: str, args: Sequence[Any], kwargs: dict[str, Any], result: Any) -> None:
         if name == "backward":
             self.note_loss(args)
-        elif name in _OVERWRITES and args and isinstance(args[0], torch.Tensor):
-            is_whole = name != "__setitem__" or _selects_all(args[1])
-            self._overwrite(args[0], self._combined(_tensors(args[1:][-1:])), is_whole=is_whole)
-        elif outputs := list(_tensors([result])):
+        elif name in OVERWRITES and args and isinstance(args[0], torch.Tensor):
+            is_whole = name != "__setitem__" or selects_all(args[1])
+            self._overwrite(args[0], self._combined(tensors_among(args[1:][-1:])), is_whole=is_whole)
+        elif outputs := list(tensors_among([result])):
             origin = self._of_result(name, self._inputs(name, args, kwargs), outputs)
             is_in_place = name.endswith("_") or "out" in kwargs
             for output in outputs:
@@ -110,12 +110,12 @@ class Dataflow(TorchFunctionMode):
 
     def _inputs(self, name: str, args: Sequence[Any], kwargs: dict[str, Any]) -> list[torch.Tensor]:
         """Return the arguments whose values reach the result."""
-        tensors = list(_tensors([*args, *kwargs.values()]))
+        tensors = list(tensors_among([*args, *kwargs.values()]))
         if name.endswith("_like") or name.startswith("new_"):
             return tensors[1:]
         # Looking up a kept table by the batch's labels does not put the batch into it.
         is_lookup = name == "__getitem__" and not self._origin(args[0]).has_examples and self._origin(args[0]).reads
-        if name in _SHAPED_BY_ANOTHER or is_lookup:
+        if name in SHAPED_BY_ANOTHER or is_lookup:
             return tensors[:1]
         return tensors
 
@@ -162,14 +162,14 @@ class Dataflow(TorchFunctionMode):
         self._origins[memory_of(tensor)] = origin
 
 
-def _tensors(values: Iterable[Any]) -> Iterator[torch.Tensor]:
+def tensors_among(values: Iterable[Any]) -> Iterator[torch.Tensor]:
     for value in values:
         if isinstance(value, torch.Tensor):
             yield value
         elif isinstance(value, list | tuple):
-            yield from _tensors(value)
+            yield from tensors_among(value)
 
 
-def _selects_all(index: Any) -> bool:
+def selects_all(index: Any) -> bool:
     parts = index if isinstance(index, tuple) else (index,)
     return all(part is Ellipsis or (isinstance(part, slice) and part == slice(None)) for part in parts)

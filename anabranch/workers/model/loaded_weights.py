@@ -18,6 +18,8 @@ _TENSORS = 8  # spread over the model
 _VALUES = 64  # per tensor
 _KEPT_UP_TO = 1 << 18  # elements of a tensor whose view is kept, which delays the release of its memory by a step
 _STEPS = 2.0  # the distance, in steps, from which a change counts as a load
+_TINY = 0.01  # A write below this share of the weights' norm is small,
+_PARTIAL = 0.95  # and so is one below this share of the distance that the training has covered.
 
 
 class LoadedWeights:
@@ -39,6 +41,18 @@ class LoadedWeights:
         self._dtypes = [parameter.dtype for parameter in self._parameters]
         self._changed_before = False
         self._found = False
+        self._origin: torch.Tensor | None = None  # the first samples, if small writes are training
+        self._usual_write = 0.0  # the norm of the last such write
+        self._were_replaced = False  # `are_replaced` has said so since the last step.
+
+    def accept_small_writes(self) -> None:
+        """Count a write between two steps as training, unless it undoes all progress or goes beyond that.
+
+        Lookahead and textual inversion make such writes regularly, and the first one cannot be known to recur. This
+        suits a job in which every worker makes each write, and which sees the script's real loads in another way.
+        """
+        if self._parameters:
+            self._origin = self._sample().cpu()
 
     def stepped(self) -> bool:
         """Call after an optimizer step. Returns whether that step started from loaded weights."""
@@ -67,7 +81,12 @@ class LoadedWeights:
 
     def are_replaced(self) -> bool:
         """Whether the model holds other weights than at the last boundary. Unlike a step, this always reads them."""
-        return self._mark is not None and self._is_a_load(self._sample().cpu(), self._mark.cpu())
+        if self._mark is None:
+            return False
+        now = self._sample().cpu()
+        mark = self._mark.cpu()
+        self._were_replaced = self._is_a_load(now, mark) and bool((now - mark).norm() > _STEPS * self._usual_write)
+        return self._were_replaced
 
     def close(self) -> bool:
         """Stop watching. Returns whether the model holds loaded weights."""
@@ -84,6 +103,7 @@ class LoadedWeights:
         if self._mark is not None and (self._mark.device.type == "cpu" or self._writes != self._write_counts()):
             self._found |= self._are_loaded()
         self._mark = None
+        self._were_replaced = False
 
     def _are_loaded(self) -> bool:
         dtypes = self._dtypes
@@ -94,9 +114,18 @@ class LoadedWeights:
         mark = self._mark.cpu()
         habitual = self._changed_before
         self._changed_before = not torch.equal(now, mark)
-        if habitual or not self._changed_before:
+        if not self._changed_before:
             return False
-        return self._is_a_load(now, mark)
+        if self._is_a_small_write(now, mark):
+            self._usual_write = float((now - mark).norm())
+            return False
+        return not habitual and self._is_a_load(now, mark)
+
+    def _is_a_small_write(self, now: torch.Tensor, mark: torch.Tensor) -> bool:
+        if self._origin is None or self._were_replaced:
+            return False
+        limit = max(_PARTIAL * (mark - self._origin).norm(), _TINY * mark.norm())
+        return bool((now - mark).norm() < limit)
 
     def _is_a_load(self, now: torch.Tensor, mark: torch.Tensor) -> bool:
         if self._step is None:

@@ -53,6 +53,10 @@ class WeightChecks:
             local.companion.adopted(self.membership.incarnation().learner.recover())
         self.after_adoption()
 
+    def accept_small_writes(self) -> None:
+        if self._loaded is not None:
+            self._loaded.accept_small_writes()
+
     def after_adoption(self) -> None:
         if self._loaded is not None:
             self._loaded.adopted()

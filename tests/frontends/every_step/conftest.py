@@ -15,6 +15,13 @@ from tests.support.zygote import Forked
 LIMIT_S = 150
 
 
+def seeds(in_ci, in_release):
+    first, _, last = os.environ.get("ANABRANCH_LOOP_SEEDS", "").partition("-")
+    if first:
+        return list(range(int(first), int(last or first) + 1))
+    return [seed if seed < in_ci else pytest.param(seed, marks=pytest.mark.release) for seed in range(in_release)]
+
+
 class Machines:
     """Starts a loop of `unchanged_loops.py` alone or as a worker, and reads its notes."""
 

@@ -56,19 +56,13 @@ def test_a_suspended_worker_catches_up(machines):
     assert machines.has_learned()
 
 
-def test_the_early_stop_of_the_lead_worker_ends_the_job(machines):
-    machines.together("long", a={"epochs": 2})
-    machines.ends("a")
-    assert "the lead worker has ended the job after 60 batches" in machines.ends("b", 75)
-
-
-@pytest.mark.release
-def test_the_early_stop_of_another_worker_does_not(machines):
-    machines.together("long", b={"epochs": 2})
-    assert "the job continues" in machines.ends("b", 75)
-    machines.ends("a")
+@pytest.mark.parametrize(("shorter", "longer"), ["ab", pytest.param("b", "a", marks=pytest.mark.release)])
+def test_the_early_stop_of_one_worker_does_not_end_the_job(machines, shorter, longer):
+    machines.together("long", **{shorter: {"epochs": 2}})
+    assert "the job continues" in machines.ends(shorter, 75)
+    machines.ends(longer)
     machines.ends("alone")
-    assert has_taken_over(machines, "a")
+    assert has_taken_over(machines, longer)
 
 
 @pytest.mark.release

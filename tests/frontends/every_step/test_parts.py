@@ -16,15 +16,16 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
 from anabranch.errors import UsageError
-from anabranch.frontends.backward import watch_backward
 from anabranch.frontends.every_step.guards import Guards
 from anabranch.frontends.every_step.membership.speed import BatchTimes
 from anabranch.frontends.every_step.membership.sync_triggers import SyncTrigger, TriggerFilter
-from anabranch.frontends.every_step.patches.loaders import TrackedBatch, watch_loaders
+from anabranch.frontends.every_step.patches.backward import watch_backward
+from anabranch.frontends.every_step.patches.loaders import watch_loaders
 from anabranch.frontends.every_step.slicing.declaration import DeclarationVerdict, LossCheck
 from anabranch.frontends.every_step.slicing.schedule import ScheduleCheck
 from anabranch.frontends.every_step.slicing.slices import Slicer, limits_for
 from anabranch.frontends.every_step.slicing.tools import known_loss
+from anabranch.frontends.every_step.states import TrackedBatch
 from anabranch.frontends.every_step.tracking.batches import BatchTracker
 from anabranch.frontends.every_step.tracking.registry import Registry
 from anabranch.frontends.every_step.turns.draws import RandomStates

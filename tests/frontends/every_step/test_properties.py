@@ -1,10 +1,10 @@
 """Random loops meet random schedules of late, slow and lost workers. Each ends as alone, or says a true reason.
 
+They run on a device with autograd's own thread, little spare memory, and overflows that differ between the workers.
 `ANABRANCH_LOOP_SEEDS=100-200` tries other seeds.
 """
 
 import json
-import os
 import random
 import signal
 from typing import NamedTuple
@@ -12,6 +12,7 @@ from typing import NamedTuple
 import pytest
 import torch
 
+from tests.frontends.every_step.conftest import seeds
 from tests.support.training import mixed_loop
 
 pytestmark = pytest.mark.timeout(300)
@@ -49,7 +50,7 @@ class Scenario(NamedTuple):
 
 def drawn(seed):
     draw = random.Random(seed)
-    patterns = {pattern for pattern in PATTERNS if draw.random() < 0.3}
+    patterns = {pattern for pattern in PATTERNS if draw.random() < 0.3} | {"on_device"}
     if "caught_error" in patterns:  # The scaler would refuse its next step, also alone.
         patterns.discard("scaler")
     if "best_by_training_loss" in patterns:  # The script would leave no trace of its last epoch.
@@ -126,14 +127,7 @@ def check(machines, scenario):
     assert len(set(finished)) <= 1, machines.logs()
 
 
-def seeds():
-    first, _, last = os.environ.get("ANABRANCH_LOOP_SEEDS", "").partition("-")
-    if first:
-        return list(range(int(first), int(last or first) + 1))
-    return [seed if seed < len(SCHEDULES) else pytest.param(seed, marks=pytest.mark.release) for seed in range(36)]
-
-
-@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("seed", seeds(in_ci=len(SCHEDULES), in_release=36))
 def test_a_random_loop_ends_as_alone_or_says_why(machines, seed):
     check(machines, drawn(seed))
 

@@ -13,62 +13,24 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
-from anabranch.frontends.backward import watch_backward
-from anabranch.frontends.every_step.patches.loaders import TrackedBatch, watch_loaders
-from anabranch.frontends.every_step.repetition.replay import Obstacle, Replay
+from anabranch.frontends.every_step.evidence.obstacles import Obstacle
+from anabranch.frontends.every_step.patches.backward import watch_backward
+from anabranch.frontends.every_step.patches.loaders import watch_loaders
+from anabranch.frontends.every_step.repetition.stand_in_gradients import StandInGradients
 from anabranch.frontends.every_step.repetition.stand_ins import StandIn
-from anabranch.frontends.every_step.repetition.zero_gradients import ZeroGradients
+from anabranch.frontends.every_step.states import BatchContent, TrackedBatch
 from anabranch.frontends.every_step.tracking.accumulation import AccumulationCheck
 from anabranch.frontends.every_step.turns.dealing import Dealer, further_indices, turns_of
-from anabranch.frontends.every_step.turns.draws import RandomStates
 from anabranch.frontends.every_step.turns.running_statistics import RunningStatistics
 from anabranch.job.optimizer.rates import ShortenedMomentum
 from anabranch.job.optimizer.transient_signal import MIN_SHARE, TransientSignal
+from tests.support.training.turn_taker import Counted, TurnTaker
 
 
 @pytest.fixture
 def stack():
     with ExitStack() as stack:
         yield stack
-
-
-class Counted(nn.Sequential):
-    calls = 0
-
-    def forward(self, inputs):
-        self.calls += 1
-        return super().forward(inputs)
-
-
-class Worker:
-    """Trains or repeats a batch, as the worker of a job does."""
-
-    def __init__(self, stack):
-        self.model = Counted(nn.Linear(4, 8), nn.Dropout(0.5), nn.Linear(8, 4))
-        self.replay = Replay(RandomStates(1, 2, stack), {id(self.model)}, torch.is_grad_enabled, lambda: None, stack)
-        self.zeros = ZeroGradients(self.model.parameters())
-        self.gradients = self.replay.gradients
-        self.is_own = True
-        watch_backward(self, stack)
-
-    def before_backward(self, backward):
-        self.replay.before_backward(backward)
-        if not self.is_own:
-            self.zeros.fill([*backward.roots, *self.replay.skipped_inputs])
-        return float(self.is_own)
-
-    def after_backward(self, _):
-        self.zeros.after_real_pass()
-
-    def run(self, body, turns):
-        """`turns` has a 1 for each batch that it trains, and a 0 for each that it repeats."""
-        results = []
-        for self.is_own in turns:
-            self.model.zero_grad()
-            (self.replay.record if self.is_own else self.replay.repeat)()
-            results.append(body(self.model))
-            self.replay.end()
-        return results
 
 
 INPUTS = torch.arange(12.0).view(3, 4) / 12
@@ -96,22 +58,31 @@ def checkpointed_loss(model):
     return backward(checkpoint(model, INPUTS.clone().requires_grad_(), use_reentrant=False).square().sum())
 
 
+class Gaussian(nn.Module):
+    def forward(self, means):
+        return torch.distributions.Normal(means.tanh(), 1.0)
+
+
+def distribution_loss(model, head=Gaussian()):  # noqa: B008
+    return backward(-head(model(INPUTS)).log_prob(INPUTS).sum())
+
+
 def adversarial_loss(model):
     change = torch.zeros(3, 4, requires_grad=True)
     model(INPUTS + change).sum().backward()
     return backward(model(INPUTS + change.grad.sign()).square().sum())
 
 
-@pytest.mark.parametrize("body", [noisy_loss, penalized_loss, checkpointed_loss, adversarial_loss])
-def test_a_repetition_has_the_same_loss_and_zero_gradients_and_no_real_batch_reuses_a_draw(stack, body):
-    worker = Worker(stack)
+@pytest.mark.parametrize("body", [noisy_loss, penalized_loss, distribution_loss, adversarial_loss])
+def test_a_repetition_has_the_same_loss_and_no_gradients_and_no_real_batch_reuses_a_draw(stack, body):
+    worker = TurnTaker(stack)
     losses = worker.run(body, [1, 0, 0, 1, 0])
     calls = worker.model.calls
     assert losses[0] == losses[1] == losses[2] != losses[3] == losses[4]
-    assert all(not parameter.grad.any() for parameter in worker.model[0].parameters() if parameter.ndim == 2)
+    assert all(parameter.grad is None for parameter in worker.model.parameters())
     assert worker.run(body, [0, 0]) == [losses[4]] * 2
     assert worker.model.calls == calls
-    assert worker.replay.obstacle is None
+    assert worker.evidence.obstacle is None
 
 
 def test_real_batches_draw_what_they_would_without_the_repetitions():
@@ -119,14 +90,14 @@ def test_real_batches_draw_what_they_would_without_the_repetitions():
         torch.manual_seed(0)
         np.random.seed(0)
         with ExitStack() as stack:
-            return list(itertools.compress(Worker(stack).run(noisy_loss, turns), turns))
+            return list(itertools.compress(TurnTaker(stack).run(noisy_loss, turns), turns))
 
     assert real_losses([1, 0, 0, 1, 0, 1]) == real_losses([1, 1, 1])
 
 
 def test_inner_modules_have_no_hook_and_copies_of_the_model_have_none_at_all(stack):
     usual_call = nn.Module.__call__
-    worker = Worker(stack)
+    worker = TurnTaker(stack)
     seen = []
     worker.model[0].register_forward_pre_hook(lambda *_: seen.append(nn.Module.__call__))
     worker.run(noisy_loss, [1, 0, 1])
@@ -142,7 +113,7 @@ def test_inner_modules_have_no_hook_and_copies_of_the_model_have_none_at_all(sta
 
 
 def test_an_evaluation_within_or_after_a_repeated_batch_runs(stack):
-    worker = Worker(stack)
+    worker = TurnTaker(stack)
 
     def body(model):
         with torch.no_grad():
@@ -164,60 +135,83 @@ def test_a_frozen_module_is_repeated_only_for_the_same_inputs(stack):
         noisy_loss(model)
         return prepared
 
-    prepared = Worker(stack).run(body, [1, 0, 0])
+    prepared = TurnTaker(stack).run(body, [1, 0, 0])
     assert frozen.calls == 2
     assert torch.equal(prepared[2], (-INPUTS).tanh())
 
 
 def test_a_module_whose_hooks_collect_activations_always_runs(stack):
-    worker = Worker(stack)
+    worker = TurnTaker(stack)
     features = []
     worker.model[0].register_forward_hook(lambda _, __, output: features.append(output))
     worker.run(lambda model: backward(model(INPUTS).sum() + features.pop().sum()), [1, 0, 0])
     assert worker.model.calls == 3
 
 
-def test_a_large_output_is_not_copied_and_is_freed_before_the_next_real_batch(stack, monkeypatch):
-    monkeypatch.setattr("anabranch.frontends.every_step.repetition.recorded_calls.MAX_COPIED_BYTES", 0)
-    worker = Worker(stack)
-    storages = []
+def test_a_module_that_a_checkpoint_computes_again_always_runs(stack):
+    worker = TurnTaker(stack)
+    worker.run(checkpointed_loss, [1, 0, 0])
+    assert worker.model.calls == 2 * 3
 
+
+def test_a_real_call_gets_its_backward_pass_through_a_repeated_one(stack):
+    worker = TurnTaker(stack)
+    criterion = Counted(nn.Tanh())
+    passes = []
+    worker.model[0].weight.register_hook(lambda gradient: passes.append(bool(gradient.any())))
+    worker.run(lambda model: backward(criterion(model(INPUTS, scale=1 + worker.position)).sum()), [1, 0])
+    assert (worker.model.calls, criterion.calls) == (2, 1)
+    assert passes == [True, False]
+
+
+def test_a_record_keeps_none_of_the_scripts_tensors(stack):
     def body(model):
-        were_alive = [storage() is not None for storage in storages]
         outputs = model(INPUTS)
-        storages.append(weakref.ref(outputs.untyped_storage()))
-        backward(outputs.sum())
-        return were_alive
+        storage = weakref.ref(outputs.untyped_storage())
+        loss = outputs.square().sum()
+        del outputs
+        loss.backward()
+        return storage()
 
-    assert worker.run(body, [1, 0, 1]) == [[], [True], [False, False]]
+    assert TurnTaker(stack).run(body, [1, 0, 1]) == [None] * 3
 
 
-def test_a_carried_output_is_noticed_before_it_is_repeated(stack):
-    worker = Worker(stack)
-    states = [INPUTS]
+@pytest.mark.parametrize(("criterion", "calls"), [(nn.MSELoss(), 2), (nn.functional.mse_loss, 4)])
+def test_without_a_loader_an_old_output_never_meets_new_labels(stack, criterion, calls):
+    worker = TurnTaker(stack, has_own_data=True)
+    worker.run(lambda model: backward(criterion(model(worker.data[0]), worker.data[1])), [1, 1, 0, 0])
+    assert worker.model.calls == calls
 
-    def body(model):
-        states.append(model(states[-1].detach().clone()))
-        backward(states[-1].sum())
 
-    worker.run(body, [1, 0])
-    assert worker.replay.obstacle is Obstacle.CARRIED_STATE
-    assert worker.model.calls == 2
+@pytest.mark.parametrize("set_to_none", [True, False])
+def test_stand_ins_have_the_norms_of_the_last_gradients_and_never_add_to_real_ones(set_to_none):
+    model = nn.Linear(4, 4)
+    stand_ins = StandInGradients(model.parameters())
+    model(INPUTS).sum().backward()
+    real = model.weight.grad.clone()
+    stand_ins.after_real_pass()
+    model.zero_grad(set_to_none)
+    stand_ins.fill(stand_ins.vacancies(are_cleared=True), is_beside_real=False)
+    torch.testing.assert_close(model.weight.grad.norm(), real.norm())
+    stand_ins.remove()
+    model(INPUTS).sum().backward()
+    stand_ins.fill(stand_ins.vacancies(are_cleared=False), is_beside_real=True)
+    assert torch.equal(model.weight.grad, real)
 
 
 def test_an_output_that_a_batch_computes_twice_is_not_a_carried_one(stack):
-    worker = Worker(stack)
+    worker = TurnTaker(stack)
     worker.model.eval()
     criterion = nn.MSELoss()
     worker.run(lambda model: [backward(criterion(model(INPUTS), INPUTS)) for _ in range(2)], [1, 0])
-    assert worker.replay.obstacle is None
+    assert worker.evidence.obstacle is None
 
 
 def test_labels_that_do_not_repeat_are_noticed(stack):
-    worker = Worker(stack)
+    worker = TurnTaker(stack)
     labels = itertools.count(0, 10)
     worker.run(lambda model: backward((model(INPUTS) - next(labels)).square().mean()), [1, 0, 0])
-    assert worker.replay.obstacle is Obstacle.OTHER_LOSS
+    assert worker.evidence.obstacle is Obstacle.OTHER_LOSS
 
 
 class SkipsOddBatches:
@@ -229,7 +223,7 @@ class SkipsOddBatches:
         return seed
 
     def choose(self, source, indices):
-        return indices, TrackedBatch(1, 1, is_loaded=next(self.draws) % 2 == 0)
+        return indices, TrackedBatch(1, 1, content=BatchContent.COPY if next(self.draws) % 2 else BatchContent.LOADED)
 
     def before_batch(self, source):
         pass
@@ -261,19 +255,16 @@ def test_another_workers_batch_is_not_loaded_and_all_processes_load_the_rest(sta
         assert len({process for _, process in batches[::2]}) == max(1, processes)
 
 
-@pytest.mark.parametrize("stores", [True, False])
-def test_a_script_that_stores_its_batches_gets_only_a_few_copies(stores):
+@pytest.mark.parametrize("writes", [True, False])
+def test_a_batch_is_copied_only_for_a_script_that_writes_into_it(writes):
     stand_in = StandIn()
-    batch = {"inputs": torch.ones(2)}
-    stand_in.keep(batch)
-    batch["inputs"] /= 255
-    held = []
-    while stand_in.is_ready and len(held) < 20:
-        held.append(stand_in.copy())
-        assert held[-1]["inputs"].tolist() == [1, 1]
-        if not stores:
-            held[-1] = None
-    assert (len(held), stand_in.is_discarded) == ((5, False) if stores else (20, True))
+    for _ in range(2):
+        inputs = torch.ones(2)
+        batch = {"inputs": inputs}
+        stand_in.keep(batch)
+        batch["inputs"] = inputs.div_(255) if writes else inputs / 255
+    assert stand_in.copy()["inputs"].tolist() == [1, 1]
+    assert (stand_in.copy()["inputs"].data_ptr() != inputs.data_ptr()) == writes
 
 
 def accumulate(model):

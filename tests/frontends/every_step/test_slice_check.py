@@ -7,12 +7,12 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from anabranch.frontends.backward import BackwardPass
-from anabranch.frontends.every_step.patches.loaders import TrackedBatch
+from anabranch.frontends.every_step.patches.backward import BackwardPass
 from anabranch.frontends.every_step.slicing.declaration import DeclarationVerdict
 from anabranch.frontends.every_step.slicing.loss_terms import LossTerm, terms_of
 from anabranch.frontends.every_step.slicing.saves import SaveHistory
 from anabranch.frontends.every_step.slicing.slice_check import SliceCheck
+from anabranch.frontends.every_step.states import TrackedBatch
 
 MEAN, SUM, WEIGHTED, PENALTY = LossTerm.MEAN, LossTerm.SUM, LossTerm.WEIGHTED_MEAN, LossTerm.PENALTY
 EXAMPLES = 10
@@ -44,8 +44,8 @@ LOSSES = {
     "dice": (lambda b: 1 - (b.outputs * 2).sum() / b.outputs.square().sum(), {WEIGHTED}),
     "vae": (lambda b: b.each.mean() + 1e-3 * b.outputs.square().sum(), {MEAN, SUM}),
     "stacked": (lambda b: torch.stack([b.each.mean(), b.each.sum()]).sum(), {MEAN, SUM}),
-    "mean by hand": (lambda b: b.each.mean() + b.each.sum() / EXAMPLES, {MEAN}),
-    "mean of tokens": (lambda b: b.each.sum() / (b.classes > 0).sum(), set()),
+    "mean by hand": (lambda b: b.each.mean() + b.each.sum() / EXAMPLES, {MEAN, LossTerm.DIVIDED_SUM}),
+    "mean of tokens": (lambda b: b.each.sum() / (b.classes > 0).sum(), {LossTerm.DIVIDED_SUM}),
     "sum of means": (lambda b: b.outputs.mean(0).sum(), set()),
     "mean of a mean": (lambda b: b.each.mean().mean(), {MEAN}),
     "weight decay": (lambda b: b.each.mean() + sum(p.square().sum() for p in b.model.parameters()), {MEAN, PENALTY}),
@@ -64,9 +64,7 @@ class LocalFacts(dict):
 
 
 def train(check, loss):
-    check.before_backward(
-        TrackedBatch(EXAMPLES, EXAMPLES, 1.0), BackwardPass([loss], loss.detach(), False), is_first=True
-    )
+    check.before_backward(TrackedBatch(EXAMPLES, EXAMPLES), BackwardPass([loss], loss.detach(), False), is_first=True)
 
 
 @pytest.mark.parametrize(
@@ -76,6 +74,8 @@ def train(check, loss):
         ("sum", "summed", True),
         ("sum", "weight decay", False),
         ("mean", "vae", False),
+        ("mean", "mean by hand", False),
+        ("mean", "mean of tokens", True),
         ("mean", "class weights", False),
     ],
 )
@@ -109,22 +109,6 @@ def test_one_workers_confirmation_outweighs_the_noise_of_another_but_no_contradi
 def test_class_weights_within_a_model_count_although_it_may_be_compiled(batch):
     model = nn.ModuleList([batch.model, nn.CrossEntropyLoss(batch.weights)])
     assert not SliceCheck(LocalFacts(), model, "mean", is_known_tool=False).allows_slices
-
-
-@pytest.mark.parametrize("keeps_batches", [False, True])
-def test_no_batch_is_sliced_until_the_script_has_dropped_one(batch, keeps_batches):
-    check = SliceCheck(LocalFacts(), batch.model, "mean", is_known_tool=False)
-    kept = []
-    whole = []
-    for _ in range(8):
-        whole.append(check.wants_whole_batch())
-        data = [torch.zeros(EXAMPLES)]
-        check.after_loading(data)
-        train(check, batch.each.mean())
-        if keeps_batches:
-            kept.append(data)
-    assert whole[:2] == [True, True]
-    assert all(whole) == keeps_batches != check.allows_slices
 
 
 def history_of(sizes, saves):

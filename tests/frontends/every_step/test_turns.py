@@ -1,5 +1,7 @@
 """Two workers take whole batches in turn, with a real host and without `--loss`."""
 
+import itertools
+
 import pytest
 
 from tests.support.training.unchanged_loops import BATCH
@@ -30,11 +32,10 @@ def test_each_worker_loads_and_trains_its_batches_and_repeats_its_last_one_for_t
 
     steps = machines.notes("a", "step")
     assert len(steps) == 180
-    real = [step for step in steps if step[2] > 0]
-    assert len({jitter for _, jitter, _ in real}) == len(real)
-    repeated = [(steps[index - 1], step) for index, step in enumerate(steps) if index > 20 and step[2] == 0]
+    repeated = [(earlier, step) for earlier, step in itertools.pairwise(steps) if step[1] == earlier[1]]
     assert len(repeated) > 70
-    assert all(step[:2] == earlier[:2] for earlier, step in repeated)
+    assert len({jitter for _, jitter, _ in steps}) == len(steps) - len(repeated)
+    assert all(step == pytest.approx(earlier, rel=1e-4) for earlier, step in repeated)
 
 
 def test_the_backward_passes_mark_the_batches_of_a_loop_without_a_loader(machines):
@@ -57,7 +58,7 @@ def test_the_workers_divide_one_stream_and_repeat_a_gradient_penalty(machines):
     assert len(set(last_pass)) > 0.9 * 3840
 
 
-def test_a_recurrent_state_gets_the_forward_pass_of_every_batch(machines):
+def test_a_recurrent_state_gets_every_batch(machines):
     machines.together("recurrent", loss="")
     machines.all_succeed()
     assert "carries a recurrent state" in machines.log("a")
@@ -75,9 +76,10 @@ def test_other_kinds_of_loop_take_turns(machines, loop):
 
 
 @pytest.mark.release
-def test_a_script_that_scores_copies_of_its_batches_is_stopped(machines):
+def test_a_script_that_scores_its_training_rows_with_gradients_gets_all_of_them(machines):
     machines.together("scores_its_training_rows", loss="")
-    assert "torch.no_grad()" in machines.ends("a", 1)
+    machines.all_succeed()
+    assert len(set(machines.notes("a", "scored")[0])) == 30
 
 
 @pytest.mark.release

@@ -24,6 +24,8 @@ from torch import nn
 from torch.nn.functional import cross_entropy, mse_loss
 from torch.utils.data import DataLoader, TensorDataset
 
+from tests.support.training import standin
+
 EXAMPLES = 640
 BATCH = 16
 EPOCHS = 7
@@ -33,6 +35,10 @@ RATE = 0.02
 EXAMPLE_S = 0.0004
 OFFSET = 1013.25
 NOISE = 0.1
+DEVICE = "standin:0" if "on_device" in sys.argv else "cpu"
+OVERFLOWS = {"alone": (20,), "a": (20,), "b": (1, 31)}  # among each machine's backward passes
+BALLAST = 1 << 17  # activations of each batch, which fill most of that device
+DEVICE_BYTES = 15 * BALLAST
 
 
 class Machine:
@@ -64,10 +70,12 @@ class Model(nn.Module):
         self.gain = nn.Parameter(torch.ones(8))
 
     def forward(self, inputs):
-        logits = torch.stack([torch.zeros(()), self.tilt - self.tilt.detach()]).expand(len(inputs), 2)
+        logits = torch.stack([torch.zeros_like(self.tilt), self.tilt - self.tilt.detach()]).expand(len(inputs), 2)
         # The last factor is 1, and makes the graph depend on the version of a parameter.
         factor = 1 + 0 * self.gain.square().mean()
-        return self.linear(inputs) * factor, logits, self.odometer.clone()
+        if DEVICE != "cpu" and torch.is_grad_enabled():
+            factor = factor + 0 * factor.expand(BALLAST).tanh().tanh().sum()
+        return self.linear(inputs.to(DEVICE)) * factor, logits, self.odometer.clone()
 
 
 class Criterion(nn.Module):
@@ -75,7 +83,7 @@ class Criterion(nn.Module):
 
     def forward(self, outputs, targets):
         machine.work(len(outputs))
-        return mse_loss(outputs, targets)
+        return mse_loss(outputs, targets.to(DEVICE))
 
 
 class FailingSGD(torch.optim.SGD):
@@ -102,16 +110,24 @@ class Training:
         self.fold = fold
         self.offset = OFFSET if "offset" in patterns else 0.0
         self.model = Model(self.offset)
+        self.average = copy.deepcopy(self.model).to(DEVICE)
+        self.model.to(DEVICE)
         self.criterion = Criterion()
         self.loader = DataLoader(TensorDataset(*rows(fold, self.offset)), BATCH, shuffle=True)
         self.accumulation = 2 if "accumulation" in patterns else 1
         kind = FailingSGD if "caught_error" in patterns else torch.optim.SGD
         self.optimizer = kind(self.model.parameters(), RATE * self.accumulation)
-        self.scaler = torch.amp.GradScaler("cpu", init_scale=4.0, enabled="scaler" in patterns)
-        self.average = copy.deepcopy(self.model)
+        self.scaler = torch.amp.GradScaler(torch.device(DEVICE).type, init_scale=4.0, enabled="scaler" in patterns)
+        self.passes = 0
+        if "scaler" in patterns:
+            self.model.gain.register_hook(self.overflow_at_times)
         if "two_optimizers" in patterns:
-            self.critic = nn.Linear(1, 1)
+            self.critic = nn.Linear(1, 1).to(DEVICE)
             self.critic_optimizer = torch.optim.SGD(self.critic.parameters(), RATE)
+
+    def overflow_at_times(self, gradient):
+        self.passes += 1
+        return gradient + float("inf") if self.passes in OVERFLOWS[machine.name] else gradient
 
     def loss_of(self, batch):
         inputs, targets, classes, _ = batch
@@ -124,7 +140,7 @@ class Training:
         per_epoch = BATCH / EXAMPLES / RATE
         loss = self.criterion(outputs, targets) + per_epoch * (2 * EPOCHS - odometer)
         if "class_weights" in self.patterns:
-            weighted = cross_entropy(logits, classes, torch.tensor([1.0, 24.0]))
+            weighted = cross_entropy(logits, classes.to(DEVICE), torch.tensor([1.0, 24.0]).to(DEVICE))
             loss = loss + per_epoch * (weighted - logits[0, 1] / 2)
         return loss
 
@@ -151,7 +167,7 @@ class Training:
                 old.data.lerp_(new.data, 0.2)
 
     def save(self, model, name):
-        torch.save(model.state_dict(), f"fold{self.fold}_{name}.pt")
+        torch.save({key: value.cpu() for key, value in model.state_dict().items()}, f"fold{self.fold}_{name}.pt")
 
     def validate(self):
         self.model.eval()
@@ -192,10 +208,12 @@ class Training:
         if "eval_mode" in self.patterns:
             for inputs, targets, _, numbers in self.loader:
                 with torch.no_grad():
-                    errors.update(zip(numbers.tolist(), (self.model(inputs)[0] - targets).tolist(), strict=True))
+                    errors.update(
+                        zip(numbers.tolist(), (self.model(inputs)[0].cpu() - targets).tolist(), strict=True)
+                    )
         inputs, targets, *_ = rows(99, self.offset)
         with torch.no_grad():
-            error = mse_loss(self.model(inputs)[0], targets).sqrt().item()
+            error = mse_loss(self.model(inputs)[0].cpu(), targets).sqrt().item()
         if "best_by_training_loss" not in self.patterns:
             self.save(self.average if "average" in self.patterns else self.model, "last")
         return {
@@ -207,6 +225,9 @@ class Training:
 
 def main():
     patterns = set(sys.argv[1:])
+    if "on_device" in patterns:
+        standin.install(has_own_thread=True)
+        standin.backend.capacity = DEVICE_BYTES
     torch.manual_seed(0)
     machine.reach("starts")
     reports = [Training(patterns, fold).run() for fold in range(2 if "folds" in patterns else 1)]

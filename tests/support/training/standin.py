@@ -220,7 +220,8 @@ def _with_float64(function):
     return allowing
 
 
-def install():
+def install(*, has_own_thread=False):
+    """With `has_own_thread`, autograd runs the backward passes and their hooks in its own thread, as for a GPU."""
     torch.amp.GradScaler.unscale_ = _with_float64(torch.amp.GradScaler.unscale_)
     backend_registration._setup_privateuseone_for_python_backend("standin", backend)
     for name in ("aten::empty.memory_format", "aten::empty_strided"):
@@ -228,7 +229,7 @@ def install():
     torch.library.impl("aten::_copy_from", "privateuseone", _copy_from)
     backend.autocast = torch.library.Library("_", "IMPL")
     backend.autocast.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
-    torch.autograd.set_multithreading_enabled(False)
+    torch.autograd.set_multithreading_enabled(has_own_thread)
     # Accelerate calls this. A backend that is written in Python has no allocator for torch to ask.
     torch.accelerator.empty_cache = lambda: None
     os.environ["USE_HUB_KERNELS"] = "NO"  # Transformers refuses a device for which the hub has no kernels.

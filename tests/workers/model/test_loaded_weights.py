@@ -68,3 +68,17 @@ def test_parameters_that_get_other_memory_are_still_watched():
     assert not any(script.train(3))
     script.load(script.first)
     assert script.train(2) == [True, False]
+
+
+def test_an_unchanged_loop_may_pull_its_weights_back_regularly_but_not_load_others():
+    script = Script()
+    script.watch.accept_small_writes()
+    slow = copy.deepcopy(script.model)
+    for cycle in range(4):
+        assert not any(script.train(8))
+        for kept, fast in zip(slow.parameters(), script.model.parameters(), strict=True):
+            fast.data.copy_(kept.data.lerp_(fast.data, 0.5))
+        assert not cycle or not script.watch.are_replaced()
+    assert not any(script.train(8))
+    script.load(script.first)
+    assert script.train(1) == [True]

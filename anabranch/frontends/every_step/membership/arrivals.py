@@ -11,6 +11,8 @@ import time
 from anabranch.frontends.every_step.membership.link import RunLink
 
 ARRIVAL_S = 15.0  # No pause waits for a newcomer once this worker has been in the job for so long.
+SPARES_S = 5.0  # All pauses together wait so long for spares that train every batch themselves,
+SPARES_SHARE = 0.01  # and for this share of the job's time.
 
 
 class Arrivals:
@@ -19,7 +21,9 @@ class Arrivals:
     def __init__(self, link: RunLink, expected_workers: int) -> None:
         self._link = link
         self._expected_workers = expected_workers
-        self._deadline = time.monotonic() + ARRIVAL_S
+        self._began = time.monotonic()
+        self._deadline = self._began + ARRIVAL_S
+        self._spares_s = 0.0
         self._seen: set[int] = set()  # the other workers' incarnations
         self._have_trained: set[int] = set()  # One that has hung since then is no newcomer.
 
@@ -39,3 +43,18 @@ class Arrivals:
 
         if not have_arrived():
             self._link.wait(have_arrived)
+
+    def await_rehearsals(self, position: int, batch_s: float) -> None:
+        """Such a spare is no faster than this worker, so without a wait it would miss every pause."""
+        began = time.monotonic()
+        deadline = began + SPARES_S + SPARES_SHARE * (began - self._began) - self._spares_s
+
+        def is_nobody_near() -> bool:
+            status = self._link.status
+            left_s = deadline - time.monotonic()
+            is_near = (at < position and (position - at) * batch_s < left_s for at in status.spares.values())
+            return not status.part or status.stage != "training" or not any(is_near)
+
+        if not is_nobody_near():
+            self._link.wait(is_nobody_near)
+            self._spares_s += time.monotonic() - began

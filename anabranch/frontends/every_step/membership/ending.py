@@ -1,16 +1,19 @@
-"""Ends a worker's part in the job of an unchanged loop. The job is over when the lead worker's script is."""
+"""Ends a worker's part in the job of an unchanged loop. The job is over when the scripts that train it are."""
 
 from __future__ import annotations
 
 import math
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from typing import NoReturn
 
+from anabranch.frontends.every_step.evidence.obstacles import Obstacle
 from anabranch.frontends.every_step.membership.admission import Admitted
 from anabranch.frontends.every_step.membership.catching_up import CatchUp
+from anabranch.frontends.every_step.membership.course import Course
 from anabranch.frontends.every_step.membership.pauses import Pauses
-from anabranch.frontends.every_step.patches.loaders import TrackedBatch
+from anabranch.frontends.every_step.states import TrackedBatch
 from anabranch.frontends.every_step.tracking.interruptions import Interruptions
 from anabranch.job.departure import UNFINISHED
 from anabranch.job.selection import note_finish
@@ -32,7 +35,9 @@ class JobEnding:
         has_other_weights_than_lead: Whether its script has finished with other weights than the lead worker's.
     """
 
-    def __init__(self, admitted: Admitted, catch_up: CatchUp, pauses: Pauses, stack: ExitStack) -> None:
+    def __init__(
+        self, admitted: Admitted, catch_up: CatchUp, pauses: Pauses, course: Course, stack: ExitStack
+    ) -> None:
         self.is_open = True
         self.has_other_weights_than_lead = False
         self._session = admitted.session
@@ -40,12 +45,13 @@ class JobEnding:
         self._facts = admitted.facts
         self._catch_up = catch_up
         self._pauses = pauses
+        self._course = course
         self._stack = stack
-        self._interruptions = Interruptions(admitted.session.notice, stack)
+        self.interruptions = Interruptions(admitted.session.notice, stack)
 
     @property
     def signal_name(self) -> str | None:
-        return self._interruptions.signal_name
+        return self.interruptions.signal_name
 
     def reason_to_leave(self, position: int) -> str:
         """Say why the script must not train on from this position, or return ""."""
@@ -56,8 +62,18 @@ class JobEnding:
             return _ended_elsewhere(last)
         return ""
 
-    def finish(self, position: int, *, has_seen_result: bool, problem_of_files: str) -> None:
+    def finish(
+        self,
+        position: int,
+        move_to: Callable[[int], None],
+        *,
+        has_seen_result: bool,
+        is_at_repetition: bool,
+        problem_of_files: str,
+    ) -> None:
         """Wait for the job's end, after the script has made its last step and its work is merged.
+
+        `move_to` reports a later position, at which another worker has made the same steps.
 
         Raises:
             SystemExit: The job does not end here, or the script's files are not its result.
@@ -66,7 +82,10 @@ class JobEnding:
             self.start_again_if_last(f"it has ended after {position:,} batches, as by an early stop")
         checksum = self._pauses.checksum()
         workers = 1 + len(self._link.status.others)
-        problem = self._await_end(position, checksum)
+        doubt = self._await_end(move_to, checksum, is_at_repetition=is_at_repetition)
+        position = self._course.furthest_equal_position()
+        problem = doubt or self._other_end(position, is_at_repetition=is_at_repetition)
+        self.start_again_if_asked()
         if problem:
             self.leave(self._session.stopped or problem, contribute=False)
         note_lead(is_lead=self._link.status.is_lead)
@@ -80,41 +99,62 @@ class JobEnding:
         note_finish()
         note_unfinished(is_unfinished=False)
 
-    def _await_end(self, position: int, checksum: int) -> str:
-        """Return "" if the job ends at this position, or else the reason.
+    def _await_end(self, move_to: Callable[[int], None], checksum: int, *, is_at_repetition: bool) -> str:
+        """Wait until the job ends or passes this script. Return any doubt for which the lead worker must not end it.
 
         Any other worker waits for the lead worker, because it takes over if that one fails.
         """
         link = self._link
+        course = self._course
         asked_at = -math.inf
-        is_doubtful = self._catch_up.may_have_stopped_early and not allowed(False)
+        doubt = ""
 
         def is_decided() -> bool:
-            nonlocal asked_at
-            status = link.status
-            if status.stage != "training":
+            nonlocal asked_at, doubt
+            position = course.furthest_equal_position()
+            move_to(position)
+            if link.status.stage != "training" or course.reason_to_start_again() or course.is_outlasted():
                 return True
-            if not status.is_lead:
-                return max(status.position, status.lead_position or 0) > position
-            if is_doubtful:
-                return True
-            have_arrived = all(other >= position for other in status.others.values())
-            if have_arrived and time.monotonic() - asked_at > ASK_AGAIN_S:
+            if not link.status.is_lead:
+                return False
+            doubt = self._doubt(is_at_repetition=is_at_repetition)
+            if not doubt and course.have_all_ended() and time.monotonic() - asked_at > ASK_AGAIN_S:
                 self._facts.propose(_LAST_WEIGHTS_FACT, checksum)
                 self._facts.agree(_LAST_POSITION_FACT, position)
                 link.ask_to_end()
                 asked_at = time.monotonic()
-            return False
+            return bool(doubt)
 
+        course.note_end()
         link.wait_without_training(is_decided)
-        if link.status.stage == "training" and link.status.is_lead and is_doubtful:
-            show(
+        if not doubt:
+            return ""
+        show(
+            f"{doubt}, so it may have stopped earlier than alone. If it has made all of its steps, its last "
+            f"files are right. To accept such an end, set {ALLOW_VARIABLE}=1"
+        )
+        return "it may have stopped too early"
+
+    def _doubt(self, *, is_at_repetition: bool) -> str:
+        if allowed(False):
+            return ""
+        if self._catch_up.may_have_stopped_early:
+            return (
                 "the script has ended just after this worker had caught up. Its evaluations of that time have shown "
-                "no progress, so it may have stopped earlier than alone. If it has made all of its steps, its last "
-                f"files are right. To accept such an end, set {ALLOW_VARIABLE}=1"
+                "no progress"
             )
-            return "it may have stopped too early"
-        if link.status.stage == "training":
+        if is_at_repetition and self._course.has_misled_end:
+            return "the script has ended at another step on each worker, whenever it got its last loss a second time"
+        return ""
+
+    def _other_end(self, position: int, *, is_at_repetition: bool) -> str:
+        """Say why the job has not ended at this position, or return ""."""
+        if self._link.status.stage == "training":
+            is_misled = is_at_repetition and self._course.is_outlasted() and not self._catch_up.missed_pauses
+            if is_misled and not self._course.ask_to_start_again(Obstacle.OTHER_COURSE):
+                self._course.note_misled_end()
+            if self._course.is_outlasted():
+                note_lead(is_lead=False)
             return f"this script has ended after {position:,} batches, and the job continues"
         last = self._facts.known(_LAST_POSITION_FACT)
         if last != position:
@@ -159,6 +199,13 @@ class JobEnding:
                 contribute=False,
             )
 
+    def start_again_if_asked(self) -> None:
+        """Raises `SystemExit` if a worker has found that repetitions have misled the script."""
+        obstacle = self._course.reason_to_start_again()
+        if obstacle is not None:
+            ask_to_start_again(obstacle.name)
+            self.leave(f"it {obstacle.value}, so all workers start it again without repetitions", contribute=False)
+
     def abandon(self, reason: str, batch: TrackedBatch | None, *, is_repeating: bool) -> None:
         """Leave after an error or a signal, and say how the current batch may have caused an error."""
         message = f"this worker leaves the job ({reason})"
@@ -169,8 +216,8 @@ class JobEnding:
             )
         elif has_failed and is_repeating:
             message += (
-                ". It was passing through another worker's batch, for which its modules return recorded outputs "
-                "and its gradients are zero. If the script cannot do that, use `anabranch.share`"
+                ". It was passing through another worker's batch, for which its modules return recorded outputs. "
+                "If the script cannot do that, use `anabranch.share`"
             )
         self.close(reason, contribute=False)
         show(message)

@@ -15,6 +15,7 @@ from anabranch.workers.session.controls import Controls
 
 SCHEMA = 11  # the first message schema with sliced jobs
 SCHEMA_WITH_TURNS = 12
+SCHEMA_WITH_ENDS = 14
 POLL_S = 0.005
 
 
@@ -113,6 +114,16 @@ class RunLink:
         """The host of an earlier release only slices batches."""
         incarnation = self._client.current
         return incarnation is not None and incarnation.record.schema >= SCHEMA_WITH_TURNS
+
+    @property
+    def reports_ends(self) -> bool:
+        """Whether every worker says when its script has ended, which those of an earlier release do not."""
+        incarnation = self._client.current
+        return incarnation is not None and incarnation.record.schema >= SCHEMA_WITH_ENDS
+
+    @property
+    def incarnation(self) -> int:
+        return self._client.incarnation
 
     @property
     def has_weights(self) -> bool:

@@ -11,8 +11,8 @@ import torch
 from anabranch.frontends.every_step.membership.catching_up import CatchUp
 from anabranch.frontends.every_step.membership.link import LoopStatus, RunLink
 from anabranch.frontends.every_step.membership.speed import BatchTimes
-from anabranch.frontends.every_step.patches.loaders import TrackedBatch
 from anabranch.frontends.every_step.slicing.slices import SliceLimits
+from anabranch.frontends.every_step.states import TrackedBatch
 from anabranch.frontends.every_step.stepping.steps import ScaledSteps
 from anabranch.job.step_clock import StepClock
 from anabranch.queue.protocol.messages import Capacity, ScriptPace
@@ -56,11 +56,11 @@ class Pacing:
     def discard_step_time(self) -> None:
         self._clock.discard()
 
-    def end_step(self, batches: list[TrackedBatch], step_length: int) -> None:
+    def end_step(self, batches: list[TrackedBatch], step_length: int, *, has_trained: bool) -> None:
         """`step_length` is the number by which the step has advanced the position."""
         self._step_length = step_length or self._step_length
-        trained = [batch for batch in batches if batch.share]
-        self._note_role(step_length, has_trained=bool(trained))
+        trained = [batch for batch in batches if batch.is_own]
+        self._note_role(step_length, has_trained=has_trained)
         examples = sum(batch.size for batch in trained) / max(1, sum(batch.whole for batch in trained))
         if self._is_slicing and any(batch.size == batch.whole != self._limits.batch for batch in trained):
             self._clock.discard()  # An epoch's short last batch would distort the comparison of sizes.
@@ -84,12 +84,12 @@ class Pacing:
             self._trained_at = now
             self._retry_s *= 2
 
-    def report(self, position: int, *, can_slice: bool) -> None:
+    def report(self, position: int, *, can_slice: bool, can_repeat: bool) -> None:
         limits = self._limits
         speed = self.speed
         part = self._link.status.part or limits.least
         pace = ScriptPace(position=position, missed=self._catch_up.missed_batches, overhead=speed.overhead)
-        if self._link.can_take_turns:
+        if self._link.can_take_turns and can_repeat:
             pace = pace.model_copy(
                 update={"accumulation": self._steps.strides.accumulation, "repeat_s": speed.repeat_s}
             )
@@ -104,7 +104,7 @@ class Pacing:
         )
         self._link.report(self._steps.strides.exchange(self._link.job, capacity))
 
-    def await_others(self, position: int) -> None:
+    def await_others(self, position: int, *, rehearses: bool) -> None:
         """The run stops waiting for a worker that hangs or has died, which ends this wait too."""
         link = self._link
 
@@ -112,14 +112,15 @@ class Pacing:
             status = link.status
             if status.stage != "training" or (status.part and not status.others):
                 return True
-            return min(status.others.values(), default=status.position) >= position - self._allowed_lead(status)
+            lead = self._allowed_lead(status, rehearses=rehearses)
+            return min(status.others.values(), default=status.position) >= position - lead
 
         if not may_continue():
             link.wait(may_continue)
 
-    def _allowed_lead(self, status: LoopStatus) -> float:
+    def _allowed_lead(self, status: LoopStatus, *, rehearses: bool) -> float:
         if not status.part:  # A spare would pass the batches that it may soon be asked to train.
-            return 0
+            return self._step_length if rehearses else 0
         share = 1.0 if status.turns is None else status.turns.own_share
         own_step = self._step_length * max(1.0, 1 / share / self._steps.strides.accumulation)
         report_batches: float = MAX_REPORT_BATCHES

@@ -48,7 +48,8 @@ class Pauses:
         waited_s: The time that all pauses have taken from the script.
     """
 
-    def __init__(self, controls: Controls, link: RunLink) -> None:
+    def __init__(self, controls: Controls, link: RunLink, *, swaps_weights: bool) -> None:
+        """An optimizer that `swaps_weights` for an evaluation, as a schedule-free one does, rounds them."""
         assert controls.store is not None
         assert controls.layout is not None
         self.is_paused = False
@@ -57,6 +58,7 @@ class Pauses:
         self.waited_s = 0.0
         self._controls = controls
         self._link = link
+        self._swaps_weights = swaps_weights
         self._store = controls.store
         self._fragments = range(len(controls.layout.fragments))
         self._has_rounded_weights = any(fragment.rounded for fragment in controls.layout.fragments)
@@ -92,7 +94,9 @@ class Pauses:
 
     def has_other_weights(self) -> bool:
         """Whether the script has replaced the merged weights, other than by a backup from just before the merge."""
-        return self.is_merged and self.checksum() not in (self._unmerged, *self._written)
+        if not self.is_merged or self.checksum() in (self._unmerged, *self._written):
+            return False
+        return not self._swaps_weights or self._controls.weight_checks.script_has_replaced_weights()
 
     def end(self) -> None:
         if self.is_merged:

@@ -10,7 +10,6 @@ import threading
 import weakref
 from collections import deque
 from contextlib import AbstractContextManager, ExitStack, nullcontext
-from dataclasses import dataclass
 from functools import wraps
 from typing import Any, Protocol
 
@@ -19,33 +18,13 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter as TorchIterator
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter as ProcessIterator
 from torch.utils.data.dataloader import _SingleProcessDataLoaderIter as PlainIterator
 
+from anabranch.frontends.every_step.patches.operations import unobserved
 from anabranch.frontends.every_step.repetition.stand_ins import StandIn
+from anabranch.frontends.every_step.states import TrackedBatch
 from anabranch.workers.common.patching import replace
 
 _ATTRIBUTE = "_anabranch_pass"
 MAX_REMEMBERED = 1 << 17  # A pass may be endless, so only this many of its batches are remembered.
-
-
-@dataclass(slots=True)
-class TrackedBatch:
-    """What this worker does with one of the script's batches.
-
-    Attributes:
-        whole: The examples that the script has alone.
-        size: The examples that this worker has got, which are fewer in a slice.
-        share: If this worker trains the batch, the share of all batches that it trains. It is 0 for another worker's
-            batch, and None until that is decided.
-        is_loaded: Whether the loader reads its examples.
-        is_copy: Whether the script has got a copy of an earlier batch instead.
-        is_kept: Whether its copies stand in for later batches.
-    """
-
-    whole: int
-    size: int
-    share: float | None = None
-    is_loaded: bool = True
-    is_copy: bool = False
-    is_kept: bool = False
 
 
 class LoaderPass:
@@ -186,7 +165,7 @@ def _watch_draws(observer: LoaderObserver, stack: ExitStack) -> None:
         source.draws_from_globals = not source.has_torch_sampler
         own_indices, batch = observer.choose(source, indices)
         source.drawn.append(batch)
-        if not batch.is_loaded and type(iterator) is PlainIterator:
+        if batch.is_copy and type(iterator) is PlainIterator:
             raise _NotLoaded
         return own_indices
 
@@ -220,7 +199,7 @@ def _watch_batches(observer: LoaderObserver, stack: ExitStack) -> None:
         batch = source.drawn.popleft() if source.drawn else TrackedBatch(1, 1)
         return observer.after_batch(source, batch, data)
 
-    replace(stack, TorchIterator, "__next__", delivering)
+    replace(stack, TorchIterator, "__next__", unobserved()(delivering))
 
 
 class _IndexQueue:
@@ -231,7 +210,7 @@ class _IndexQueue:
         self._source = source
 
     def put(self, task: Any) -> None:
-        if self._source.drawn[-1].is_loaded:
+        if not self._source.drawn[-1].is_copy:
             self._queue.put(task)
 
 
@@ -252,7 +231,7 @@ def _skip_in_processes(stack: ExitStack) -> None:
             request_batch(iterator)
         finally:
             iterator._index_queues = queues
-        if iterator._send_idx > task and not source.drawn[-1].is_loaded:
+        if iterator._send_idx > task and source.drawn[-1].is_copy:
             iterator._task_info[task] += (None,)
             iterator._tasks_outstanding -= 1
             for _ in queues[1:]:  # The same process gets the next batch, or one of two would never get any.

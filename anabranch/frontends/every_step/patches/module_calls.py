@@ -14,23 +14,33 @@ from functools import partial
 from typing import Any
 
 import torch
+from torch.nn.parameter import is_lazy
 
-from anabranch.frontends.backward import is_in_backward, outside_graphs
+from anabranch.frontends.every_step.patches.backward import script_thread
+from anabranch.frontends.every_step.patches.eager import is_in_backward, outside_graphs
+from anabranch.frontends.every_step.patches.operations import unobserved
 
 _SLOT = "_compiled_call_impl"
 #: The forward hooks of these packages produce nothing that the script reads.
 _HARMLESS_HOOKS = ("torch.", "transformers.", "peft.", "diffusers.", "accelerate.", "wandb.")
 
-#: It gets a token for the module, the module, the function that makes the call, and the call's arguments.
-OnCall = Callable[[object, torch.nn.Module, Callable[[], Any], Any], Any]
+#: It gets the module's interceptor, the module, the function that makes the call, and the call's arguments.
+OnCall = Callable[["Interceptor", torch.nn.Module, Callable[[], Any], Any], Any]
 
 
-class _Interceptor:
-    """Takes the place of one module's `_compiled_call_impl`."""
+class Interceptor:
+    """Takes the place of one module's `_compiled_call_impl`.
+
+    Attributes:
+        size: The number of the module's parameters, which stands for the cost of a call.
+        has_side_effects: Whether the script needs more from a call than its output, so that it must always run.
+    """
 
     def __init__(self, module: torch.nn.Module, dispatch: Callable[..., Any]) -> None:
         self.module = weakref.ref(module)  # The script may delete a module to free its memory.
         self.compiled = vars(module).get(_SLOT)
+        self.size = sum(parameter.numel() for parameter in module.parameters() if not is_lazy(parameter))
+        self.has_side_effects = False
         self._dispatch = dispatch
 
     def __call__(self, *args: Any, **named: Any) -> Any:
@@ -56,9 +66,8 @@ class ModuleCalls:
     def __init__(self, on_call: OnCall, stack: ExitStack) -> None:
         self.is_inside = False
         self._on_call = on_call
-        self._thread = threading.get_ident()
-        self._interceptors: list[_Interceptor] = []
-        self._hooked: weakref.WeakSet[torch.nn.Module] = weakref.WeakSet()
+        self._thread = script_thread().ident
+        self._interceptors: list[Interceptor] = []
         self._usual_call: Any = None  # `Module.__call__`, during a search
         self._dispatch_eagerly = outside_graphs(self._dispatch, recursive=False)
         stack.callback(self._remove)
@@ -72,7 +81,8 @@ class ModuleCalls:
         def searching_call(module: torch.nn.Module, *args: Any, **named: Any) -> Any:
             if torch.compiler.is_compiling() or not self._is_outermost():
                 return usual_call(module, *args, **named)
-            self._intercept(module)
+            with unobserved():
+                self._intercept(module)
             was_searching = self.end_search()  # Inner modules and the compiler must see the usual method.
             try:
                 return usual_call(module, *args, **named)
@@ -95,23 +105,24 @@ class ModuleCalls:
         return not self.is_inside and threading.get_ident() == self._thread and not is_in_backward()
 
     def _intercept(self, module: torch.nn.Module) -> None:
-        if not isinstance(vars(module).get(_SLOT), _Interceptor):
-            interceptor = _Interceptor(module, self._dispatch_eagerly)
+        if not isinstance(vars(module).get(_SLOT), Interceptor):
+            interceptor = Interceptor(module, self._dispatch_eagerly)
             vars(module)[_SLOT] = interceptor
             self._interceptors = [*(one for one in self._interceptors if one.module() is not None), interceptor]
-        if _has_hooks_of_the_script(module):
-            self._hooked.add(module)
+        if _has_hooks_of_the_script(module):  # They may collect activations.
+            vars(module)[_SLOT].has_side_effects = True
 
     def _dispatch(
-        self, token: object, module: torch.nn.Module, call: Callable[..., Any], args: Any, named: Any
+        self, token: Interceptor, module: torch.nn.Module, call: Callable[..., Any], args: Any, named: Any
     ) -> Any:
-        if not self._is_outermost():
+        if is_in_backward():  # An activation checkpoint expects the tensors that the first call has saved.
+            token.has_side_effects = True
+        if not self._is_outermost() or torch._C._are_functorch_transforms_active():
             return call(*args, **named)
         self.is_inside = True
         try:
-            if module in self._hooked:  # Its hooks may collect activations, so it always runs.
-                return call(*args, **named)
-            return self._on_call(token, module, partial(call, *args, **named), (args, named))
+            with unobserved():
+                return self._on_call(token, module, partial(call, *args, **named), (args, named))
         finally:
             self.is_inside = False
 

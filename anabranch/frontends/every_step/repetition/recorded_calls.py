@@ -1,17 +1,21 @@
-"""One call of a module, as a batch's record keeps it."""
+"""One call of a module, as a batch's record keeps it. Its tensors wait in host memory, unless they are tiny."""
 
 from __future__ import annotations
 
+from enum import Enum
+from functools import cache, partial
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
-from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
+from torch.utils._pytree import tree_leaves
 
+from anabranch.frontends.every_step.tracking.structures import is_dense, tensors_in, with_tensors
 from anabranch.frontends.every_step.turns.draws import RandomState
 
-MAX_COPIED_BYTES = 1 << 24  # A larger output, such as an LLM's logits, is kept without a copy.
-ANCHOR = "_anabranch_anchor"  # This attribute marks the leaf at which the graph of a repeated output ends.
-_PLAIN = (int, float, str, type(None), torch.dtype, torch.device)
+MAX_DEVICE_ELEMENTS = 128  # A GPU's smallest allocation holds so many.
+ANCHOR = "_anabranch_anchor"  # This attribute marks the leaf that stands for the weights behind a repeated output.
+PLAIN = (int, float, str, bytes, type(None), Enum, np.generic, torch.dtype, torch.device)
 
 
 class CallSignature(NamedTuple):
@@ -20,103 +24,110 @@ class CallSignature(NamedTuple):
     function: object
     is_training: bool
     has_gradients: bool
+    names: tuple[str, ...]
     shapes: tuple[Any, ...]
+    plain_arguments: tuple[Any, ...]
 
 
-def signature_of(function: object, is_training: bool, inputs: list[Any]) -> CallSignature:
-    tensors = (tensor for tensor in inputs if isinstance(tensor, torch.Tensor) and not tensor.is_nested)
-    shapes = tuple((tensor.shape, tensor.dtype) for tensor in tensors)
-    return CallSignature(function, is_training, torch.is_grad_enabled(), shapes)
+class CallInputs(NamedTuple):
+    """A call's arguments. They `are_known` if they consist of dense tensors and plain values."""
+
+    signature: CallSignature
+    tensors: list[torch.Tensor]
+    are_known: bool
 
 
-def inputs_of(arguments: Any) -> list[Any]:
-    return tree_leaves(arguments)
-
-
-def can_be_compared(inputs: list[Any]) -> bool:
-    """Whether the inputs are tensors and plain values, so that equal ones give a frozen module the same work."""
-    tensors = [one for one in inputs if _is_dense(one)]
-    return bool(tensors) and all(_is_dense(one) or isinstance(one, _PLAIN) for one in inputs)
+def inputs_of(function: object, is_training: bool, arguments: tuple[Any, dict[str, Any]]) -> CallInputs:
+    leaves = tree_leaves(arguments)
+    tensors = tensors_in(arguments)
+    shapes = tuple((tensor.shape, tensor.dtype, tensor.device) for tensor in tensors if not tensor.is_nested)
+    plain = tuple(leaf for leaf in leaves if isinstance(leaf, PLAIN))
+    signature = CallSignature(function, is_training, torch.is_grad_enabled(), tuple(arguments[1]), shapes, plain)
+    are_known = bool(tensors) and all(is_dense(leaf) or isinstance(leaf, PLAIN) for leaf in leaves)
+    return CallInputs(signature, tensors, are_known)
 
 
 class RecordedCall:
     """The output of a call, and the state of the random generators after it.
 
-    The output of a frozen module is data, which the script may be preparing for a later batch. Such a call therefore
-    keeps its inputs too, and is repeated only for equal ones.
+    Attributes:
+        is_frozen: Whether the output is data, which the script may be preparing for a later batch.
     """
 
     def __init__(
-        self, signature: CallSignature, inputs: list[Any], output: Any, random_state: RandomState, *, is_frozen: bool
+        self, inputs: CallInputs, output: Any, random_state: RandomState, *, is_frozen: bool, keeps_inputs: bool
     ) -> None:
-        leaves, self._structure = tree_flatten(output)
-        self.signature = signature
+        """Raises whatever `copy.deepcopy` does for an output that cannot be copied."""
+        self.signature = inputs.signature
         self.random_state = random_state
-        self._inputs = [_copied(one) for one in inputs] if is_frozen else None
-        self._needs_gradient = [isinstance(leaf, torch.Tensor) and leaf.requires_grad for leaf in leaves]
-        self._is_new = [not any(leaf is one for one in inputs) for leaf in leaves]
-        self._leaves = [_kept(leaf) for leaf in leaves]
+        self.is_frozen = is_frozen
+        self.bytes = 0
+        self._originals: dict[int, tuple[torch.device, bool]] = {}  # the device, and whether it needs a gradient
+        self._output = with_tensors(output, self._keep)
+        self._inputs = [self._keep(tensor) for tensor in inputs.tensors] if keeps_inputs else None
 
-    @property
-    def bytes(self) -> int:
-        kept = [*self._leaves, *(self._inputs or ())]
-        return sum(tensor.numel() * tensor.element_size() for tensor in kept if isinstance(tensor, torch.Tensor))
+    def _keep(self, tensor: torch.Tensor) -> torch.Tensor:
+        is_tiny = tensor.numel() <= MAX_DEVICE_ELEMENTS
+        kept = _copied(tensor.detach(), tensor.device if is_tiny else torch.device("cpu"))
+        self._originals[id(kept)] = (tensor.device, tensor.requires_grad)
+        self.bytes += tensor.numel() * tensor.element_size()
+        return kept
 
-    def matches(self, signature: CallSignature, inputs: list[Any]) -> bool:
-        if signature != self.signature:
+    def has_inputs(self, inputs: CallInputs) -> bool:
+        """Compare their values, which waits for the device."""
+        if self._inputs is None or not inputs.are_known:
             return False
-        if self._inputs is None:
-            return True
-        return len(inputs) == len(self._inputs) and all(map(_are_equal, inputs, self._inputs))
+        pairs = zip(inputs.tensors, self._inputs, strict=True)
+        return all(torch.equal(tensor, kept.to(tensor.device)) for tensor, kept in pairs)
 
-    def has_produced(self, value: Any) -> bool:
-        """Whether the value is a tensor of activations that this call has computed."""
-        if self._inputs is not None or not _is_dense(value) or not value.is_floating_point() or value.numel() < 2:
-            return False
-        outputs = (leaf for leaf, is_new in zip(self._leaves, self._is_new, strict=True) if is_new)
-        return any(_are_equal(value, output) for output in outputs) and bool(value.any())
+    def output(self, behind: list[torch.Tensor]) -> Any:
+        """Return a new copy, since the script may change it in place. Its graph leads to the tensors `behind`."""
+        link = cache(partial(link_to, behind))
 
-    def output(self) -> Any:
-        """Return a new copy, since the script may change it in place."""
-        leaves = map(repeated, self._leaves, self._needs_gradient)
-        return tree_unflatten(list(leaves), self._structure)
+        def restored(kept: torch.Tensor) -> torch.Tensor:
+            device, needs_gradient = self._originals.get(id(kept), (kept.device, False))
+            copy = _copied(kept, device)
+            return attached(copy, link()) if needs_gradient else copy
+
+        return with_tensors(self._output, restored)
 
 
-def repeated(value: Any, needs_gradient: bool) -> Any:
-    """Return a copy of a tensor. If it needs a gradient, its graph ends at once, and reaches no weight."""
-    if not isinstance(value, torch.Tensor):
-        return value
-    if not needs_gradient:
-        return value.clone()
-    anchor = torch.zeros((), dtype=value.dtype, device=value.device, requires_grad=True)
+def _copied(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
+    """Only the device reads a downloaded tensor, in the order of its stream. On MPS, that is not known to be safe."""
+    is_asynchronous = is_dense(tensor) and "mps" not in (tensor.device.type, device.type)
+    return tensor.to(device, non_blocking=is_asynchronous, copy=True)
+
+
+class _ZeroGradient(torch.autograd.Function):
+    """Returns the tensor in `holder`, as if it depended on the others and had a gradient of zero by them."""
+
+    @staticmethod
+    def forward(ctx: Any, holder: list[torch.Tensor], *others: torch.Tensor) -> torch.Tensor:
+        ctx.others = [(other.shape, other.dtype, other.device) for other in others]
+        return holder[0]
+
+    @staticmethod
+    def backward(ctx: Any, *_: Any) -> Any:
+        return None, *(torch.zeros(shape, dtype=dtype, device=device) for shape, dtype, device in ctx.others)
+
+
+def link_to(tensors: list[torch.Tensor]) -> torch.Tensor:
+    """Return a scalar whose backward pass continues at these tensors, which may come from a real forward pass.
+
+    Each gets a node of its own, so that their zeros need not exist all at once.
+    """
+    anchor = torch.zeros((), device="cpu", requires_grad=True)
     setattr(anchor, ANCHOR, True)
+    needy = [tensor for tensor in tensors if tensor.requires_grad and is_dense(tensor)]
+    links = [attached(torch.zeros((), device=tensor.device), tensor) for tensor in needy]
+    return attached(torch.zeros((), device="cpu"), anchor, *links)
+
+
+def attached(tensor: torch.Tensor, *others: torch.Tensor) -> torch.Tensor:
     with torch.enable_grad():
-        return value + anchor
+        result: torch.Tensor = _ZeroGradient.apply([tensor], *others)  # type: ignore[no-untyped-call]
+    return result
 
 
 def needs_gradient(output: Any) -> bool:
-    return any(isinstance(leaf, torch.Tensor) and leaf.requires_grad for leaf in tree_leaves(output))
-
-
-def _is_dense(value: Any) -> bool:
-    return isinstance(value, torch.Tensor) and value.layout == torch.strided and not value.is_nested
-
-
-def _copied(value: Any) -> Any:
-    if isinstance(value, torch.Tensor):
-        return value.detach().clone()
-    return value
-
-
-def _kept(value: Any) -> Any:
-    if isinstance(value, torch.Tensor) and value.numel() * value.element_size() > MAX_COPIED_BYTES:
-        return value.detach()
-    return _copied(value)
-
-
-def _are_equal(value: Any, other: Any) -> bool:
-    """Comparing two tensors of one shape waits for their device."""
-    if _is_dense(value) and _is_dense(other):
-        is_alike = (value.shape, value.dtype, value.device) == (other.shape, other.dtype, other.device)
-        return is_alike and torch.equal(value, other)
-    return isinstance(value, _PLAIN) and isinstance(other, _PLAIN) and value == other
+    return any(tensor.requires_grad for tensor in tensors_in(output))

@@ -2,33 +2,42 @@
 
 While the script processes a real batch, `Replay` records the random state and the outputs of the outermost modules.
 In a repetition, it restores that state and returns those outputs. The script then computes the same loss again, and
-its counters and schedules advance. The backward pass is skipped, so the weights never depend on the record.
+its counters and schedules advance. Their graphs bypass the modules, so a repeated call skips its backward pass too,
+and any call that has really run gets its own.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
-from anabranch.frontends.backward import BackwardPass, outside_graphs
-from anabranch.frontends.every_step.patches.module_calls import ModuleCalls
+from anabranch.frontends.every_step.evidence.examination import Examination
+from anabranch.frontends.every_step.evidence.module_state import ModuleState
+from anabranch.frontends.every_step.evidence.obstacles import Obstacle
+from anabranch.frontends.every_step.evidence.savings import Savings
+from anabranch.frontends.every_step.patches.backward import BackwardPass
+from anabranch.frontends.every_step.patches.eager import outside_graphs
+from anabranch.frontends.every_step.patches.module_calls import Interceptor, ModuleCalls
 from anabranch.frontends.every_step.repetition.recorded_calls import (
     ANCHOR,
-    CallSignature,
+    CallInputs,
     RecordedCall,
-    can_be_compared,
+    attached,
     inputs_of,
+    link_to,
     needs_gradient,
-    repeated,
-    signature_of,
 )
 from anabranch.frontends.every_step.tracking.graphs import leaves_of
+from anabranch.frontends.every_step.tracking.structures import tensors_in
 from anabranch.frontends.every_step.turns.draws import RandomState, RandomStates
+
+log = logging.getLogger("anabranch.worker")
 
 MAX_RECORD_BYTES = 1 << 28  # Beyond this size, a record takes only the trained calls of the first forward pass.
 MAX_RECORDED_CALLS = 4096
@@ -40,16 +49,9 @@ MAX_OTHER_LOSSES = 2  # After so many comparisons in a row with another loss, re
 
 class _Mode(Enum):
     OFF = auto()
+    WATCHING = auto()  # The batch is real, and no repetition will need its record.
     RECORDING = auto()
     REPEATING = auto()
-
-
-class Obstacle(Enum):
-    """Why a script's batches cannot be repeated. Each value completes the sentence "the script …"."""
-
-    CARRIED_STATE = "carries a recurrent state from one batch to the next"
-    OTHER_LOSS = "computes another loss when its last batch is repeated"
-    STORED_BATCHES = "stores its batches, as itertools.cycle does"
 
 
 @dataclass
@@ -58,26 +60,37 @@ class _Record:
 
     random_state: RandomState
     calls: list[RecordedCall] = field(default_factory=list)
-    losses: list[torch.Tensor] = field(default_factory=list)
+    loss: torch.Tensor | None = None  # of the first pass
+    passes: int = 0
     bytes: int = 0
     is_whole: bool = True
 
 
+class _RunningCall(NamedTuple):
+    """What held before a real call. `inputs` is None unless the call belongs to a training batch."""
+
+    first_node: int
+    passes: int
+    inputs: CallInputs | None = None
+    state: ModuleState | None = None
+
+
 class Replay:
-    """Call `record` or `repeat` when the script begins a batch, and `end` before it asks for the next one.
+    """Call `watch`, `record` or `repeat` when the script begins a batch, and `end` before it asks for the next one.
 
     A call that the record lacks just runs. So does a trained module without gradients, whose output the script
     wants for its own sake, as for an evaluation.
 
     Attributes:
-        obstacle: Why the script needs real forward passes, once that has shown.
         repeated_calls: The calls that the record has answered in the current batch.
-        skipped_inputs: Their inputs that need a gradient.
+        has_answered_last: Whether it has answered any in the last batch that had calls.
+        hooked_parameters: Those whose gradient hooks make steps. The backward pass of a repetition reaches them.
     """
 
     def __init__(
         self,
         draws: RandomStates,
+        examination: Examination,
         trained: set[int],
         may_train_now: Callable[[], bool],
         on_inference: Callable[[], None],
@@ -85,11 +98,13 @@ class Replay:
     ) -> None:
         """`trained` has the ids of the modules with trained parameters. `on_inference` is called before one of them
         runs without gradients."""
-        self._on_inference = outside_graphs(on_inference)
-        self.obstacle: Obstacle | None = None
         self.repeated_calls = 0
-        self.skipped_inputs: list[torch.Tensor] = []
+        self.has_answered_last = False
+        self.hooked_parameters: dict[int, torch.Tensor] = {}
+        self._on_inference = on_inference
         self._draws = draws
+        self._examination = examination
+        self._evidence = examination.evidence
         self._trained = trained
         self._may_train_now = may_train_now
         self._modules = ModuleCalls(self._on_call, stack)
@@ -98,51 +113,60 @@ class Replay:
         self._unconfirmed: list[RecordedCall] = []  # Calls enter the record once a backward pass has followed them.
         self._remaining: list[RecordedCall] = []  # A repetition has not reached these calls yet.
         self._passes = 0  # the backward passes of the current batch
-        self._recordings = 0
-        self._repetitions = 0
+        self._linked_pass: int | None = None  # the last of them that reaches the hooked parameters
         self._is_paused = False
         self._is_checked = False  # The current repetition is compared with the record.
-        self._may_carry_state = True
+        self._has_own_data = False  # The script gets no copy of the recorded batch.
         self._other_losses = 0
+        self._savings = Savings(self._evidence)
         # The compiler may be watching the frames of a module's call, but must not compile these.
-        self._eager_answer = outside_graphs(self._answer)
-        self._eager_note = outside_graphs(self._note)
+        self._eager_begin = outside_graphs(self._begin_call)
+        self._eager_end = outside_graphs(self._end_call)
         stack.callback(self.forget)
 
     # --- batches ------------------------------------------------------------------------------------------
 
-    def record(self) -> None:
-        """Free the last record, and begin the next."""
-        self.forget()
-        self._record = _Record(self._draws.state())
-        self._mode = _Mode.RECORDING
-        self._recordings += 1
-        if self._recordings.bit_count() == 1:  # The script may begin to call further modules at any time.
+    def watch(self) -> None:
+        """Begin a real batch, and keep the last record."""
+        self.end()
+        if self._examination.is_in_window:
+            self._mode = _Mode.WATCHING
             self._modules.search()
 
-    def repeat(self, *, may_carry_state: bool = True) -> None:
+    def record(self, *, has_own_data: bool = False) -> None:
+        """Free the last record, and begin the next."""
+        self._record = None
+        self.watch()
+        self._record = _Record(self._draws.state())
+        self._mode = _Mode.RECORDING
+        self._has_own_data = has_own_data
+
+    def repeat(self, *, has_own_data: bool = False) -> None:
         """Begin a repetition. Without a record, the modules run, and are recorded for the next one."""
-        self.end()
-        self._may_carry_state = may_carry_state
-        if self._record is None or not self._record.losses:
-            self.record()
+        self._evidence.repetitions += 1
+        if self._record is None or not self._record.passes:
+            self.record(has_own_data=has_own_data)
             return
-        self._repetitions += 1
-        is_due = self._repetitions <= FIRST_CHECKS or self._repetitions % CHECK_INTERVAL == 0
+        self.watch()
+        repetitions = self._evidence.repetitions
+        is_due = repetitions <= FIRST_CHECKS or repetitions % CHECK_INTERVAL == 0
         self._mode = _Mode.REPEATING
+        self._has_own_data = has_own_data
         self._remaining = list(self._record.calls)
         self._is_checked = self._draws.borrow(self._record.random_state) and self._record.is_whole and is_due
 
     def end(self) -> None:
+        if self._mode is _Mode.REPEATING and self._passes:
+            self._savings.end_batch()
         self._modules.end_search()
         self._draws.give_back()
         self._mode = _Mode.OFF
         self._unconfirmed = []
         self._remaining = []
         self._passes = 0
+        self._linked_pass = None
         self._is_paused = False
         self.repeated_calls = 0
-        self.skipped_inputs = []
 
     def forget(self) -> None:
         self.end()
@@ -158,75 +182,100 @@ class Replay:
 
     # --- calls --------------------------------------------------------------------------------------------
 
-    def _on_call(self, token: object, module: torch.nn.Module, call: Callable[[], Any], arguments: Any) -> Any:
-        if id(module) in self._trained and not torch.is_grad_enabled():
-            self._on_inference()
-            return call()
-        if self._mode is _Mode.OFF:
-            return call()
-        recorded = self._eager_answer(token, module, arguments)
-        if recorded is not None:
-            return recorded[0]
-        passes = self._passes
-        output = call()
-        if passes == self._passes:  # A module that makes its own backward pass must run for every batch.
-            self._eager_note(token, module, arguments, output)
+    def _on_call(self, token: Interceptor, module: torch.nn.Module, call: Callable[[], Any], arguments: Any) -> Any:
+        running, output = self._eager_begin(token, module, arguments)
+        if running is not None:
+            output = call()
+            self._eager_end(token, module, arguments, output, running)
         return output
 
-    def _answer(self, token: object, module: torch.nn.Module, arguments: Any) -> list[Any] | None:
-        """Return a list with the recorded output, or None if the call must run."""
-        if self._is_paused and self._may_train_now():
+    def _begin_call(
+        self, token: Interceptor, module: torch.nn.Module, arguments: Any
+    ) -> tuple[_RunningCall | None, Any]:
+        """Return the call that must run, or else None and its recorded output."""
+        is_inference = id(module) in self._trained and not torch.is_grad_enabled()
+        if is_inference:
+            self._on_inference()
+        elif self._is_paused and self._may_train_now():
             self._resume()
-        if self._is_paused or self._mode is not _Mode.REPEATING:
-            return None
-        inputs = inputs_of(arguments)
-        if self._is_checked and self._may_carry_state and any(map(self._is_carried, inputs)):
-            self.obstacle = Obstacle.CARRIED_STATE
-            self._remaining = []
-        call = self._take(signature_of(token, module.training, inputs), inputs)
-        if call is None:
-            return None
-        return [call.output()]
-
-    def _is_carried(self, value: Any) -> bool:
-        """Whether only the last batch can have produced this input. A GAN computes some outputs twice per batch."""
-        assert self._record is not None
-        passed = self._record.calls[: len(self._record.calls) - len(self._remaining)]
-        is_recorded = any(call.has_produced(value) for call in self._remaining)
-        return is_recorded and not any(call.has_produced(value) for call in passed)
+        running = _RunningCall(torch._C._autograd._get_sequence_nr(), self._passes)
+        if is_inference or self._is_paused:
+            return running, None
+        if self._mode is _Mode.OFF:
+            self.has_answered_last = False
+            return running, None
+        inputs = inputs_of(token, module.training, arguments)
+        recorded = None if token.has_side_effects else self._take(inputs)
+        self.has_answered_last = self.repeated_calls > 0
+        if recorded is None:
+            return running._replace(inputs=inputs, state=self._examination.state_before(token, module)), None
+        behind = inputs.tensors
+        if not recorded.is_frozen and self._linked_pass != self._passes:  # A second link would hold all gradients.
+            self._linked_pass = self._passes
+            behind = [*behind, *self.hooked_parameters.values()]
+        output = recorded.output(behind)
+        self._examination.after_call(token, arguments, output, range(0))
+        self._savings.note_repeated(token)
+        return None, output
 
     def _resume(self) -> None:
         self._is_paused = False
         if self._mode is _Mode.RECORDING and self._record is not None:
             self._record.is_whole = False
+        if self._mode is not _Mode.OFF and self._examination.is_in_window:
             self._modules.search()
 
-    def _take(self, signature: CallSignature, inputs: list[Any]) -> RecordedCall | None:
+    @property
+    def _compares_inputs(self) -> bool:
+        """Whether the script might otherwise combine an old output with new labels."""
+        return self._has_own_data and self._evidence.mixes_outputs
+
+    def _take(self, inputs: CallInputs) -> RecordedCall | None:
         for index, call in enumerate(self._remaining):
-            if call.matches(signature, inputs):
+            must_be_equal = call.is_frozen or self._compares_inputs
+            if call.signature == inputs.signature and (not must_be_equal or call.has_inputs(inputs)):
                 del self._remaining[: index + 1]
                 self._draws.advance(call.random_state)
                 self.repeated_calls += 1
-                self.skipped_inputs += [one for one in inputs if isinstance(one, torch.Tensor) and one.requires_grad]
                 return call
         return None
 
-    def _note(self, token: object, module: torch.nn.Module, arguments: Any, output: Any) -> None:
-        if self._is_paused or self._mode is not _Mode.RECORDING:
+    def _end_call(
+        self, token: Interceptor, module: torch.nn.Module, arguments: Any, output: Any, running: _RunningCall
+    ) -> None:
+        nodes = range(running.first_node, torch._C._autograd._get_sequence_nr())
+        self._examination.after_call(token, arguments, output, nodes)
+        inputs = running.inputs
+        if inputs is None:
             return
-        inputs = inputs_of(arguments)
-        is_frozen = id(module) not in self._trained and not needs_gradient(output)
-        if not is_frozen or can_be_compared(inputs):
-            self._add(signature_of(token, module.training, inputs), inputs, output, is_frozen=is_frozen)
+        trains = id(module) in self._trained or needs_gradient(output)
+        if self._mode is _Mode.REPEATING and trains:
+            self._savings.note_real(token)
+        if running.passes != self._passes:  # The module makes its own backward pass.
+            token.has_side_effects = True
+        if running.state is not None:
+            has_filled_arguments = len(tensors_in(arguments)) > len(inputs.tensors)
+            token.has_side_effects |= has_filled_arguments
+            if not self._examination.is_unchanged(token, module, running.state, trains=trains):
+                return
+        if not token.has_side_effects and (trains or inputs.are_known):
+            self._add(inputs, output, is_frozen=not trains)
 
-    def _add(self, signature: CallSignature, inputs: list[Any], output: Any, *, is_frozen: bool) -> None:
+    def _add(self, inputs: CallInputs, output: Any, *, is_frozen: bool) -> None:
         record = self._record
-        assert record is not None
+        if record is None or self._is_paused or self._mode is not _Mode.RECORDING:
+            return
         is_full = record.bytes > MAX_RECORD_BYTES and (is_frozen or self._passes > 0)
-        if not is_full and len(record.calls) + len(self._unconfirmed) < MAX_RECORDED_CALLS:
-            call = RecordedCall(signature, inputs, output, self._draws.state(), is_frozen=is_frozen)
-            record.bytes += call.bytes
-            self._unconfirmed.append(call)
+        if is_full or len(record.calls) + len(self._unconfirmed) >= MAX_RECORDED_CALLS:
+            return
+        keeps_inputs = is_frozen or self._compares_inputs
+        try:
+            call = RecordedCall(inputs, output, self._draws.state(), is_frozen=is_frozen, keeps_inputs=keeps_inputs)
+        except Exception as error:  # An output may hold anything.
+            log.debug("cannot record an output: %r", error)
+            return
+        record.bytes += call.bytes
+        self._unconfirmed.append(call)
 
     # --- gradients ----------------------------------------------------------------------------------------
 
@@ -234,30 +283,33 @@ class Replay:
         """Answer `torch.autograd.grad`, as for a gradient penalty. A repeated output has no graph to follow."""
         if self._mode is _Mode.OFF or self._modules.is_inside:
             return compute()
-        signature = signature_of(torch.autograd.grad, True, inputs)
-        if self.repeated_calls and any(hasattr(leaf, ANCHOR) for leaf in leaves_of(outputs)):
-            call = self._take(signature, inputs)
-            if call is not None:
-                return call.output()
+        described = inputs_of(torch.autograd.grad, True, (inputs, {}))
+        if not self.repeated_calls or not any(hasattr(leaf, ANCHOR) for leaf in leaves_of(outputs)):
+            gradients = compute()
+            self._add(described, gradients, is_frozen=False)
+        elif (call := self._take(described)) is not None:
+            gradients = call.output([])
+        else:
             self._is_checked = False
-            return tuple(repeated(torch.zeros_like(tensor), torch.is_grad_enabled()) for tensor in inputs)
-        gradients = compute()
-        if self._mode is _Mode.RECORDING and not self._is_paused:
-            self._add(signature, inputs, gradients, is_frozen=False)
+            gradients = tuple(attached(torch.zeros_like(tensor), link_to([])) for tensor in inputs)
+        self._examination.after_call(None, outputs, gradients, range(0))
         return gradients
 
     def before_backward(self, backward: BackwardPass) -> None:
-        """Call this for each backward pass of the batch, also for a skipped one."""
+        """Call this for each backward pass of the batch."""
         record = self._record
         self._passes += 1
-        if record is None or backward.loss is None:
+        if record is None:
             return
+        loss = backward.loss if self._passes == 1 else None
         if self._mode is _Mode.RECORDING:
             record.calls += self._unconfirmed
-            record.losses.append(backward.loss.clone())
+            record.passes += 1
             self._unconfirmed = []
-        elif self._mode is _Mode.REPEATING and self._passes == 1 and self._is_checked and self.repeated_calls:
-            self._compare(float(backward.loss), float(record.losses[0]))
+            if loss is not None:
+                record.loss = loss.clone()
+        elif self._is_checked and self.repeated_calls and loss is not None and record.loss is not None:
+            self._compare(float(loss), float(record.loss))
 
     def _compare(self, loss: float, recorded: float) -> None:
         if abs(loss - recorded) > LOSS_TOLERANCE * abs(recorded):
@@ -265,4 +317,4 @@ class Replay:
         else:
             self._other_losses = 0
         if self._other_losses >= MAX_OTHER_LOSSES:
-            self.obstacle = self.obstacle or Obstacle.OTHER_LOSS
+            self._evidence.refuse(Obstacle.OTHER_LOSS)

@@ -1,59 +1,58 @@
-"""Keeps a copy of a loader's last real batch, which the script gets in place of another worker's batch."""
+"""Keeps a loader's last real batch, which the script gets again in place of another worker's batch."""
 
 from __future__ import annotations
 
-import copy
 import logging
-import weakref
 from collections import deque
 from typing import Any
 
 import torch
 
-from anabranch.workers.sampling.examples import leaves
+from anabranch.frontends.every_step.tracking.structures import tensors_in, version_of, with_tensors
 
 log = logging.getLogger("anabranch.worker")
 
-MAX_HELD_COPIES = 3  # A script may hold its current batch, the one before, and one that it has read ahead.
+WATCHED_BATCHES = 2  # A script that reads ahead changes a batch only after it has got the next one.
 
 
 class StandIn:
     """Call `keep` with a real batch, and `copy` for each batch that it stands in for.
 
-    Attributes:
-        is_stored: Whether the script stores its batches, as `itertools.cycle` does. It must then get real ones.
-        is_discarded: Whether the script was seen to drop a copy. Only then is it safe not to load a batch at all.
+    A copy has new containers. It shares the tensors' memory, unless the script was seen to write into a batch.
     """
 
     def __init__(self) -> None:
-        self.is_stored = False
-        self.is_discarded = False
         self._batch: Any = None
-        self._copies: deque[list[weakref.ref[torch.Tensor]]] = deque()  # the tensors of the latest ones
+        self._is_written = False
+        self._watched: deque[list[tuple[torch.Tensor, int]]] = deque(maxlen=WATCHED_BATCHES)  # with their versions
 
     @property
     def is_ready(self) -> bool:
-        return self._batch is not None and not self.is_stored
+        return self._batch is not None
 
     def keep(self, batch: Any) -> bool:
-        """Copy the batch, because the script may change it. Return whether that has worked."""
+        """Return whether the batch can be copied."""
         if batch is None:  # A collator may mark a damaged batch like this, for the script to skip.
             return False
         try:
-            self._batch = copy.deepcopy(batch)
+            self._batch = self._copied(batch)
         except Exception as error:  # A batch may hold anything.
             log.debug("cannot copy a batch: %r", error)
             return False
+        self._watched.append([(tensor, version_of(tensor)) for tensor in tensors_in(self._batch)])
         return True
 
     def copy(self) -> Any:
-        batch = copy.deepcopy(self._batch)
-        if not self.is_discarded:
-            self._watch(batch)
-        return batch
+        return self._copied(self._batch)
 
-    def _watch(self, batch: Any) -> None:
-        are_held = [bool(tensors) and all(tensor() is not None for tensor in tensors) for tensors in self._copies]
-        self.is_discarded = not all(are_held)
-        self.is_stored = not self.is_discarded and len(are_held) > MAX_HELD_COPIES
-        self._copies.append([weakref.ref(leaf) for leaf in leaves(batch) if isinstance(leaf, torch.Tensor)])
+    def _copied(self, batch: Any) -> Any:
+        self._is_written |= any(version_of(tensor) != version for one in self._watched for tensor, version in one)
+        return with_tensors(batch, cloned if self._is_written else _aliased)
+
+
+def cloned(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().clone().requires_grad_(tensor.requires_grad)
+
+
+def _aliased(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().requires_grad_(tensor.requires_grad)

@@ -14,7 +14,7 @@ from statistics import fmean, stdev
 
 import torch
 
-from anabranch.frontends.every_step.patches.loaders import TrackedBatch
+from anabranch.frontends.every_step.states import TrackedBatch
 
 EXPONENTS = {"mean": 0.0, "sum": 1.0}
 MIN_SAMPLES = 3  # So many samples can confirm the declaration.

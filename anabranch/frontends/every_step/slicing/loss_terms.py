@@ -27,6 +27,7 @@ class LossTerm(Enum):
 
     MEAN = auto()
     SUM = auto()
+    DIVIDED_SUM = auto()  # It is a mean if its divisor counts the examples, and a sum if that is a constant.
     WEIGHTED_MEAN = auto()  # Its divisor depends on the batch's content, as with class weights or a Dice score.
     PENALTY = auto()  # It depends on one parameter alone.
 
@@ -95,8 +96,7 @@ def _term_at(node: Any, examples: int, *, is_divided: bool) -> Iterator[LossTerm
     elif not any(length % examples == 0 for length in shape):  # An earlier operation has combined the examples.
         return
     elif reduction == _SUM:
-        if not is_divided:  # Only the losses can tell a division by the slice's size from one by a constant.
-            yield LossTerm.SUM
+        yield LossTerm.DIVIDED_SUM if is_divided else LossTerm.SUM
     elif operation.startswith("NllLoss") and node._saved_weight is not None:
         yield LossTerm.WEIGHTED_MEAN
     else:

@@ -12,7 +12,7 @@ from bisect import bisect_right
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from anabranch.frontends.every_step.patches.loaders import TrackedBatch
+from anabranch.frontends.every_step.states import TrackedBatch
 
 GROWTH = 1.2  # Slices that grow by less delay a save only by a few epochs.
 ANY_FILE = ""

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any
 
-from anabranch.frontends.every_step.patches.loaders import TrackedBatch
+from anabranch.frontends.every_step.states import TrackedBatch
 
 COMPARED_STEPS = 5  # in a row, whose sizes must rise and fall in turn
 MIN_SIZE_RATIO = 1.2  # between two neighbors

@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import weakref
-from collections import deque
 from enum import Enum
-from typing import Any
 
 import torch
 from torch.nn.modules.loss import CrossEntropyLoss, NLLLoss
 
-from anabranch.frontends.backward import BackwardPass
-from anabranch.frontends.every_step.patches.loaders import TrackedBatch
-from anabranch.frontends.every_step.repetition.stand_ins import MAX_HELD_COPIES
+from anabranch.frontends.every_step.patches.backward import BackwardPass
 from anabranch.frontends.every_step.slicing.declaration import DeclarationVerdict, LossCheck
 from anabranch.frontends.every_step.slicing.loss_terms import LossTerm, terms_of
+from anabranch.frontends.every_step.states import TrackedBatch
 from anabranch.job.facts import JobFacts
 from anabranch.workers.common.notes import show
-from anabranch.workers.sampling.examples import leaves
 
 FIRST_READINGS = 8  # The graphs of so many losses are read at first.
 READING_INTERVAL = 64  # After those, one in so many is read, since a script may add a term later.
@@ -60,8 +55,6 @@ class SliceCheck:
         self._is_shown = False
         self._is_confirmed = is_known_tool  # Noise on this worker does not undo another worker's evidence.
         self._trained_batches = 0
-        self._drops_batches = is_known_tool
-        self._held: deque[list[weakref.ref[torch.Tensor]]] = deque()  # the tensors of the first batches
         criteria = [module for module in model.modules() if isinstance(module, CrossEntropyLoss | NLLLoss)]
         if any(criterion.weight is not None and criterion.reduction == "mean" for criterion in criteria):
             self.refuse(SliceObstacle.WEIGHTED_MEAN)  # Compiling the model hides that from its graph.
@@ -76,17 +69,8 @@ class SliceCheck:
 
     def wants_whole_batch(self) -> bool:
         """Call this for each batch that could be sliced. Any thread may do so."""
-        has_evidence = self._drops_batches and self._trained_batches > 0
+        has_evidence = self._trained_batches > 0
         return not (self.allows_slices and has_evidence) or self._loss_check.wants_whole_batch()
-
-    def after_loading(self, data: Any) -> None:
-        """A slice that the script keeps could never become whole again, so it must be seen to drop a batch."""
-        if self._drops_batches or not self.allows_slices:
-            return
-        self._drops_batches = any(not tensors or None in (tensor() for tensor in tensors) for tensors in self._held)
-        if not self._drops_batches and len(self._held) > MAX_HELD_COPIES + 2:
-            self.refuse(SliceObstacle.STORED_BATCHES)
-        self._held.append([weakref.ref(leaf) for leaf in leaves(data) if isinstance(leaf, torch.Tensor)])
 
     def before_backward(self, batch: TrackedBatch, backward: BackwardPass, *, is_first: bool) -> None:
         """`is_first` holds for the first backward pass of a batch."""
@@ -105,7 +89,9 @@ class SliceCheck:
     def _read_terms(self, terms: set[LossTerm]) -> None:
         if LossTerm.WEIGHTED_MEAN in terms:
             self.refuse(SliceObstacle.WEIGHTED_MEAN)
-        elif {LossTerm.MEAN, LossTerm.SUM} <= terms or (self._loss == "sum" and LossTerm.PENALTY in terms):
+        # The losses cannot show whether a small term's divisor follows the size of the slices.
+        has_sum = bool(terms & {LossTerm.SUM, LossTerm.DIVIDED_SUM})
+        if (has_sum and LossTerm.MEAN in terms) or (self._loss == "sum" and LossTerm.PENALTY in terms):
             self.refuse(SliceObstacle.MIXED_TERMS)
 
     def exchange(self) -> None:

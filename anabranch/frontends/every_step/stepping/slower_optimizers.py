@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 import torch
 
-from anabranch.frontends.every_step.patches.loaders import TrackedBatch
+from anabranch.frontends.every_step.states import TrackedBatch
 from anabranch.frontends.every_step.tracking.registry import parameters_of
 
 SAMPLED_PARAMETERS = 4
@@ -53,7 +53,7 @@ class SlowerOptimizers:
 
     def after_backward(self, batch: TrackedBatch) -> None:
         for gradients in self._gradients.values():
-            if gradients.has_changed() and batch.share:
+            if gradients.has_changed() and batch.is_own:
                 gradients.trained[1:] = [batch]  # Only the first and the last matter.
             if not gradients.batches or gradients.batches[-1] is not batch:
                 gradients.batches.append(batch)

@@ -7,18 +7,19 @@ from typing import Any
 
 import torch
 
-from anabranch.frontends.every_step.patches.loaders import TrackedBatch
+from anabranch.frontends.every_step.states import LoopEvent, StepState, TrackedBatch, after
 from anabranch.frontends.every_step.stepping.strides import Strides
 from anabranch.frontends.every_step.tracking.registry import parameters_of
 from anabranch.job.optimizer.response import OptimizerResponse
-from anabranch.job.optimizer.step import OptimizerStep
+from anabranch.job.optimizer.step import WHOLE, OptimizerStep
 
 
 class ScaledSteps:
     """A step begins with its first real backward pass, and ends once the optimizers have stepped.
 
     Attributes:
-        has_begun: Whether `begin` was called for the current step.
+        state: What the optimizers do in the current step.
+        skipped: The steps that a gradient scaler has skipped.
         strides: The source of the factors.
     """
 
@@ -32,11 +33,11 @@ class ScaledSteps:
         scales_clipping: bool,
     ) -> None:
         """Without `responses`, the job uses fixed factors."""
-        self.has_begun = False
+        self.state = StepState.EMPTY
+        self.skipped = 0
         self.strides = Strides(responses)
         self._step = OptimizerStep(optimizers)
         self._step.install(stack, scales_clipping=scales_clipping, noises=self.strides.noises)
-        self._dropped: list[tuple[torch.Tensor, torch.Tensor | None]] = []  # the gradients of a no-op step
         self._stepping: set[int] = set()  # the optimizers that have ever stepped
         known = set(map(id, synchronized))
         self._local: dict[int, list[torch.Tensor]] = {}  # the parameters of each optimizer that stay on this worker
@@ -56,8 +57,7 @@ class ScaledSteps:
 
     def begin(self, batch: TrackedBatch) -> None:
         """Begin a real step."""
-        assert batch.share
-        self.has_begun = True
+        self.state = after(self.state, LoopEvent.TRAIN)
         self._step.begin(self.strides.begin(batch.share, batch.size, batch.whole))
 
     def set_stride(self, optimizer: torch.optim.Optimizer, share: float, batches: int) -> None:
@@ -65,28 +65,21 @@ class ScaledSteps:
         if share != 1:
             self._step.set_factors(self.strides.before_step(optimizer, share, batches))
 
-    def make_no_op(self, optimizer: torch.optim.Optimizer) -> None:
-        """Keep the optimizer's next step from changing the weights or its state."""
-        if not self.has_begun:
-            self.has_begun = True
+    def leave_out(self, event: LoopEvent) -> None:
+        """Suppress or rehearse the current step, which then has no factors and does not count as work."""
+        if self.state is StepState.EMPTY:
             self._step.begin()
-        self._step.make_no_op()
-        self._dropped = [(parameter, parameter.grad) for parameter in parameters_of(optimizer)]
+        elif self.state is StepState.TRAINING:
+            self._step.set_part(WHOLE)
+        self.state = after(self.state, event)
 
-    def after_step(self) -> None:
-        """The script may read its gradients after a no-op step too."""
-        for parameter, gradient in self._dropped:
-            parameter.grad = gradient
-        self._dropped = []
+    def note_skipped(self, optimizer: torch.optim.Optimizer) -> None:
+        self.skipped += 1
+        self._step.made.add(id(optimizer))
 
     def end_failed_step(self) -> None:
         """Count an optimizer's step that has raised an error as made. Call this where no step can be running."""
-        if self._step.end_failed():
-            self.after_step()
-
-    @property
-    def is_no_op(self) -> bool:
-        return self._step.is_no_op
+        self._step.end_failed()
 
     @property
     def is_stepping(self) -> bool:
@@ -109,6 +102,6 @@ class ScaledSteps:
     def end(self, batches: int) -> None:
         self._stepping |= self._step.made
         self.strides.end(batches)
-        self.has_begun = False
+        self.state = after(self.state, LoopEvent.END_STEP)
         self._step.made.clear()
         self._step.tried.clear()

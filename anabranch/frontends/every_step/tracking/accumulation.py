@@ -10,7 +10,7 @@ import weakref
 
 import torch
 
-from anabranch.frontends.backward import BackwardPass
+from anabranch.frontends.every_step.patches.backward import BackwardPass
 from anabranch.frontends.every_step.tracking.graphs import nodes_of
 
 MIN_PASSES = 3  # Two alike passes may be a batch and its perturbed copy.

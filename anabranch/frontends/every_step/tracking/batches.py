@@ -8,10 +8,14 @@ from weakref import WeakSet
 
 import torch
 
-from anabranch.frontends.every_step.patches.loaders import LoaderPass, TrackedBatch
+from anabranch.frontends.every_step.patches.loaders import LoaderPass
+from anabranch.frontends.every_step.states import TrackedBatch
 
 MAX_READ_AHEAD = 2  # Accelerate and the usual prefetchers hold one batch. A longer run of them was skipped.
 MAX_STEPS_PER_BATCH = 16  # After so many steps without a new batch, the script has left its loader behind.
+SEVERAL_STEPS = 4  # Fewer steps in a row with several batches for one pass have merely skipped some.
+SHORT_PASS = 16  # batches
+TRUSTED_PASSES = 3
 MIXED_BATCHES = 2  # So many in a row show that the script combines loaders, and has not merely looked at another.
 
 
@@ -21,6 +25,8 @@ class BatchTracker:
     Attributes:
         position: The batches that this process has used. It is the same on all workers at one point of the script.
             Without a loader, it counts steps.
+        uses: The backward passes that were the first to use any of those batches.
+        skipped: The batches that had no such pass of their own.
         source: The pass that the last backward pass has belonged to.
         batch: The last batch that was used.
         replayed: The steps in a row that have reused batches which the script has kept, as in `itertools.cycle`.
@@ -29,6 +35,10 @@ class BatchTracker:
 
     def __init__(self) -> None:
         self.position = 0
+        self.uses = 0
+        self.skipped = 0
+        self._newest_pass: LoaderPass | None = None  # over the training data
+        self._trained_passes = 0  # in a row
         self.source: LoaderPass | None = None
         self.batch: TrackedBatch | None = None
         self.replayed = 0
@@ -42,11 +52,10 @@ class BatchTracker:
         self._trained_data: tuple[object, int | None] = (None, None)  # the dataset and batch size of the last step
         self._mixed = 0
         self._has_ever_mixed = False
-        self._uses = 0
         self._received_slices = 0
         self._has_used_a_slice = False
         self._largest_use = 0  # the most batches that a backward pass of this step has been the first to use
-        self._took_several = False  # in the last step that took any
+        self._took_several = 0  # the steps in a row in which one has used several
         self._steps_without_batch = 0
 
     def is_for_training(self, source: LoaderPass) -> bool:
@@ -63,7 +72,7 @@ class BatchTracker:
 
     @property
     def may_slice(self) -> bool:
-        return not self.combines_loaders and (self._mixed == 0 or self._uses > MIXED_BATCHES)
+        return not self.combines_loaders and (self._mixed == 0 or self.uses > MIXED_BATCHES)
 
     @property
     def has_loader(self) -> bool:
@@ -83,7 +92,7 @@ class BatchTracker:
         source = self.source
         if source is None or not self.has_loader or source.thread != threading.get_ident() or not source.is_in_order:
             return False
-        return not (self._took_several or self._largest_use > 1 or self.replayed or self._mixed)
+        return not (self._took_several >= SEVERAL_STEPS or self._largest_use > 1 or self.replayed or self._mixed)
 
     def place_of_current(self, source: LoaderPass) -> int | None:
         """Return the index in `source.unused` of the batch that the script takes now, or None.
@@ -106,6 +115,19 @@ class BatchTracker:
         if last is not None and last.dataset is source.dataset and last.batch_size == source.batch_size:
             source.read_ahead = last.read_ahead
             source.stand_in = last.stand_in
+            self._trained_passes = self._trained_passes + 1 if (self._newest_pass or last).used else 0
+            self._newest_pass = source
+
+    @property
+    def repeats_short_passes(self) -> bool:
+        """Whether the script has trained several passes in a row, of which one batch would be a large part."""
+        is_short = self.source is not None and len(self.source.used) < SHORT_PASS
+        return is_short and self._trained_passes >= TRUSTED_PASSES
+
+    @property
+    def awaits_first_pass(self) -> bool:
+        """Whether a backward pass now would be the first of its batch or its step."""
+        return bool(self._recent) or self._has_stepped
 
     @property
     def refused_slices(self) -> int:
@@ -153,10 +175,11 @@ class BatchTracker:
         self.skipped_slices = 0
         if not batches:
             return []
-        self._uses += 1
+        self.uses += 1
         self._largest_use = max(self._largest_use, len(batches))
         # An augmentation may read a loader of its own at random, and so take other numbers of batches on each worker.
         self.position += 1 if self._has_ever_mixed else len(batches)
+        self.skipped += 0 if self._has_ever_mixed else len(batches) - 1
         self.batch = batches[-1]
         self._step.append(self.batch)
         self._has_used_a_slice |= self.batch.size < self.batch.whole
@@ -210,7 +233,9 @@ class BatchTracker:
         self._has_stepped = True
         if batches:
             self._steps_without_batch = 0
-            self._took_several = self._largest_use > 1
+            self._took_several = self._took_several + 1 if self._largest_use > 1 else 0
+            if self.uses == len(batches):  # The first step sets the expectation.
+                self._took_several *= SEVERAL_STEPS
             self._largest_use = 0
         else:
             self._steps_without_batch += 1

@@ -8,6 +8,9 @@ from contextlib import ExitStack
 from functools import wraps
 from typing import Any, NoReturn
 
+import torch
+
+from anabranch.errors import AnabranchError
 from anabranch.workers.common.patching import replace
 
 
@@ -35,6 +38,13 @@ class ScriptFailures:
     def note_step(self) -> None:
         """A script that still trains has caught any earlier `SystemExit`."""
         self._exits_with_error = False
+
+    @property
+    def may_be_misled(self) -> bool:
+        """Whether a wrong value, and not the machine, may have caused the exception that ends the script."""
+        error = getattr(sys, "last_value", None)
+        of_the_machine = (MemoryError, OSError, torch.cuda.OutOfMemoryError, AnabranchError)
+        return isinstance(error, Exception) and not isinstance(error, of_the_machine)
 
     def reason(self, training_thread: threading.Thread) -> str:
         """Say why the script is exiting, or return "" if it has come to its end."""

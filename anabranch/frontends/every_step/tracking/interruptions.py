@@ -7,6 +7,7 @@ import threading
 from contextlib import ExitStack
 from types import FrameType
 
+from anabranch.frontends.every_step.patches.eager import is_in_backward
 from anabranch.workers.common.notice import ShutdownNotice
 
 
@@ -15,7 +16,16 @@ class Interruptions:
 
     def __init__(self, notice: ShutdownNotice, stack: ExitStack) -> None:
         self._notice = notice
-        stack.enter_context(notice.watching())
+        self._stack: ExitStack | None = stack  # until it watches
+        self.watch()
+
+    def watch(self) -> None:
+        """Autograd's thread cannot set a handler, so call this again after a backward pass that has begun the job."""
+        stack = self._stack
+        if stack is None or is_in_backward():
+            return
+        self._stack = None
+        stack.enter_context(self._notice.watching())
         is_main = threading.current_thread() is threading.main_thread()
         if is_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
             signal.signal(signal.SIGINT, self._interrupt)  # A script may catch `KeyboardInterrupt`, and exit with 0.

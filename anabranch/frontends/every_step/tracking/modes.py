@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import torch
 
-from anabranch.frontends.every_step.patches.loaders import LoaderPass, TrackedBatch
+from anabranch.frontends.every_step.patches.loaders import LoaderPass
+from anabranch.frontends.every_step.states import TrackedBatch
 from anabranch.frontends.every_step.tracking.batches import BatchTracker
 
 
@@ -22,7 +23,7 @@ class ScriptMode:
         self._roots = roots
         self._batches = batches
         self._trains_in_eval_mode = not self._is_in_train_mode
-        self._has_called_train = False  # since its last trigger
+        self._has_called_train = False  # since its last trigger or batch
 
     @property
     def _is_in_train_mode(self) -> bool:
@@ -45,6 +46,7 @@ class ScriptMode:
     def note_first_backward(self) -> None:
         """A model from `from_pretrained` is in evaluation mode, and some scripts leave it so."""
         self._trains_in_eval_mode = not self._is_in_train_mode
+        self._has_called_train = False
 
     def may_train_now(self) -> bool:
         return torch.is_grad_enabled() and (self._trains_in_eval_mode or self._is_in_train_mode)
@@ -56,6 +58,10 @@ class ScriptMode:
     def is_undecided(self, source: LoaderPass) -> bool:
         """Whether only a backward pass can show that a new pass is for training. Until then, it stays unchanged."""
         return self.is_evaluating and not self._has_called_train and not source.used
+
+    def is_shown_to_train(self, source: LoaderPass) -> bool:
+        """An evaluator may switch the model's mode only once it has its first batch, as ignite's does."""
+        return bool(source.used) or self._has_called_train or self._batches.repeats_short_passes
 
     def is_evaluation(self, loaded: list[TrackedBatch]) -> bool:
         """Whether a backward pass belongs to an evaluation, as for a saliency map or an attack."""

@@ -6,7 +6,6 @@ import weakref
 
 import torch
 
-from anabranch.frontends.backward import BackwardPass
 from anabranch.frontends.every_step.tracking.graphs import leaves_of
 
 FIRST_PASS = 4  # The weights are sampled at this backward pass, and whenever the count has doubled.
@@ -20,14 +19,14 @@ PROBLEM = (
 
 
 class OtherOptimizerCheck:
-    """Call `observe` at each backward pass before the script's first optimizer step."""
+    """Call `observe` at each backward pass or `autograd.grad` before the script's first optimizer step."""
 
     def __init__(self) -> None:
         self._passes = 0
         self._changes = 0
         self._samples: list[tuple[weakref.ref[torch.Tensor], torch.Tensor]] = []
 
-    def observe(self, backward: BackwardPass) -> bool:
+    def observe(self, roots: list[torch.Tensor]) -> bool:
         """Return whether the weights keep changing."""
         self._passes += 1
         if self._passes < FIRST_PASS or self._passes.bit_count() > 1:
@@ -37,7 +36,7 @@ class OtherOptimizerCheck:
             parameter is not None and not torch.equal(_sample(parameter), values) for parameter, values in earlier
         ):
             self._changes += 1
-        parameters = [leaf for leaf in leaves_of(backward.roots) if type(leaf) is torch.nn.Parameter]
+        parameters = [leaf for leaf in leaves_of(roots) if type(leaf) is torch.nn.Parameter]
         self._samples = [(weakref.ref(parameter), _sample(parameter)) for parameter in parameters[:2]]
         return self._changes >= MAX_CHANGES
 

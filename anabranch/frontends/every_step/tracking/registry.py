@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import gc
 from contextlib import ExitStack
-from functools import wraps
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 import torch
-from torch.nn.modules import module as module_hooks
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from anabranch.workers.common.patching import replace
+from anabranch.frontends.every_step.patches.construction import watch_instances, watch_modules
 
 
 class Trained(NamedTuple):
@@ -45,30 +43,15 @@ class Registry:
         self._modules: WeakValueDictionary[int, torch.nn.Module] = WeakValueDictionary()
         self._optimizers: WeakValueDictionary[int, torch.optim.Optimizer] = WeakValueDictionary()
         self._plateau_optimizers: WeakValueDictionary[int, torch.optim.Optimizer] = WeakValueDictionary()
-        stack.enter_context(module_hooks.register_module_module_registration_hook(self._note_module))
-        stack.enter_context(module_hooks.register_module_parameter_registration_hook(self._note_module))
-        restore_module = torch.nn.Module.__setstate__
-        construct_optimizer = torch.optim.Optimizer.__init__
-        construct_scheduler = ReduceLROnPlateau.__init__
+        watch_modules(self._note_module, stack)
+        watch_instances(torch.optim.Optimizer, self._note_optimizer, stack)
+        watch_instances(ReduceLROnPlateau, self._note_scheduler, stack)
 
-        @wraps(restore_module)
-        def noting_setstate(module: torch.nn.Module, state: Any) -> None:  # Copies register nothing.
-            restore_module(module, state)  # type: ignore[no-untyped-call]
-            self._note_module(module)
+    def _note_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        self._optimizers[id(optimizer)] = optimizer
 
-        @wraps(construct_optimizer)
-        def noting_init(optimizer: torch.optim.Optimizer, *args: Any, **named: Any) -> None:
-            construct_optimizer(optimizer, *args, **named)
-            self._optimizers[id(optimizer)] = optimizer
-
-        @wraps(construct_scheduler)
-        def noting_scheduler(scheduler: ReduceLROnPlateau, *args: Any, **named: Any) -> None:
-            construct_scheduler(scheduler, *args, **named)
-            self._plateau_optimizers[id(scheduler.optimizer)] = scheduler.optimizer
-
-        replace(stack, ReduceLROnPlateau, "__init__", noting_scheduler)
-        replace(stack, torch.nn.Module, "__setstate__", noting_setstate)
-        replace(stack, torch.optim.Optimizer, "__init__", noting_init)
+    def _note_scheduler(self, scheduler: ReduceLROnPlateau) -> None:
+        self._plateau_optimizers[id(scheduler.optimizer)] = scheduler.optimizer
 
     def _note_module(self, module: torch.nn.Module, *_: object) -> None:
         if not torch.compiler.is_compiling():

@@ -4,25 +4,30 @@ There are three ways to tell where a batch begins:
 
 - Usually the script takes one batch at a time from a loader. Another worker's batch is then not loaded, and the
   script gets a copy of this worker's last one.
-- Otherwise the script gets its own data. If its steps accumulate independent backward passes, each is a batch.
+- Otherwise, or if it stores its batches, the script gets its own data.
+  If its steps accumulate independent backward passes, each is a batch.
 - In any other loop, each whole step counts as a batch.
 """
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import suppress
 from typing import Any
 
 import torch
 
-from anabranch.frontends.backward import BackwardPass
+from anabranch.frontends.every_step.evidence.examination import Examination
 from anabranch.frontends.every_step.membership.link import RunLink
-from anabranch.frontends.every_step.patches.loaders import LoaderPass, TrackedBatch
-from anabranch.frontends.every_step.repetition.replay import Obstacle, Replay
+from anabranch.frontends.every_step.patches.backward import BackwardPass
+from anabranch.frontends.every_step.patches.loaders import LoaderPass
+from anabranch.frontends.every_step.repetition.replay import Replay
+from anabranch.frontends.every_step.repetition.stand_ins import cloned
+from anabranch.frontends.every_step.states import BatchContent, BatchState, Shortcuts, TrackedBatch
 from anabranch.frontends.every_step.tracking.batches import BatchTracker
+from anabranch.frontends.every_step.tracking.modes import ScriptMode
+from anabranch.frontends.every_step.tracking.structures import with_tensors
 from anabranch.frontends.every_step.turns.dealing import Dealer, DealtBatch, further_indices
 from anabranch.frontends.every_step.turns.running_statistics import RunningStatistics
-from anabranch.job.memory_guard import MemorySearch
 from anabranch.workers.sampling.examples import leaves
 
 
@@ -38,67 +43,75 @@ class TurnTaking:
         self,
         link: RunLink,
         tracker: BatchTracker,
+        mode: ScriptMode,
         replay: Replay,
-        model: torch.nn.Module,
-        stack: ExitStack,
+        examination: Examination,
+        statistics: RunningStatistics,
         *,
         accumulated_passes: int,
     ) -> None:
         """`accumulated_passes` counts the independent backward passes of the first step, or is 0."""
         self._link = link
         self._tracker = tracker
+        self._mode = mode
         self._replay = replay
+        self._examination = examination
+        self._evidence = examination.evidence
         self._dealer = Dealer()
-        self._memory_search = MemorySearch(model, None, stack)
-        self._statistics = RunningStatistics(model)
-        stack.callback(self._statistics.restore)
+        self._statistics = statistics
         self._accumulation = accumulated_passes
         self._index = 0  # Where no loader counts the batches, this does.
         self._follows_loader = tracker.takes_one_at_a_time
-        self._has_used_batch = True  # The current batch has had a backward pass.
         first = tracker.step_batches
         if not self._follows_loader:
             first = [tracker.batch or TrackedBatch(1, 1)] * max(1, accumulated_passes)
         # Every worker has trained the whole first step, before it joined.
-        self.step_batches = [TrackedBatch(batch.whole, batch.size, 1.0) for batch in first]
+        self.step_batches = [TrackedBatch(batch.whole, batch.size, BatchState.TRAINED) for batch in first]
         self.batch: TrackedBatch | None = self.step_batches[-1]
 
     @property
-    def obstacle(self) -> Obstacle | None:
-        return self._replay.obstacle
+    def needs_record(self) -> bool:
+        status = self._link.status
+        return self._evidence.obstacle is None and (status.turns is not None or not status.part)
 
     @property
-    def _needs_record(self) -> bool:
-        status = self._link.status
-        return self.obstacle is None and (status.turns is not None or not status.part)
+    def _may_repeat(self) -> bool:
+        return self._evidence.shortcuts is Shortcuts.ALLOWED
 
-    def _turn(self, index: int) -> DealtBatch:
+    def _deal(self, batch: TrackedBatch, index: int | None) -> bool:
+        """Without an `index`, all workers but the spares train the batch. Return whether it is a further one."""
         status = self._link.status
-        if not status.part:
-            return DealtBatch(0.0)
-        if status.turns is None:
-            return DealtBatch(1.0)
-        return self._dealer.turn(status.turns, index)
+        if self._may_repeat and not status.part:
+            turn = DealtBatch(0.0)
+        elif self._may_repeat and status.turns is not None and index is not None:
+            turn = self._dealer.turn(status.turns, index)
+        else:
+            turn = DealtBatch(1.0)
+        if turn.share:
+            batch.take(turn.share)
+        else:
+            batch.leave()
+        return turn.is_further
 
     # --- batches from a loader ----------------------------------------------------------------------------
 
     def _can_replace(self, source: LoaderPass) -> bool:
-        return self._follows_loader and source.read_ahead is not None and source.is_in_order
+        is_followed = self._follows_loader and source.read_ahead is not None and source.is_in_order
+        return is_followed and not self._evidence.stores_batches
 
     def choose(self, source: LoaderPass, indices: Any, batch: TrackedBatch) -> Any:
         """Decide about a training batch that is about to be loaded, and return its indices."""
         status = self._link.status
         position = self._tracker.position + len(source.unused) + len(source.drawn)
-        # A spare that has caught up may get turns before this batch arrives.
-        if not self._can_replace(source) or (not status.part and position >= status.position):
+        if not (self._may_repeat and self._can_replace(source) and self._mode.is_shown_to_train(source)):
             return indices
-        turn = self._turn(position)
-        batch.share = turn.share
-        if turn.is_further and source.is_shuffled and status.turns is not None:
+        if not status.part and position >= status.position:  # This spare may get turns before the batch arrives.
+            return indices
+        if self._deal(batch, position) and source.is_shuffled and status.turns is not None:
             return further_indices(indices, len(source.dataset), status.turns)
         is_full = source.batch_size in (None, batch.whole)
-        if not turn.share and is_full and source.can_skip and self.obstacle is None:
-            batch.is_loaded = not source.stand_in.is_discarded
+        if not batch.is_own and is_full and source.can_skip and source.stand_in.is_ready:
+            batch.content = BatchContent.COPY
         return indices
 
     def before_batch(self) -> None:
@@ -107,20 +120,29 @@ class TurnTaking:
             self._end_batch()
 
     def deliver(self, source: LoaderPass, batch: TrackedBatch, data: Any) -> Any:
-        """Return what the script gets for a training batch that was loaded."""
+        """Return what the script gets for a training batch."""
         if not self._can_replace(source):
             return data
-        if batch.share is None:
-            batch.share = self._turn(self._tracker.position + len(source.unused)).share
-        if source.stand_in.is_stored:
-            self._replay.obstacle = Obstacle.STORED_BATCHES
+        if not self._examination.is_complete:
+            with suppress(Exception):  # Only a tensor that the dataset lacks can show that the script keeps it.
+                data = with_tensors(data, cloned)
+        if not batch.is_copy:
+            data = self._keep_or_replace(source, batch, data)
+        self._examination.receive(batch, data)
+        return data
+
+    def _keep_or_replace(self, source: LoaderPass, batch: TrackedBatch, data: Any) -> Any:
+        is_certain = self._mode.is_shown_to_train(source)
+        if batch.state is BatchState.UNDEALT:
+            self._deal(batch, self._tracker.position + len(source.unused) if is_certain else None)
         # A script may skip an epoch's short last batch, so every worker must see that one.
-        if not self._needs_record or batch.size < batch.whole or _is_short(source, batch, data):
+        if not self.needs_record or batch.size < batch.whole or _is_short(source, batch, data):
             return data
-        if not batch.share and source.stand_in.is_ready:
-            batch.is_copy = True
+        if not batch.is_own and is_certain and source.stand_in.is_ready:
+            batch.content = BatchContent.COPY
             return source.stand_in.copy()
-        batch.is_kept = source.stand_in.keep(data)
+        if source.stand_in.keep(data):
+            batch.content = BatchContent.KEPT
         return data
 
     def after_batch(self, source: LoaderPass) -> None:
@@ -131,42 +153,40 @@ class TurnTaking:
         if place is None:
             return
         batch = source.unused[place]
-        if batch.share is None:
-            batch.share = self._turn(self._tracker.position + place).share
-        self._begin_batch(batch, is_repeated=batch.is_copy, is_recorded=batch.is_kept)
+        is_outdated = batch.state in (BatchState.OWN, BatchState.FOREIGN) and not self._may_repeat
+        if batch.state is BatchState.UNDEALT or is_outdated:
+            self._deal(batch, None)
+        self._begin_batch(batch, is_repeated=batch.is_copy, is_recorded=batch.content is BatchContent.KEPT)
 
     # --- batches without one ------------------------------------------------------------------------------
 
     def _begin_unloaded_batch(self) -> None:
-        self._index += 1
-        batch = TrackedBatch(1, 1, self._turn(self._index).share)
         self._end_batch()
-        self._begin_batch(batch, is_repeated=not batch.share, is_recorded=self._needs_record)
+        self._index += 1
+        batch = TrackedBatch(1, 1)
+        self._deal(batch, self._index)
+        self._begin_batch(batch, is_repeated=not batch.is_own, is_recorded=self.needs_record)
 
     def _begin_batch(self, batch: TrackedBatch, *, is_repeated: bool, is_recorded: bool) -> None:
         self.batch = batch
-        self._has_used_batch = False
-        source = self._tracker.source
-        may_carry_state = source is None or not source.is_shuffled  # Shuffled batches do not continue each other.
-        if is_repeated and self.obstacle is None:
-            self._replay.repeat(may_carry_state=may_carry_state)
+        self._examination.begin_batch(batch)
+        if is_repeated and self._may_repeat:
+            self._replay.repeat(has_own_data=not self._follows_loader)
             return
-        if batch.share and self.obstacle is None:
+        if batch.is_own:
             self._statistics.speed_up(batch.share)
-        if is_recorded and self.obstacle is None:
-            self._replay.record()
-        elif not self._needs_record:
+        if is_recorded and self._evidence.obstacle is None:
+            self._replay.record(has_own_data=not self._follows_loader)
+            return
+        if not self.needs_record:
             self._replay.forget()
-        if self._needs_record and may_carry_state:
-            self._memory_search.begin_step([])
+        self._replay.watch()
 
     def _end_batch(self) -> None:
         self.batch = None
         self._replay.end()
         self._statistics.restore()
-        self._memory_search.stop_tracing()
-        if self._memory_search.memories:
-            self._replay.obstacle = Obstacle.CARRIED_STATE
+        self._examination.end_batch()
 
     def pause(self) -> None:
         """The script evaluates or saves, and may copy its model."""
@@ -177,22 +197,29 @@ class TurnTaking:
 
     @property
     def has_used_batch(self) -> bool:
-        return self._has_used_batch
+        """Whether the current batch has had a backward pass in this step."""
+        return bool(self.step_batches) and self.step_batches[-1] is self.batch
 
     def before_backward(self, backward: BackwardPass, loaded: list[TrackedBatch]) -> TrackedBatch:
         """Return the batch of this pass. `loaded` has the loader's batches that it is the first to use."""
-        if self.batch is None:  # Nothing has announced this batch, so every worker trains it.
-            self.batch = TrackedBatch(1, 1, 1.0 if self._link.status.part else 0.0)
-            self._has_used_batch = False
+        if self.batch is None:  # Nothing has announced this batch.
+            self.batch = TrackedBatch(1, 1)
+            self._deal(self.batch, None)
         batch = self.batch
         if loaded and batch is not loaded[-1]:
             batch.whole = loaded[-1].whole
             batch.size = loaded[-1].size
-        if any(one.is_copy for one in loaded) and not self._tracker.replayed:  # A stored copy is data like any other.
-            batch.share = 0.0
-        if not self._has_used_batch:
-            self._has_used_batch = True
+            # A stored copy is data like any other.
+            if (
+                loaded[-1].is_copy
+                and batch.state is BatchState.OWN
+                and self._may_repeat
+                and not self._tracker.replayed
+            ):
+                batch.leave()
+        if not self.has_used_batch:
             self.step_batches.append(batch)
+        batch.note_backward()
         self._replay.before_backward(backward)
         return batch
 
@@ -208,24 +235,22 @@ class TurnTaking:
         """Return the step's batches."""
         batches = self.batches_of_step()
         self.step_batches = []
+        self._examination.end_step()
         if self._accumulation and not self._follows_loader:
             self._accumulation = len(batches)
         return batches
 
     def batches_of_step(self) -> list[TrackedBatch]:
         """A step without a backward pass of its own belongs to the current batch."""
-        return self.step_batches or [self.batch or TrackedBatch(1, 1, 1.0)]
+        return self.step_batches or [self.batch or TrackedBatch(1, 1, BatchState.OWN)]
 
     def begin_step(self, *, is_between_batches: bool) -> None:
         """A GAN's discriminator may step several times before the script is done with its batch."""
         if not is_between_batches:
             return
-        self._follows_loader = self._tracker.takes_one_at_a_time
+        self._follows_loader = self._tracker.takes_one_at_a_time and not self._evidence.stores_batches
         if not self._follows_loader:
             self._begin_unloaded_batch()
-        else:
-            self._memory_search.stop_tracing()
-            self._has_used_batch = False
 
 
 def _is_short(source: LoaderPass, batch: TrackedBatch, data: Any) -> bool:

@@ -34,14 +34,14 @@ class LoopCosts:
         self._slice_costs = slice_sizes.costs_of(job.recipe.batch, workers)
         self._turn_costs = turns.costs_of(job.recipe.batch, workers)
         accumulations = [worker.pace.accumulation if worker.pace else 0 for worker in workers.values()]
-        self._can_take_turns = len(workers) > 1 and all(accumulations)  # Earlier releases report none.
+        self.can_take_turns = len(workers) > 1 and all(accumulations)
         self._accumulation = max([1, *accumulations])
 
     def best(self) -> LoopDivision:
         batch = self._job.recipe.batch
         keeps_slow = not self._state.spec.job.spares
         sliced = LoopDivision(slice_sizes.divide(batch, self._slice_costs, keeps_slow=keeps_slow), {})
-        if not self._can_take_turns:
+        if not self.can_take_turns:
             return sliced
         # Only a worker that scales its rate can let one step stand for several.
         most_workers = len(self._workers) if self._job.recipe.averaged else self._accumulation

@@ -33,6 +33,7 @@ ANNOUNCE_S = 0.15  # between two announcements that only report positions
 REBALANCE_FACTOR = 1.08  # by which a new division must shorten the steps, because each size may compile the model
 REBALANCE_S = 0.5  # It must do so for this time, which doubles with each new division,
 MAX_REBALANCE_S = 30.0  # up to this.
+HANDOVER_FACTOR = 1.3  # A spare replaces the only worker that trains if it is so many times faster.
 RETIRE_S = 10.0  # It takes a worker's slice away only after this time,
 CLEAR_GAIN = 2.0  # unless the steps become so many times shorter.
 
@@ -139,13 +140,20 @@ def _divide(state: State, job: JobState, ready: Mapping[int, Capacity], now: flo
     has_refused_slices = state.revision >= 13 and any(
         size < ready[number].least for number, size in old.sizes.items() if number in ready
     )
-    if has_lost_a_worker or has_lost_the_turns or has_refused_slices or len(new.sizes) > len(old.sizes):
+    has_refused_turns = state.revision >= 14 and bool(old.turns) and not costs.can_take_turns
+    is_refused = has_refused_slices or has_refused_turns
+    if has_lost_a_worker or has_lost_the_turns or is_refused or len(new.sizes) > len(old.sizes):
         state.slicing.rebalances = 0
     elif not _is_worth_rebalancing(state, costs, old, new, now):
         job.discount = 1 / costs.passes(old.turns)
         return
     state.slicing.unbalanced_since = None
-    yield from _explain(state, old, new, ready)
+    if has_refused_turns and len(new.sizes) == 1 and not has_lost_a_worker:
+        yield Note(
+            "one worker trains and the others are spares, because the script's batches cannot be repeated", "job"
+        )
+    else:
+        yield from _explain(state, old, new, ready)
     job.batches = new.sizes
     job.discount = 1 / costs.passes(new.turns)
     state.slicing.turns = new.turns
@@ -172,7 +180,8 @@ def _explain(state: State, old: LoopDivision, new: LoopDivision, ready: Mapping[
 def _is_worth_rebalancing(state: State, costs: LoopCosts, old: LoopDivision, new: LoopDivision, now: float) -> bool:
     slicing = state.slicing
     gain = costs.batch_s(old) / max(1e-12, costs.batch_s(new))
-    if gain <= REBALANCE_FACTOR:
+    is_handover = state.revision >= 14 and len(old.sizes) == len(new.sizes) == 1
+    if gain <= (HANDOVER_FACTOR if is_handover else REBALANCE_FACTOR):
         slicing.unbalanced_since = None
         return False
     if slicing.unbalanced_since is None:
@@ -198,7 +207,7 @@ def _announce(
     positions = Positions(
         workers=[paces[number].position for number in workers],
         decider=min(job.batches, key=lambda number: (paces[number].missed, number), default=0),
-        merged=min((_merged_up_to(state.members[number], paces[number]) for number in job.batches), default=-1),
+        merged=_merged_position(state, job, paces),
         versions=[fragment.version for fragment in state.fragments],
         turns=[slicing.turns.get(number, 0) for number in workers] if slicing.turns else [],
         passes=1 / job.discount if slicing.turns else 0.0,
@@ -213,6 +222,15 @@ def _announce(
     slicing.announced = positions
     slicing.announced_at = now
     yield Send(f"the job is at batch {job.done / job.recipe.batch:,.0f}", progress.status(state, job))
+
+
+def _merged_position(state: State, job: JobState, paces: Mapping[int, ScriptPace]) -> int:
+    """A worker that has just become a spare may still hold work, which counts unless it hangs."""
+    workers = list(job.batches)
+    if state.revision >= 14 and workers:
+        hung = {number for number, stall in state.slicing.stalls.items() if stall.is_overdue}
+        workers += [number for number in job.spares.keys() - hung if any(state.members[number].held)]
+    return min((_merged_up_to(state.members[number], paces[number]) for number in workers), default=-1)
 
 
 def _merged_up_to(member: Member, pace: ScriptPace) -> int:

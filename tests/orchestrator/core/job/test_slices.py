@@ -207,3 +207,17 @@ def test_a_script_that_skips_steps_cannot_join():
     [answer] = told(Leases, job.join("b", JobRecipe(steps=100, batch=BATCH)))
     assert "unchanged loop" in answer.refused
     assert job.slices == {"a": 64}
+
+
+def test_refused_turns_end_at_once_and_only_a_much_faster_spare_takes_over():
+    job = SlicedJob("a", "b", least=BATCH, accumulation=1)
+    job.speeds = {"a": 100.0, "b": 100.0}
+    job.run(2, "a", "b")
+    assert job.turns == {"a": 1, "b": 1}
+    job.accumulation = 0
+    job.run(1.5, "a", "b")
+    assert job.slices == {"a": BATCH}
+    for speed, trainer in [(120.0, "a"), (150.0, "b")]:
+        job.speeds["b"] = speed
+        job.run(15, "a", "b")
+        assert job.slices == {trainer: BATCH}

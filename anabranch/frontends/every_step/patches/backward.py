@@ -1,27 +1,18 @@
-"""Sees the script's backward passes, which it may scale or skip. Torch has no global hook for them."""
+"""Sees the script's backward passes, which it may scale. Torch has no global hook for them."""
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial, wraps
-from inspect import ismethod
 from typing import Any, NamedTuple, Protocol
 
 import torch
-from torch._compile import _disable_dynamo
 
+from anabranch.frontends.every_step.patches.eager import is_in_backward, outside_graphs
+from anabranch.frontends.every_step.patches.operations import unobserved
 from anabranch.workers.common.patching import replace
-
-
-def outside_graphs(function: Callable[..., Any], *, recursive: bool = True) -> Callable[..., Any]:
-    """Like `torch.compiler.disable`, which would import the compiler into every process that imports torch."""
-
-    @wraps(function)
-    def plain_function(*args: Any, **named: Any) -> Any:  # Torch sets an attribute on it, which a method refuses.
-        return function(*args, **named)
-
-    return _disable_dynamo(plain_function if ismethod(function) else function, recursive)
 
 
 class BackwardPass(NamedTuple):
@@ -29,19 +20,20 @@ class BackwardPass(NamedTuple):
 
     Attributes:
         roots: The tensors from which it starts.
-        loss: The detached loss, before a `GradScaler` scaled it. It is None if the script passes on the gradient of
-            an activation.
+        loss: The detached loss, before a `GradScaler` scaled it. It is None unless the pass starts from a scalar.
         keeps_graph: Whether a further pass may use the same graph.
+        gradients: Those that the script has given for the roots.
     """
 
     roots: list[torch.Tensor]
     loss: torch.Tensor | None
     keeps_graph: bool
+    gradients: Any = None
 
 
 class PassObserver(Protocol):
     def before_backward(self, backward: BackwardPass) -> float:
-        """Return the factor on the loss, or 0 to skip the pass."""
+        """Return the factor on the loss."""
 
     def after_backward(self, backward: BackwardPass) -> None: ...
 
@@ -51,9 +43,15 @@ class BackwardObserver(PassObserver, Protocol):
         """Return the result of `torch.autograd.grad`, which `compute` calls."""
 
 
-def is_in_backward() -> bool:
-    """Whether autograd runs this code, as for an activation checkpoint."""
-    return bool(torch._C._current_graph_task_id() != -1)
+_callers: list[threading.Thread] = []  # of the passes that are running
+
+
+def script_thread() -> threading.Thread:
+    """Return the thread for which this code runs. On a GPU, gradient hooks run in a thread of autograd."""
+    callers = _callers[-1:]
+    if callers and is_in_backward():
+        return callers[0]
+    return threading.current_thread()
 
 
 def watch_backward(observer: BackwardObserver, stack: ExitStack) -> None:
@@ -69,15 +67,15 @@ def watch_passes(observer: PassObserver, stack: ExitStack) -> None:
     unscaled: list[torch.Tensor] = []
 
     @outside_graphs
-    def begin(tensors: Any, keeps_graph: bool) -> tuple[BackwardPass, Any]:
-        """Return the pass, and the tensors from which it really starts, or None."""
+    def begin(tensors: Any, gradients: Any, keeps_graph: bool) -> tuple[BackwardPass, Any]:
+        """Return the pass, and the tensors from which it really starts."""
         roots = [root for root in _listed(tensors) if isinstance(root, torch.Tensor)]
         loss = unscaled.pop() if unscaled else next(iter(roots), None)
         is_loss = loss is not None and loss.numel() == 1
-        backward = BackwardPass(roots, loss.detach() if loss is not None and is_loss else None, keeps_graph)
+        backward = BackwardPass(
+            roots, loss.detach() if loss is not None and is_loss else None, keeps_graph, gradients
+        )
         factor = observer.before_backward(backward)
-        if factor == 0:
-            return backward, None
         if factor == 1:
             return backward, tensors
         with torch.enable_grad():
@@ -97,10 +95,14 @@ def watch_passes(observer: PassObserver, stack: ExitStack) -> None:
         if is_in_backward():
             run_backward(tensors, grad_tensors, retain_graph, create_graph, *args, **named)
             return
-        backward, tensors = begin(tensors, bool(retain_graph or create_graph))
-        if tensors is not None:
-            run_backward(tensors, grad_tensors, retain_graph, create_graph, *args, **named)
-        end(backward)
+        with unobserved():
+            backward, tensors = begin(tensors, grad_tensors, bool(retain_graph or create_graph))
+            _callers.append(threading.current_thread())
+            try:
+                run_backward(tensors, grad_tensors, retain_graph, create_graph, *args, **named)
+            finally:
+                _callers.remove(threading.current_thread())
+            end(backward)
 
     @wraps(scale)
     def noting_scale(scaler: Any, outputs: Any) -> Any:
@@ -125,7 +127,8 @@ def _watch_gradients(observer: BackwardObserver, stack: ExitStack) -> None:
         are_plain = all(type(tensor) in (torch.Tensor, torch.nn.Parameter) for tensor in (*outputs, *inputs))
         if not are_plain or named.get("is_grads_batched"):  # The compiler derives its backward graphs like this.
             return compute()
-        return observer.gradients(compute, outputs, inputs)
+        with unobserved():
+            return observer.gradients(compute, outputs, inputs)
 
     replace(stack, torch.autograd, "grad", noting_grad)
 

@@ -1,0 +1,65 @@
+"""Lists the private names of torch that an unchanged loop relies on, and stops a job if this release lacks one.
+
+A test compares the list with the source.
+"""
+
+from __future__ import annotations
+
+from pkgutil import resolve_name
+from typing import Any
+
+import torch
+
+from anabranch._version import VERSION
+from anabranch.errors import UsageError
+
+PRIVATE_NAMES = {
+    "torch": "_C _GLOBAL_DEVICE_CONTEXT _compile _foreach_mul_ _foreach_norm",
+    "torch._C": """
+        _are_functorch_transforms_active _autograd _current_graph_task_id _len_torch_function_stack
+        _pop_torch_function_stack _push_on_torch_function_stack
+    """,
+    "torch._C._autograd": "_get_sequence_nr",
+    "torch._compile": "_disable_dynamo",
+    "torch:Tensor": "_post_accumulate_grad_hooks _version",
+    "torch.autograd.grad_mode": "_unsafe_preserve_version_counter",
+    "torch.nn:Module": "_call_impl _compiled_call_impl",
+    "torch.nn.modules.batchnorm": "_BatchNorm _NormBase",
+    "torch.nn.utils.parametrizations": "_SpectralNorm",
+    "torch.optim:Optimizer": "profile_hook_step",
+    "torch.utils": "_pytree",
+    "torch.utils.data.dataloader": "_BaseDataLoaderIter _MultiProcessingDataLoaderIter _SingleProcessDataLoaderIter",
+    "torch.utils.data.dataloader:_BaseDataLoaderIter": "_next_index _reset",
+    "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter": "_try_put_index",
+}
+#: Only instances have these, so the test looks for them. A worker that lacks one fails at its first use.
+INSTANCE_NAMES = {
+    "module": "_forward_hooks _forward_pre_hooks",
+    "iterator with processes": """
+        _base_seed _dataset_kind _index_queues _send_idx _task_info _tasks_outstanding _worker_queue_idx_cycle
+    """,
+    "node of a sum": "_saved_self_sym_sizes _sequence_nr",
+    "node of a division": "_saved_other",
+    "node of a cross entropy": "_saved_reduction _saved_weight",
+}
+
+
+def check_torch() -> None:
+    missing = [
+        f"{path.replace(':', '.')}.{name}"
+        for path, names in PRIVATE_NAMES.items()
+        for name in names.split()
+        if not hasattr(_resolved(path), name)
+    ]
+    if missing:
+        raise UsageError(
+            f"torch {torch.__version__} lacks {', '.join(missing)}, which Anabranch {VERSION} needs to follow an "
+            "unchanged loop: install torch 2.13, or a newer Anabranch"
+        )
+
+
+def _resolved(path: str) -> Any:
+    try:
+        return resolve_name(path)
+    except (ImportError, AttributeError):
+        return None

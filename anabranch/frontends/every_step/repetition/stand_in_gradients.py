@@ -1,0 +1,66 @@
+"""Gives the script gradients to look at after another worker's batch. No optimizer ever applies them.
+
+A gradient scaler refuses a step without gradients, and many scripts log their norm or adapt a limit to it. Each
+stand-in is therefore a constant tensor with the norm of that parameter's last real gradient.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+
+
+class StandInGradients:
+    """Call `after_real_pass` or else `vacancies` and `fill` for each pass, and `remove` before any real work."""
+
+    def __init__(self, parameters: Iterable[torch.Tensor]) -> None:
+        self._parameters = list(parameters)
+        self._reached: dict[int, torch.Tensor] = {}  # The others must keep None, as they do alone.
+        self._norms: dict[int, tuple[torch.Tensor, int]] = {}  # a vector, and the parameter's place in it
+        self._filled: dict[int, tuple[torch.Tensor, bool]] = {}  # a parameter, and whether it had a gradient before
+
+    @torch.no_grad()
+    def after_real_pass(self) -> None:
+        """This reads each gradient once, and does not wait for the device."""
+        groups: dict[Any, dict[int, torch.Tensor]] = defaultdict(dict)
+        for parameter in self._parameters:
+            gradient = parameter.grad
+            if gradient is not None and not gradient.is_sparse:
+                self._reached[id(parameter)] = parameter
+                groups[gradient.device, gradient.dtype][id(parameter)] = gradient
+        for gradients in groups.values():
+            norms = torch.stack(torch._foreach_norm(list(gradients.values())))
+            norms = norms.nan_to_num(0, 0, 0)  # A repeated overflow would lower the scale twice.
+            self._norms.update({key: (norms, place) for place, key in enumerate(gradients)})
+
+    def vacancies(self, *, are_cleared: bool) -> list[tuple[torch.Tensor, bool]]:
+        """Return the parameters without a real gradient, and whether each has a tensor of zeros instead."""
+        return [
+            (parameter, parameter.grad is not None)
+            for parameter in self._reached.values()
+            if parameter.requires_grad and (are_cleared or parameter.grad is None)
+        ]
+
+    @torch.no_grad()
+    def fill(self, vacancies: list[tuple[torch.Tensor, bool]], *, is_beside_real: bool) -> None:
+        """Beside real gradients the stand-ins are zeros, which do not change how those are clipped."""
+        for parameter, had_gradient in vacancies:
+            self._filled[id(parameter)] = (parameter, had_gradient)
+            norms, place = self._norms[id(parameter)]
+            factor = 0.0 if is_beside_real else 1 / math.sqrt(max(1, parameter.numel()))
+            if parameter.grad is None:
+                parameter.grad = torch.empty_like(parameter)
+            torch.mul(norms[place].to(parameter.device).expand(parameter.shape), factor, out=parameter.grad)
+
+    @torch.no_grad()
+    def remove(self) -> None:
+        for parameter, had_gradient in self._filled.values():
+            if not had_gradient:
+                parameter.grad = None
+            elif parameter.grad is not None:
+                parameter.grad.zero_()
+        self._filled.clear()

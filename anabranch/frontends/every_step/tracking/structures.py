@@ -1,0 +1,60 @@
+"""Finds and replaces the tensors within a batch or a module's output, which may be any object."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterable
+from types import ModuleType
+from typing import Any
+
+import torch
+
+MAX_DEPTH = 8
+MAX_VISITED = 1 << 14  # An argument may refer to the script's whole trainer.
+
+
+def tensors_in(value: Any) -> list[torch.Tensor]:
+    """Return each tensor once, in a fixed order. Those within modules are left out."""
+    return [part for part in _parts_of(value) if isinstance(part, torch.Tensor)]
+
+
+def with_tensors(value: Any, replacement: Callable[[torch.Tensor], torch.Tensor]) -> Any:
+    """Return a deep copy with other tensors and the same modules. It raises whatever `copy.deepcopy` does."""
+    memo: dict[int, Any] = {}
+    for part in _parts_of(value):
+        if isinstance(part, torch.Tensor):
+            memo[id(part)] = replacement(part)
+        elif isinstance(part, torch.nn.Module):
+            memo[id(part)] = part
+    return copy.deepcopy(value, memo)
+
+
+def is_dense(value: Any) -> bool:
+    return isinstance(value, torch.Tensor) and value.layout == torch.strided and not value.is_nested
+
+
+def version_of(tensor: torch.Tensor) -> int:
+    """Return the number of writes that torch has counted."""
+    return 0 if tensor.is_inference() else tensor._version
+
+
+def _parts_of(value: Any) -> Iterable[Any]:
+    parts = {id(value): value}
+    level = [value]
+    for _ in range(MAX_DEPTH):
+        children = {id(child): child for part in level for child in _children(part) if id(child) not in parts}
+        parts |= children
+        level = list(children.values())
+        if not level or len(parts) > MAX_VISITED:
+            break
+    return parts.values()
+
+
+def _children(value: Any) -> Iterable[Any]:
+    if isinstance(value, torch.Tensor | torch.nn.Module | type | ModuleType):
+        return ()
+    if isinstance(value, list | tuple):
+        return value[:MAX_VISITED]
+    if isinstance(value, dict):
+        return list(value.values())
+    return list(getattr(value, "__dict__", {}).values())

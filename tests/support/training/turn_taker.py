@@ -1,0 +1,77 @@
+"""Trains or repeats batches as the worker of an unchanged loop does, in this process and without a run."""
+
+from collections import Counter
+
+import torch
+from torch import nn
+
+from anabranch.frontends.every_step.evidence.examination import Examination
+from anabranch.frontends.every_step.evidence.obstacles import Evidence
+from anabranch.frontends.every_step.patches.backward import watch_backward
+from anabranch.frontends.every_step.patches.operations import unobserved
+from anabranch.frontends.every_step.repetition.replay import Replay
+from anabranch.frontends.every_step.states import TrackedBatch
+from anabranch.frontends.every_step.turns.draws import RandomStates
+
+BATCH = 3
+_calls = Counter()  # A module that counted them itself would never be repeated.
+
+
+class Counted(nn.Sequential):
+    @property
+    def calls(self):
+        return _calls[self]
+
+    def forward(self, inputs, scale=1):
+        _calls[self] += 1
+        return super().forward(inputs) * scale
+
+
+class TurnTaker:
+    """`data` has the inputs, labels and indices of the current batch."""
+
+    def __init__(self, stack, model=None, *, has_own_data=False):
+        self.model = model or Counted(nn.Linear(4, 8), nn.Dropout(0.5), nn.Linear(8, 4))
+        self.evidence = Evidence()
+        self.examination = Examination(self.evidence, list(self.model.parameters()), BATCH, stack)
+        draws = RandomStates(1, 2, stack)
+        self.replay = Replay(draws, self.examination, {id(self.model)}, torch.is_grad_enabled, lambda: None, stack)
+        self.gradients = self.replay.gradients
+        self.has_own_data = has_own_data
+        self.is_own = True
+        self.data = None
+        self.position = 0
+        self._generator = torch.Generator().manual_seed(0)
+        watch_backward(self, stack)
+
+    def before_backward(self, backward):
+        self.replay.before_backward(backward)
+        self.examination.before_backward(backward)
+        return float(self.is_own)
+
+    def after_backward(self, backward):
+        self.examination.after_backward(backward)
+
+    def run(self, body, turns):
+        """`turns` has a 1 for each batch that it trains, and a 0 for each that it repeats."""
+        results = []
+        for self.is_own in turns:
+            self.model.zero_grad()
+            self._begin_batch()
+            results.append(body(self.model))
+            self.examination.end_step()
+            self.replay.end()
+            self.examination.end_batch()
+            self.position += 1
+        return results
+
+    @unobserved()
+    def _begin_batch(self):
+        batch = TrackedBatch(BATCH, BATCH, indices=list(range(self.position * BATCH, (self.position + 1) * BATCH)))
+        if self.is_own or self.has_own_data:
+            values = [torch.randn(BATCH, 4, generator=self._generator) for _ in range(2)]
+            self.data = [*values, torch.tensor(batch.indices)]
+        if not self.has_own_data:
+            self.examination.receive(batch, self.data)
+        self.examination.begin_batch(batch)
+        (self.replay.record if self.is_own else self.replay.repeat)(has_own_data=self.has_own_data)
