@@ -141,6 +141,30 @@ async def test_two_pushes_of_a_variance_do_not_add_up_and_are_replayed(tmp_path:
     assert replay_merges(tmp_path).difference is None
 
 
+async def test_copied_buffers_keep_their_source_and_are_replayed(tmp_path: Path) -> None:
+    spec = make_spec("kept", workers={"codec": "fp32"}, rounds={"fragments": 1})
+    buffers: Any = {"mean": "statistic", "keys": "statistic"}
+    layout = layout_for(spec, [(name, (1,)) for name in ("a", *buffers)], buffers, copied=["keys"])
+    kept = Archive(tmp_path, 2**20)
+    made = GlobalModel(spec, cast("Any", Blobs()), layout, archive=kept)
+    made.versions = [await made.upload(Version(np.zeros(3, np.float32), None, exact=2))]
+    for version, weights in enumerate([(3.0, 2.0), (2.0, 3.0)]):
+        parts = []
+        for worker, weight in enumerate(weights):  # The second one pushes.
+            said: Any = SimpleNamespace(incarnation=1, tokens=8, base_digest=b"", parcel=worker, base=version)
+            offer = Offer(f"w{worker}", b"1-0", said)
+            delta = np.full(3, 10 * worker + version + 1, np.float32)
+            norms = inspect(layout.fragments[0], delta, max_norm=None)
+            made.local.buffered[offer.sender, offer.entry] = Verified(offer, delta, norms, delta.tobytes())
+            parts.append((offer, weight))
+        await made.merge(Merge("", version + 1, 0, version, tuple(parts)))
+        made.versions[0] = made.prepared[version + 1]
+    assert made.versions[0].theta[1:].tolist() == [-3, 2]
+    made.close()
+    kept.close()
+    assert replay_merges(tmp_path).difference is None
+
+
 def digest(part: str) -> Callable[[list[Any]], None]:
     """Claim another one for this part."""
 
@@ -323,4 +347,4 @@ async def test_a_negative_zero_is_replayed_as_the_release_stored_it(older, tmp_p
 @pytest.mark.parametrize(("recorded", "stacked"), [([True], False), ([True, True], True)])
 def test_an_archive_from_before_stacks_is_replayed_without_them(recorded, stacked):
     rules = archive._merger(make_spec("run"), [archive.LENGTHS, "lift", [], *recorded]).rules
-    assert (rules.truncated, rules.stacked) == (True, stacked)
+    assert (rules.truncated, rules.stacked, rules.masked) == (True, stacked, False)
