@@ -195,9 +195,11 @@ class _UnchangedLoop:
     def before_backward(self, backward: BackwardPass) -> float:
         if not self._is_watching:
             return 1.0
-        loaded = self._batches.use() if backward.loss is not None or self._batches.awaits_first_pass else []
         worker = self._current()
         with self._handling():
+            if worker is not None:
+                worker.end_failed_step()
+            loaded = self._batches.use() if backward.loss is not None or self._batches.awaits_first_pass else []
             if worker is not None:
                 return worker.before_backward(backward, loaded)
             if self._worker is None:

@@ -254,9 +254,13 @@ class LoopWorker:
 
     # --- backward passes ----------------------------------------------------------------------------------
 
+    def end_failed_step(self) -> None:
+        """Call this before a backward pass is counted. On other workers, that step was suppressed and has ended."""
+        if self.optimizers.end_failed_step() and self.optimizers.is_complete:
+            self._end_step(is_between_batches=False, holds_graph=True)
+
     def before_backward(self, backward: BackwardPass, loaded: list[TrackedBatch]) -> float:
         """Return the factor on the loss. `loaded` has the batches that it uses first."""
-        self.optimizers.end_failed_step()
         if not self.replay.repeated_calls and self.mode.is_evaluation(loaded):
             return 1.0
         self.mode.note_training()
@@ -356,7 +360,7 @@ class LoopWorker:
         if self.optimizers.has_stepped() and not self.optimizers.is_stepping:
             self._end_step(is_between_batches=self._batches.has_loader)
 
-    def _end_step(self, *, is_between_batches: bool = True) -> None:
+    def _end_step(self, *, is_between_batches: bool = True, holds_graph: bool = False) -> None:
         has_new_batch = bool(self._batches.end_step()) or not self._batches.has_loader
         self._has_several_steps_per_batch |= not has_new_batch
         batches = self._turns.end_step()
@@ -372,7 +376,7 @@ class LoopWorker:
         self._saves.after_step(position, batches)
         self._position = position
         count = partial(self._count_step, [one for one in batches if one.is_own]) if has_trained else self._pass_step
-        if self._may_hold_graph(is_between_batches=is_between_batches):
+        if holds_graph or self._may_hold_graph(is_between_batches=is_between_batches):
             self._held_steps += 1
             with self._admitted.controls.holding_weights():
                 count()

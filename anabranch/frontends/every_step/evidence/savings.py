@@ -18,7 +18,7 @@ class Savings:
         self._futile_batches = 0
 
     def note_repeated(self, token: Interceptor) -> None:
-        self._repeated += max(1, token.size)
+        self._repeated += token.size
 
     def note_real(self, token: Interceptor) -> None:
         self._real.append(token)

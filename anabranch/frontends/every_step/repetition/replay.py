@@ -234,7 +234,9 @@ class Replay:
         for index, call in enumerate(self._remaining):
             must_be_equal = call.is_frozen or self._compares_inputs
             if call.signature == inputs.signature and (not must_be_equal or call.has_inputs(inputs)):
-                del self._remaining[: index + 1]
+                if not all(earlier.is_frozen for earlier in self._remaining[:index]):
+                    self._is_checked = False  # This batch takes another path than the recorded one.
+                del self._remaining[index]
                 self._draws.advance(call.random_state)
                 self.repeated_calls += 1
                 return call

@@ -77,9 +77,9 @@ class ScaledSteps:
         self.skipped += 1
         self._step.made.add(id(optimizer))
 
-    def end_failed_step(self) -> None:
+    def end_failed_step(self) -> bool:
         """Count an optimizer's step that has raised an error as made. Call this where no step can be running."""
-        self._step.end_failed()
+        return self._step.end_failed()
 
     @property
     def is_stepping(self) -> bool:
