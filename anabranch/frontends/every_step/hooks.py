@@ -214,6 +214,7 @@ class _UnchangedLoop:
     def after_backward(self, backward: BackwardPass) -> None:
         worker = self._current()
         if worker is not None:
+            worker.complete_backward(backward)
             with self._handling():
                 worker.after_backward(backward)
         elif self._is_watching:

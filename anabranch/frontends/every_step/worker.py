@@ -35,11 +35,12 @@ from anabranch.frontends.every_step.patches.loaders import LoaderPass
 from anabranch.frontends.every_step.patches.operations import unobserved
 from anabranch.frontends.every_step.patches.triggers import SyncTrigger, watch_triggers
 from anabranch.frontends.every_step.repetition.replay import Replay
+from anabranch.frontends.every_step.slicing.choice import SliceChoice
 from anabranch.frontends.every_step.slicing.saves import SaveHistory
 from anabranch.frontends.every_step.slicing.slice_check import SliceCheck, SliceObstacle
-from anabranch.frontends.every_step.slicing.slices import Slicer
 from anabranch.frontends.every_step.states import LoopEvent, StepState, TrackedBatch
 from anabranch.frontends.every_step.stepping.decisions import share_plateau_metrics
+from anabranch.frontends.every_step.stepping.gradient_hooks import GradientHooks
 from anabranch.frontends.every_step.stepping.passes import BackwardPasses
 from anabranch.frontends.every_step.stepping.steps import ScaledSteps
 from anabranch.frontends.every_step.tracking.batches import BatchTracker
@@ -79,7 +80,7 @@ class LoopWorker:
 
     1. `before_batch`, `deliver` and `after_batch`, when the script takes a batch from a loader. `choose` has seen its
        indices then or earlier.
-    2. `before_backward` and `after_backward`, once or several times.
+    2. `before_backward`, `complete_backward` and `after_backward`, once or several times.
     3. `before_step` and `after_step`, for each optimizer. The step then ends, and updates are exchanged. A script
        with several steps per batch, such as a GAN, may still hold a graph, so that waits for its next batch.
 
@@ -99,12 +100,10 @@ class LoopWorker:
         self._admitted = admitted
         self._link = admitted.link
         self._batches = loop.batches
-        self._loss = loop.loss
         self._catch_up = loop.catch_up
         self._catch_up.begin_job()
         self._stack = ExitStack()
         self._position = loop.batches.position - len(loop.batches.step_batches)  # at the end of the last step
-        self._has_stepped_in_pass = False  # A gradient hook has made a step in the running backward pass.
         self._evidence = Evidence()
         self._has_paused = False  # since the last step
         self._is_lead = False
@@ -137,7 +136,8 @@ class LoopWorker:
         on_inference = partial(self.on_trigger, SyncTrigger.INFERENCE)
         optimized = [one for optimizer in trained.optimizers for one in parameters_of(optimizer)]
         self._examination = Examination(self._evidence, optimized, admitted.limits.batch, stack)
-        self.optimizer_checks = OptimizerChecks(self._evidence, optimized)
+        self.optimizer_checks = OptimizerChecks(self._evidence)
+        self._gradient_hooks = GradientHooks(self._evidence, optimized)
         parts = set(map(id, trained.parts))
         self.replay = Replay(self.draws, self._examination, parts, self.mode.may_train_now, on_inference, stack)
         statistics = RunningStatistics(trained.model)
@@ -173,13 +173,13 @@ class LoopWorker:
     def _prepare_slices(self, loop: LoopSetup) -> None:
         admitted = self._admitted
         loss = loop.loss if admitted.limits.least < admitted.limits.batch else ""
-        self._slicer = Slicer(admitted.limits)
         self._guards = Guards(admitted.facts, loop.batches, loss)
-        self._slice_check = SliceCheck(admitted.facts, loop.trained.model, loss, is_known_tool=loop.is_known_tool)
+        check = SliceCheck(admitted.facts, loop.trained.model, loss, is_known_tool=loop.is_known_tool)
+        self._slices = SliceChoice(admitted.limits, check, loop.batches, self._examination)
         self._saves = SaveHistory(self._position)
         self._watches_saves = bool(loss) and not loop.is_known_tool  # These tools choose by their validations.
         if loop.trained.has_plateau_scheduler and not loop.is_known_tool:
-            self._slice_check.refuse(SliceObstacle.PLATEAU_SCHEDULER)
+            check.refuse(SliceObstacle.PLATEAU_SCHEDULER)
 
     @property
     def is_open(self) -> bool:
@@ -194,23 +194,7 @@ class LoopWorker:
         status = self._link.status
         if not status.part or status.turns is not None:
             return self._turns.choose(source, indices, batch)
-        batch.take()
-        if not status.others or not self._may_slice(source, batch) or self._slice_check.wants_whole_batch():
-            return indices
-        own = indices[self._slicer.slice_of(batch.whole, status.offset, status.part)]
-        batch.size = len(own)
-        return own
-
-    @property
-    def _can_slice(self) -> bool:
-        return self._slice_check.allows_slices and self._evidence.allows_slices and not self._batches.combines_loaders
-
-    def _may_slice(self, source: LoaderPass, batch: TrackedBatch) -> bool:
-        if not (source.has_indices and self._batches.may_slice and self._can_slice and self._examination.is_complete):
-            return False
-        # An epoch's short last batch stays whole, because each of its slices would be another shape.
-        is_short = source.batch_size not in (None, batch.whole)
-        return not is_short and (self._admitted.limits.splits_own_batches or not source.has_own_batches)
+        return self._slices.choose(source, indices, batch, status)
 
     def before_batch(self, source: LoaderPass) -> None:
         self.optimizers.end_failed_step()
@@ -271,15 +255,19 @@ class LoopWorker:
         if is_first:
             self.mode.note_first_backward()
         if batch.is_own:
-            self._slice_check.before_backward(batch, backward, is_first=is_first)
+            self._slices.check.before_backward(batch, backward, is_first=is_first)
         factor = self._passes.begin(backward, batch, is_first=is_first, begins_step=begins_step)
         self._act_on_harm()
         return factor
 
+    def complete_backward(self, backward: BackwardPass) -> None:
+        """This may run the script's hooks, whose steps must be reported as usual."""
+        if self.replay.repeated_calls:
+            self._gradient_hooks.call_bypassed(backward.roots)
+
     def after_backward(self, backward: BackwardPass) -> None:
         batch = self._turns.batch
-        has_stepped = self._has_stepped_in_pass
-        self._has_stepped_in_pass = False
+        has_stepped = self._gradient_hooks.end_pass()
         if self.mode.is_evaluating or batch is None:
             return
         may_be_repeated = self._turns.needs_record or not self._examination.is_complete
@@ -288,8 +276,6 @@ class LoopWorker:
         if has_stepped:
             self.ending.interruptions.watch()
             self._end_complete_step()
-        elif batch.is_own:
-            self.optimizer_checks.check_gradient_hooks()
 
     def _act_on_harm(self) -> None:
         harm = self._evidence.harm
@@ -313,10 +299,8 @@ class LoopWorker:
         if self._pauses.is_paused:
             self._resume()
         batches = self._turns.batches_of_step()
-        if is_in_backward():
-            self._has_stepped_in_pass = True
-            hooked = (parameter for parameter in parameters_of(optimizer) if parameter.grad is not None)
-            self.replay.hooked_parameters.update({id(parameter): parameter for parameter in hooked})
+        if self._gradient_hooks.are_running:
+            self._gradient_hooks.note_step(optimizer)
         else:
             batches = self._passes.slower_optimizers.batches_of(optimizer, batches)
         self.optimizer_checks.before_step(optimizer)
@@ -349,7 +333,7 @@ class LoopWorker:
 
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
         self.optimizer_checks.after_step(optimizer)
-        if not is_in_backward():  # The rest of that pass needs the weights as they are.
+        if not self._gradient_hooks.are_running:  # The rest of that pass needs the weights as they are.
             self._end_complete_step()
 
     def _end_complete_step(self) -> None:
@@ -421,13 +405,11 @@ class LoopWorker:
 
     def _report(self) -> None:
         can_repeat = self._evidence.obstacle is None
-        self._pacing.report(self._batches.position, can_slice=self._can_slice, can_repeat=can_repeat)
+        self._pacing.report(self._batches.position, can_slice=self._slices.is_allowed, can_repeat=can_repeat)
 
     def _exchange_findings(self) -> None:
-        if self._evidence.stores_batches:
-            self._slice_check.refuse(SliceObstacle.STORED_BATCHES)
-        self._slice_check.exchange()
-        self._evidence.exchange(self._admitted.facts, can_slice=self._can_slice)
+        self._slices.exchange()
+        self._evidence.exchange(self._admitted.facts, can_slice=self._slices.is_allowed)
         self._course.after_step()
         self.ending.start_again_if_asked()
         self._guards.stop_if_harmed()

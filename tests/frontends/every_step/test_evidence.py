@@ -204,7 +204,7 @@ def test_repetitions_end_once_they_have_saved_nothing():
 @pytest.mark.parametrize(("factor", "obstacle"), [(1.0, None), (1.1, Obstacle.OWN_SCHEDULE)])
 def test_a_schedule_within_the_optimizers_step_is_found(factor, obstacle):
     evidence = Evidence()
-    checks = OptimizerChecks(evidence, [])
+    checks = OptimizerChecks(evidence)
     optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters(), 0.1)
     for _ in range(2):
         checks.before_step(optimizer)

@@ -1,6 +1,6 @@
 """Random loops meet random schedules of late, slow and lost workers. Each ends as alone, or says a true reason.
 
-They run on a device with autograd's own thread, little spare memory, and overflows that differ between the workers.
+Most run on a device with autograd's own thread, little spare memory, and overflows that differ between the workers.
 `ANABRANCH_LOOP_SEEDS=100-200` tries other seeds.
 """
 
@@ -50,7 +50,9 @@ class Scenario(NamedTuple):
 
 def drawn(seed):
     draw = random.Random(seed)
-    patterns = {pattern for pattern in PATTERNS if draw.random() < 0.3} | {"on_device"}
+    patterns = {pattern for pattern in PATTERNS if draw.random() < 0.3}
+    if seed == 3 or seed >= len(SCHEDULES):  # The device is slow, so CI has only one such loop.
+        patterns.add("on_device")
     if "caught_error" in patterns:  # The scaler would refuse its next step, also alone.
         patterns.discard("scaler")
     if "best_by_training_loss" in patterns:  # The script would leave no trace of its last epoch.

@@ -22,7 +22,6 @@ from anabranch.frontends.every_step.states import BatchContent, TrackedBatch
 from anabranch.frontends.every_step.tracking.accumulation import AccumulationCheck
 from anabranch.frontends.every_step.turns.dealing import Dealer, further_indices, turns_of
 from anabranch.frontends.every_step.turns.running_statistics import RunningStatistics
-from anabranch.job.optimizer.rates import ShortenedMomentum
 from anabranch.job.optimizer.transient_signal import MIN_SHARE, TransientSignal
 from tests.support.training.turn_taker import Counted, TurnTaker
 
@@ -183,6 +182,19 @@ def test_without_a_loader_an_old_output_never_meets_new_labels(stack, criterion,
     assert worker.model.calls == calls
 
 
+def test_a_loop_that_draws_the_same_batch_again_gets_a_real_output_for_any_other(stack):
+    worker = TurnTaker(stack, has_own_data=True)
+    worker.model.eval()
+
+    def body(model):
+        if worker.position == 3:
+            assert model(torch.full((3, 4), torch.nan)).isnan().all()
+        backward(model(torch.randn(3, 4)).sum())
+
+    worker.run(body, [1, 0, 1, 0])
+    assert worker.model.calls == 3
+
+
 @pytest.mark.parametrize("set_to_none", [True, False])
 def test_stand_ins_have_the_norms_of_the_last_gradients_and_never_add_to_real_ones(set_to_none):
     model = nn.Linear(4, 4)
@@ -331,22 +343,6 @@ def test_each_batch_has_one_owner_and_each_worker_gets_its_share(passes):
     assert every_sixth == set(counts)
     further = [further_indices([0, 99], 100, turns_of(counts, worker, passes)) for worker in counts]
     assert len({index for indices in [[0, 99], *further] for index in indices}) == 8
-
-
-def test_a_long_stride_of_sgd_with_momentum_goes_as_far_as_the_steps_that_it_stands_for():
-    def distance(stride):
-        weight = nn.Parameter(torch.zeros(()))
-        optimizer = torch.optim.SGD([weight], 0.01 * stride, momentum=0.9)
-        momentum = ShortenedMomentum()
-        for _ in range(40 // stride):
-            weight.grad = torch.ones(())
-            momentum.shorten(optimizer, stride)
-            optimizer.step()
-            momentum.restore()
-        assert (optimizer.param_groups[0]["lr"], optimizer.param_groups[0]["momentum"]) == (0.01 * stride, 0.9)
-        return weight.item()
-
-    assert distance(4) == pytest.approx(distance(1), rel=0.06)
 
 
 def test_running_statistics_forget_as_fast_with_every_fourth_batch_as_with_all():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import islice
 from types import ModuleType
 from typing import Any
@@ -89,7 +90,8 @@ def _sums(tensors: dict[str, torch.Tensor]) -> dict[tuple[str, torch.device], fl
         names = [name for name, one in tensors.items() if isinstance(one, torch.nn.Parameter) == are_parameters]
         for name in names[:: 1 + len(names) // MAX_SUMMED_TENSORS]:
             tensor = tensors[name]
-            by_device[tensor.device][name] = tensor.sum(dtype=tensor.dtype).float()  # Autocast would copy it.
+            with suppress(RuntimeError):  # A type or a subclass may lack this operation.
+                by_device[tensor.device][name] = tensor.sum(dtype=tensor.dtype).float()  # Autocast would copy it.
     sums = {}
     for device, totals in by_device.items():
         values = torch.stack(list(totals.values())).nan_to_num().tolist()

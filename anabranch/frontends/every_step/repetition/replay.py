@@ -84,7 +84,6 @@ class Replay:
     Attributes:
         repeated_calls: The calls that the record has answered in the current batch.
         has_answered_last: Whether it has answered any in the last batch that had calls.
-        hooked_parameters: Those whose gradient hooks make steps. The backward pass of a repetition reaches them.
     """
 
     def __init__(
@@ -100,7 +99,6 @@ class Replay:
         runs without gradients."""
         self.repeated_calls = 0
         self.has_answered_last = False
-        self.hooked_parameters: dict[int, torch.Tensor] = {}
         self._on_inference = on_inference
         self._draws = draws
         self._examination = examination
@@ -113,10 +111,10 @@ class Replay:
         self._unconfirmed: list[RecordedCall] = []  # Calls enter the record once a backward pass has followed them.
         self._remaining: list[RecordedCall] = []  # A repetition has not reached these calls yet.
         self._passes = 0  # the backward passes of the current batch
-        self._linked_pass: int | None = None  # the last of them that reaches the hooked parameters
         self._is_paused = False
         self._is_checked = False  # The current repetition is compared with the record.
         self._has_own_data = False  # The script gets no copy of the recorded batch.
+        self._draws_same_data: bool | None = None  # It gets that batch all the same, from the borrowed random state.
         self._other_losses = 0
         self._savings = Savings(self._evidence)
         # The compiler may be watching the frames of a module's call, but must not compile these.
@@ -164,7 +162,6 @@ class Replay:
         self._unconfirmed = []
         self._remaining = []
         self._passes = 0
-        self._linked_pass = None
         self._is_paused = False
         self.repeated_calls = 0
 
@@ -209,11 +206,7 @@ class Replay:
         self.has_answered_last = self.repeated_calls > 0
         if recorded is None:
             return running._replace(inputs=inputs, state=self._examination.state_before(token, module)), None
-        behind = inputs.tensors
-        if not recorded.is_frozen and self._linked_pass != self._passes:  # A second link would hold all gradients.
-            self._linked_pass = self._passes
-            behind = [*behind, *self.hooked_parameters.values()]
-        output = recorded.output(behind)
+        output = recorded.output(inputs.tensors)
         self._examination.after_call(token, arguments, output, range(0))
         self._savings.note_repeated(token)
         return None, output
@@ -227,13 +220,19 @@ class Replay:
 
     @property
     def _compares_inputs(self) -> bool:
-        """Whether the script might otherwise combine an old output with new labels."""
-        return self._has_own_data and self._evidence.mixes_outputs
+        """Whether other inputs may be an evaluation's, or the script might combine an old output with new labels."""
+        return self._has_own_data and (self._evidence.mixes_outputs or self._draws_same_data is not False)
+
+    def _can_answer(self, call: RecordedCall, inputs: CallInputs) -> bool:
+        if call.signature != inputs.signature:
+            return False
+        if self._has_own_data and self._draws_same_data is None and not call.is_frozen:
+            self._draws_same_data = call.has_inputs(inputs)
+        return not (call.is_frozen or self._compares_inputs) or call.has_inputs(inputs)
 
     def _take(self, inputs: CallInputs) -> RecordedCall | None:
         for index, call in enumerate(self._remaining):
-            must_be_equal = call.is_frozen or self._compares_inputs
-            if call.signature == inputs.signature and (not must_be_equal or call.has_inputs(inputs)):
+            if self._can_answer(call, inputs):
                 if not all(earlier.is_frozen for earlier in self._remaining[:index]):
                     self._is_checked = False  # This batch takes another path than the recorded one.
                 del self._remaining[index]

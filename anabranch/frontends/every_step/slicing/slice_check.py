@@ -30,6 +30,7 @@ class SliceObstacle(Enum):
     NOISY_LOSS = "its loss is too noisy to confirm --loss"
     PLATEAU_SCHEDULER = "its ReduceLROnPlateau may follow a training loss, which a slice would change"
     STORED_BATCHES = "it keeps its batches, as itertools.cycle does"
+    OTHER_THREAD = "another thread reads its loader, and might keep the batches"
 
 
 _OF_VERDICT = {
