@@ -168,7 +168,9 @@ class LoopWorker:
         self._sync_predictor = SyncPredictor(self._position)
         self._rate_check = LeadRateComparison(admitted.facts)
         watch_triggers(set(map(id, loop.trained.holders)), set(map(id, loop.trained.parts)), self, self._stack)
-        share_plateau_metrics(admitted.facts, self.optimizers.knows, loop.catch_up, self._stack)
+        share_plateau_metrics(
+            admitted.facts, self.optimizers.knows, loop.catch_up, self.mode, self._evidence, self._stack
+        )
 
     def _prepare_slices(self, loop: LoopSetup) -> None:
         admitted = self._admitted

@@ -13,6 +13,7 @@ from anabranch.frontends.every_step.evidence.examination import WINDOW_BATCHES
 from anabranch.frontends.every_step.evidence.obstacles import Evidence, Obstacle
 from anabranch.frontends.every_step.evidence.optimizer_checks import OptimizerChecks
 from anabranch.frontends.every_step.states import Shortcuts
+from anabranch.frontends.every_step.stepping.decisions import share_plateau_metrics
 from tests.support.training.turn_taker import BATCH, TurnTaker
 
 
@@ -110,6 +111,12 @@ def fills_an_array(script):
     script.array[script.rows.numpy()] = script.outputs.detach().numpy()
 
 
+def carries_a_list(script):
+    term = mse_loss(script.outputs, torch.tensor(script.kept)) if script.kept else None
+    script.kept = script.outputs.tolist()
+    return term
+
+
 def then_sums_gradients(script):
     script.table[:4] += script.weight.grad.square()
 
@@ -122,6 +129,7 @@ def then_updates_by_hand(script):
     ("habit", "obstacle"),
     [
         (carries_a_state, Obstacle.CARRIED_STATE),
+        (carries_a_list, Obstacle.CARRIED_STATE),
         (fills_a_queue, Obstacle.CARRIED_STATE),
         (fills_a_table, Obstacle.STATE_PER_EXAMPLE),
         (fills_an_array, Obstacle.STATE_PER_EXAMPLE),
@@ -211,3 +219,18 @@ def test_a_schedule_within_the_optimizers_step_is_found(factor, obstacle):
         optimizer.param_groups[0]["lr"] *= factor
         checks.after_step(optimizer)
     assert evidence.obstacle is obstacle
+
+
+@pytest.mark.parametrize(
+    ("has_evaluated", "metric", "obstacle"),
+    [(True, 1.001, None), (True, 1.1, Obstacle.PLATEAU), (False, 1.0, Obstacle.PLATEAU)],
+)
+def test_a_plateau_scheduler_must_follow_a_value_that_all_workers_share(has_evaluated, metric, obstacle):
+    evidence = Evidence()
+    facts = SimpleNamespace(agree=lambda *_: 1.0)
+    mode = SimpleNamespace(is_evaluating=has_evaluated)
+    scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(torch.optim.SGD(nn.Linear(1, 1).parameters(), 0.1))
+    with ExitStack() as stack:
+        share_plateau_metrics(facts, bool, SimpleNamespace(missed_batches=0), mode, evidence, stack)
+        scheduler.step(metric)
+    assert (scheduler.best, evidence.obstacle) == (1.0, obstacle)

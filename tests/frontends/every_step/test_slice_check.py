@@ -58,6 +58,13 @@ def test_the_graph_shows_how_a_loss_combines_its_examples(batch, name):
     assert terms_of(loss_of(batch), EXAMPLES) == expected
 
 
+@pytest.mark.slow
+def test_a_compiled_loss_hides_its_terms(batch):
+    outputs = batch.outputs.detach().requires_grad_()
+    loss = torch.compile(lambda values: values.square().mean(), backend="aot_eager")(outputs)
+    assert terms_of(loss / 2, EXAMPLES) == {LossTerm.COMPILED}
+
+
 class LocalFacts(dict):
     agree = dict.setdefault
     known = dict.get

@@ -196,6 +196,7 @@ class Examination:
         self._gradients.end = self._batches
 
     def end_batch(self) -> None:
+        self._tracer.has_marked_data = False
         if self._window is None:
             return
         exported = self._tracer.exported
@@ -224,7 +225,7 @@ class Examination:
     def _close_window(self) -> None:
         self._origins.forget({SourceKind.GRADIENTS})
         ends = {source.period.end or 0 for source in ended(self._origins.alive())}
-        self._keeps_tensors |= any(end <= self._batches - KEPT_AGE for end in ends)
+        self._keeps_tensors |= self._tracer.exports_outputs or any(end <= self._batches - KEPT_AGE for end in ends)
         if not self._keeps_tensors:
             self._origins.forget(set(SourceKind))
         self._window = None

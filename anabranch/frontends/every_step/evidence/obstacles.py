@@ -25,6 +25,7 @@ class Obstacle(Enum):
     NO_CALLS = "calls no module outside a compiled function before a backward pass"
     OTHER_LOSS = "computes another loss when its last batch is repeated"
     OTHER_COURSE = "has ended or failed when its last batch was repeated"
+    PLATEAU = "gives ReduceLROnPlateau a value that depends on the worker, such as its training loss"
     UNKNOWN = "uses tensors that Anabranch cannot follow"
 
     @property

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -22,6 +23,7 @@ from anabranch.frontends.every_step.evidence.origins import (
     kinds_of,
 )
 from anabranch.frontends.every_step.patches.module_calls import Interceptor
+from anabranch.frontends.every_step.states import Shortcuts
 from anabranch.workers.model.dataflow import OVERWRITES, SHAPED_BY_ANOTHER, selects_all, tensors_among
 from anabranch.workers.model.kept_tensors import memory_of
 
@@ -29,6 +31,7 @@ log = logging.getLogger("anabranch.worker")
 
 #: By these, values leave torch, and so cannot be followed.
 _EXPORTS = frozenset({"numpy", "tolist", "item", "__array__", "__index__", "__int__", "__reduce_ex__"})
+REGULAR_EXPORTS = 3  # An output that leaves torch in so many of the first batches may be kept, and come back.
 _JOINS = frozenset({"cat", "concat", "stack"})
 _IN_PLACE = frozenset({"__setitem__", "__ior__", "__iand__"})
 
@@ -46,6 +49,8 @@ class Tracer:
         self.period = Period()
         self.has_marked_data = False
         self.exported: set[Source] = set()
+        self._exported_shapes: set[torch.Size] = set()  # of the outputs among those
+        self._exports: Counter[torch.Size] = Counter()  # the first batches with each such shape
         self._origins = origins
         self._evidence = evidence
         self._weights = WeakIdKeyDictionary()
@@ -54,8 +59,15 @@ class Tracer:
     def note_weights(self, parameters: Iterable[torch.Tensor]) -> None:
         self._weights.update({memory_of(parameter): True for parameter in parameters})
 
+    @property
+    def exports_outputs(self) -> bool:
+        return max(self._exports.values(), default=0) >= REGULAR_EXPORTS
+
     def begin_batch(self, period: Period) -> None:
         self.period = period
+        if self._evidence.shortcuts is Shortcuts.UNPROVEN:
+            self._exports.update(self._exported_shapes)
+        self._exported_shapes.clear()
         self.exported.clear()
         self._calls.clear()
 
@@ -113,6 +125,8 @@ class Tracer:
             self._set_new(outputs, inputs, self._of_result(inputs, may_pair=name not in _JOINS))
 
     def _of_result(self, inputs: list[torch.Tensor], *, may_pair: bool) -> Sources:
+        if self.has_marked_data and self.exports_outputs:
+            self._mark_returned_outputs(inputs)
         sources = combined([self._origins.of(tensor) for tensor in inputs])
         if len(inputs) > 1:  # What the script looks up by the indices is no index.
             sources = frozenset(source for source in sources if source.kind is not SourceKind.INDICES)
@@ -124,6 +138,13 @@ class Tracer:
             if has_current and any(map(ended, of_rows)):
                 sources |= {Source(SourceKind.PAIRING, self.period)}
         return sources
+
+    def _mark_returned_outputs(self, inputs: list[torch.Tensor]) -> None:
+        """A tensor that has the shape of such outputs and comes from no batch may have been made from them."""
+        for tensor in inputs:
+            is_alike = tensor.is_floating_point() and self._exports[tensor.shape] >= REGULAR_EXPORTS
+            if is_alike and self._has_rows(tensor) and not self._origins.of(tensor):
+                self._origins.set(tensor, frozenset([Source(SourceKind.OUTPUTS, Period(end=0))]))
 
     def _has_rows(self, tensor: torch.Tensor) -> bool:
         return not self._origins.is_summary(tensor) and memory_of(tensor) not in self._weights
@@ -145,6 +166,8 @@ class Tracer:
         if tensor.requires_grad and self._origins.is_summary(tensor):
             return
         self.exported |= self._origins.of(tensor)
+        if SourceKind.OUTPUTS in kinds_of(self._origins.of(tensor)) and tensor.is_floating_point():
+            self._exported_shapes.add(tensor.shape)
         kinds = kinds_of(source for source in self.exported if source.period is self.period)
         self._evidence.mixes_outputs |= SourceKind.OUTPUTS in kinds
         if {SourceKind.INDICES, SourceKind.OUTPUTS} <= kinds:

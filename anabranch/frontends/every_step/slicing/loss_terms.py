@@ -29,11 +29,12 @@ class LossTerm(Enum):
     SUM = auto()
     DIVIDED_SUM = auto()  # It is a mean if its divisor counts the examples, and a sum if that is a constant.
     WEIGHTED_MEAN = auto()  # Its divisor depends on the batch's content, as with class weights or a Dice score.
+    COMPILED = auto()  # It may be any of these.
     PENALTY = auto()  # It depends on one parameter alone.
 
 
 def terms_of(loss: torch.Tensor, examples: int) -> set[LossTerm]:
-    """Return the kinds of term in the loss of so many examples. A compiled or a custom function hides its own."""
+    """Return the kinds of term in the loss of so many examples. A custom function hides its own."""
     terms = set()
     waiting = [(loss.grad_fn, False)]
     seen = set()
@@ -88,6 +89,8 @@ def _has_variable_divisor(node: Any) -> bool:
 def _term_at(node: Any, examples: int, *, is_divided: bool) -> Iterator[LossTerm]:
     operation = _operation(node)
     reduction = getattr(node, "_saved_reduction", {"Mean": _MEAN, "Sum": _SUM}.get(operation))
+    if operation == "CompiledFunction":
+        yield LossTerm.COMPILED
     if reduction not in (_MEAN, _SUM):
         return
     shape = getattr(node, "_saved_self_sym_sizes", [examples])

@@ -31,6 +31,7 @@ class SliceObstacle(Enum):
     PLATEAU_SCHEDULER = "its ReduceLROnPlateau may follow a training loss, which a slice would change"
     STORED_BATCHES = "it keeps its batches, as itertools.cycle does"
     OTHER_THREAD = "another thread reads its loader, and might keep the batches"
+    COMPILED_LOSS = "its loss is compiled, which hides how it combines the examples"
 
 
 _OF_VERDICT = {
@@ -90,6 +91,8 @@ class SliceCheck:
     def _read_terms(self, terms: set[LossTerm]) -> None:
         if LossTerm.WEIGHTED_MEAN in terms:
             self.refuse(SliceObstacle.WEIGHTED_MEAN)
+        if LossTerm.COMPILED in terms:
+            self.refuse(SliceObstacle.COMPILED_LOSS)
         # The losses cannot show whether a small term's divisor follows the size of the slices.
         has_sum = bool(terms & {LossTerm.SUM, LossTerm.DIVIDED_SUM})
         if (has_sum and LossTerm.MEAN in terms) or (self._loss == "sum" and LossTerm.PENALTY in terms):
