@@ -1,7 +1,7 @@
 """Lets several workers' copies of Prodigy (Mishchenko and Defazio 2023) act as one.
 
 Prodigy is Adam with a rate `d` that it tunes itself, and only ever raises. Each worker reports its own, and raises it
-to the median that the host announces. Otherwise the batches of a worker with a small `d` would have no effect.
+to half of the median that the host announces, or the batches of a worker with a tiny `d` would have no effect.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import math
 from typing import Any
 
 _SETTINGS = frozenset({"d", "d_max", "d_numerator", "k", "betas", "use_bias_correction"})
+LEAST_SHARE = 0.5  # of the median. Raising all workers to the median itself would give a higher mean than alone.
 MAX_RATE = 1e9  # A diverged worker must still send valid messages.
 
 
@@ -21,8 +22,8 @@ def is_prodigy(optimizer: Any) -> bool:
 def raise_tuned_rate(optimizer: Any, rate: float) -> None:
     if rate:
         for group in optimizer.param_groups:
-            group["d"] = max(group["d"], rate)
-            group["d_max"] = max(group["d_max"], rate)
+            group["d"] = max(group["d"], LEAST_SHARE * rate)
+            group["d_max"] = max(group["d_max"], group["d"])
 
 
 class TunedRate:

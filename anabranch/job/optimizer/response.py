@@ -45,6 +45,8 @@ def summarize(responses: Sequence[OptimizerResponse | None], schema: int) -> Res
     known = [response for response in responses if response is not None]
     if not known or len(known) < len(responses):
         return "unknown"
+    if any(response.tuned for response in known):  # Prodigy seeks the highest rate, so it is as fragile as SGD.
+        return "linear"
     return "normalized" if all(response.normalization > 0.8 for response in known) else "linear"
 
 

@@ -27,7 +27,7 @@ class Factors:
     limit: float = 1.0
     decay: float = 1.0
     stride: float = 1.0  # the script's steps that this one stands for, if that is more than one
-    tuned_rate: float = 0.0  # the rate to which Prodigy must raise its own; 0 for any other optimizer
+    tuned_rate: float = 0.0  # the workers' median of Prodigy's own rate; 0 for any other optimizer
 
 
 class Scaling:

@@ -21,15 +21,16 @@ from benchmarks.quality.loops.fleet import Outcome, alone, in_turn
 
 PAGE = Path(__file__).parents[3] / "docs" / "quality.md"
 RESULTS = PAGE.parent / "results" / "loops.json"
-SEEDS = range(700, 705)  # The rule was fitted with others.
+SEEDS = range(700, 705)
 WORKERS = (2, 4, 8)
 JOBS = {
     "sgd": ("CNN, SGD", scripts.PlainCNN()),
+    "regression": ("regression, SGD", scripts.DeepRegression()),
     "adamw": ("next character, AdamW", scripts.NextCharacter()),
     "lora": ("diffusion LoRA, AdamW", scripts.DiffusionLoRA()),
     "prodigy": ("diffusion LoRA, Prodigy", scripts.ProdigyLoRA()),
     "transformer": ("transformer, AdamW (not fitted)", scripts.CausalTransformer()),
-    "regression": ("regression, SGD (not fitted)", scripts.DeepRegression()),
+    "autoencoder": ("autoencoder, SGD (not fitted)", scripts.Autoencoder()),
 }
 
 

@@ -214,3 +214,20 @@ class DeepRegression(Script):
     def loss(self, model: nn.Module, batch: Batch) -> torch.Tensor:
         inputs, targets = batch
         return functional.mse_loss(model(inputs), targets)
+
+
+class Autoencoder(DeepRegression):
+    """Removes the noise from mixtures of ten patterns."""
+
+    steps = 400
+    rate = 0.2
+
+    def model(self) -> nn.Module:
+        return nn.Sequential(nn.Linear(36, 48), nn.GELU(), nn.Linear(48, 16), nn.GELU(), nn.Linear(16, 36))
+
+    def examples(self, count: int, *, held_out: bool = False) -> Batch:
+        pictures = torch.randn(count, 10) @ _patterns(5, 6).flatten(1) / 3
+        return pictures + 0.5 * torch.randn_like(pictures), pictures
+
+    def optimizer(self, parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
+        return torch.optim.SGD(parameters, self.rate, momentum=0.9)

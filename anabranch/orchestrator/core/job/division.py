@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from statistics import fmean, median
 
 from anabranch.orchestrator.core import tuning
-from anabranch.queue.protocol.messages import Capacity, Response
+from anabranch.queue.protocol.messages import Capacity
 
 MIN_NOISE = 1e-6  # Formulas divide by it.
 
@@ -53,23 +53,26 @@ def noise(batch: int, workers: Mapping[int, Capacity]) -> float | None:
     return median(measured) / batch
 
 
-def usable_noise(noise: float | None, response: Response) -> float | None:
-    """SGD gets no stride while half of its gradient is signal, because it may be oscillating at its highest rate."""
-    if noise is None or response != "linear":
-        return noise
-    return max(MIN_NOISE, noise - 1)
-
-
 def discount(
-    oversize: float, noise: float | None = None, inner_steps: int | None = None, risk: float = tuning.STRIDE_RISK
+    oversize: float,
+    noise: float | None = None,
+    inner_steps: int | None = None,
+    risk: float = tuning.STRIDE_RISK,
+    *,
+    is_fragile: bool = False,
 ) -> float:
     """Return the work that one item counts as, which is the gain divided by the oversize.
 
     The gain is at most AdaScale's (Johnson et al. 2020). Without `inner_steps`, it is also at most √k.
+    An optimizer such as SGD `is_fragile`, and gains less.
     """
     if oversize <= tuning.TOLERATED_OVERSIZE:
         return 1.0
     worth: float = oversize**-0.5
+    if is_fragile:
+        worth = min(worth, tuning.FRAGILE_GAIN / oversize)
+    if is_fragile and noise is not None:  # A gradient that is half signal may be oscillating at the highest rate.
+        noise = max(MIN_NOISE, noise - 1)
     if noise is not None and inner_steps is not None:
         worth += (1 - worth) * _trust_in_long_strides(oversize, noise, inner_steps, risk)
     if noise is not None:

@@ -145,13 +145,14 @@ def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[I
     batches = division.divide(job.recipe.batch * larger_parts.factor(job), fleet, job.batches)
     oversize = division.oversize(job.recipe.batch, _measured(fleet) if state.revision >= 8 else fleet, batches)
     exact = state.spec.job.exact_epochs or not job.recipe.steps
-    noise = division.usable_noise(division.noise(job.recipe.batch, fleet), job.recipe.response)
+    noise = division.noise(job.recipe.batch, fleet)
     if exact:
         discount = 1.0
     elif fleet:
         # The further examples of larger parts must make up for drift, so their stride stays short.
         allows_long_strides = state.revision >= 12 and larger_parts.factor(job) == 1
-        discount = division.discount(oversize, noise, state.inner_steps if allows_long_strides else None)
+        inner_steps = state.inner_steps if allows_long_strides else None
+        discount = division.discount(oversize, noise, inner_steps, is_fragile=job.recipe.response == "linear")
     else:
         discount = job.discount
     unlimited = discount

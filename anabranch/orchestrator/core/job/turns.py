@@ -81,7 +81,7 @@ def passes(
     if response == "normalized":
         inner_steps = max(inner_steps, tuning.NORMALIZED_STRIDE_H)
         return 1 / division.discount(oversize, noise, inner_steps, tuning.NORMALIZED_STRIDE_RISK)
-    return 1 / division.discount(oversize, division.usable_noise(noise, response), inner_steps)
+    return 1 / division.discount(oversize, noise, inner_steps, is_fragile=response == "linear")
 
 
 def batch_s(costs: Mapping[int, TurnCost], turns: Mapping[int, int], passes: float = 1.0) -> float:
