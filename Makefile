@@ -139,6 +139,7 @@ bench-account: $(STAMP)  ## where a short job's time goes, beside the previous r
 
 bench-quality: $(STAMP)  ## model quality compared with one machine and FedAvg (DATA=folder; hours, resumable); writes docs/quality.md
 	$(BIN)/python -m benchmarks.quality $(if $(DATA),--data '$(DATA)') $(if $(FASHION_MNIST),--fashion-mnist '$(FASHION_MNIST)')
+	$(BIN)/python -m benchmarks.quality.loops
 
 chaos: $(STAMP)  ## a real fleet under kill -9 and SIGSTOP, compared with barriers (15 minutes); writes docs/speed.md
 	$(BIN)/python -m benchmarks.resilience.chaos
