@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 
 from anabranch._util.shuffle import Indices
 from anabranch.job.optimizer.fixed_scaling import can_boost
-from anabranch.job.optimizer.response import response_of
+from anabranch.job.optimizer.response import RESPONSE_SCHEMA, response_of, summarize
 from anabranch.job.optimizer.scaling import Scaling, noise_of
 from anabranch.job.optimizer.step import BatchPart, OptimizerStep
 from anabranch.job.splitting import choose_splitting
@@ -53,13 +53,19 @@ class Script:
         self.model = workload.model().train()
         self._workload, self._examples, self._optimizer = workload, examples, workload.optimizer(self.model)
         self._rate, self._steps, self.cold = trial.rate or workload.learning_rate, 0, False
-        self._scaling = Scaling(response_of(self._optimizer), workload.batch)
+        response = response_of(self._optimizer)
+        self._scaling = Scaling(response, workload.batch)
         self._step, spec = OptimizerStep([self._optimizer]), trial.spec
         self._step.install(stack, scales_clipping=spec.job.scale_clipping, noises=[self._scaling.noise])
         loader = DataLoader(range(len(examples)), workload.batch, shuffle=True)
         self.source = DatasetSource(loader, BatchOrder(loader, 1), 0, 1, None)
         self.recipe = JobRecipe(
-            steps=steps, batch=workload.batch, epoch_steps=len(loader), seed=trial.seed, averaged=spec.measures_rates
+            steps=steps,
+            batch=workload.batch,
+            epoch_steps=len(loader),
+            seed=trial.seed,
+            averaged=spec.measures_rates,
+            response=summarize([response], RESPONSE_SCHEMA) if spec.measures_rates else "",
         )
 
     @property

@@ -22,6 +22,7 @@ TUNED_RATE_GROWTH = 2.0  # A stride must be earned again when the optimizer has 
 EXPLODED_NORM = 5.0  # An update has exploded if it is so many times as large as any earlier one,
 MIN_UPDATES = 4  # of which there must be so many.
 LOSS_WINDOW = 32  # The quartiles of so many losses are compared.
+LAST_LOSSES = 8  # At the end of a job, so many suffice if all of them are too high.
 LOSS_FACTOR = 1.5  # A loss has exploded if it has risen by this factor,
 LOST_PROGRESS = 0.5  # and has undone this share of its fall,
 SUDDEN_WINDOWS = 3  # within so many windows.
@@ -113,6 +114,7 @@ class LossWatch:
     """
 
     window: list[float] = field(default_factory=list)
+    last: list[float] = field(default_factory=list)
     first: float = 0.0  # the upper quartile of the first window
     recent: list[float] = field(default_factory=list)  # and those of the last ones
     exploded_above: float | None = None
@@ -122,6 +124,7 @@ class LossWatch:
         if loss in self.window:  # The updates of several fragments carry the same batch's loss.
             return False
         self.window.append(loss)
+        self.last = [*self.last, loss][-LAST_LOSSES:]
         if len(self.window) < LOSS_WINDOW:
             return False
         lower, _, upper = quantiles(self.window)
@@ -136,6 +139,11 @@ class LossWatch:
             self.exploded_above = self._limit(SUDDEN_WINDOWS)
         self.recent = [upper]  # Each rise counts once.
         return is_suspect
+
+    @property
+    def has_just_exploded(self) -> bool:
+        """Whether the last losses show an explosion that has not filled a window yet."""
+        return bool(self.recent) and min(self.last, default=0.0) > self._limit(SUDDEN_WINDOWS)
 
     def _limit(self, windows: int) -> float:
         best = min(self.recent[-windows - 1 :])
@@ -162,6 +170,8 @@ class Stability:
             return f"{100 * refused_share:.0f} % of its updates have exploded or were not finite"
         if self.losses.exploded_above is not None:
             return f"its loss has suddenly risen above {self.losses.exploded_above:.3g}, and has stayed there"
+        if self.stride.is_suspect and self.losses.has_just_exploded:
+            return "its loss has suddenly risen in its last steps"
         return None
 
     def explosion(self, fragment: int, norm: float, steps: int, loss: float | None) -> str | None:

@@ -6,7 +6,7 @@ import pytest
 
 from anabranch.orchestrator.core.instructions import Merge
 from anabranch.orchestrator.core.job import progress, turns
-from anabranch.orchestrator.core.job.earned_stride import LOSS_WINDOW, EarnedStride, LossWatch
+from anabranch.orchestrator.core.job.earned_stride import LOSS_WINDOW, EarnedStride, LossWatch, Stability
 from anabranch.queue.protocol.messages import JobReport, Stop
 from tests.support.core.bench import only, told
 from tests.support.core.job_fleet import Fleet
@@ -140,6 +140,15 @@ def test_only_a_sudden_and_lasting_rise_of_the_loss_is_a_divergence(levels, scat
     losses = [level * draw.lognormvariate(0, scatter) for level in levels for _ in range(LOSS_WINDOW)]
     assert sum(watch.add(loss, is_suspect=True) for loss in losses) == alarms
     assert (watch.exploded_above is not None) == has_diverged
+
+
+@pytest.mark.parametrize(("high", "has_diverged"), [(3, False), (8, True)])
+def test_an_explosion_in_the_last_steps_counts_too(high, has_diverged):
+    stability = Stability()
+    stability.stride.advance(100, 2, "linear")
+    for index, level in enumerate([0.2] * 40 + [5.0] * high):
+        stability.explosion(0, 1.0, 1, level + index / 1000)
+    assert bool(stability.divergence) == has_diverged
 
 
 def test_a_tuned_rate_is_the_workers_median_and_must_settle_before_the_stride_grows():
