@@ -60,7 +60,7 @@ class Model(nn.Module):
         super().__init__()
         self.first = nn.Linear(8, 8)
         self.odometer = nn.Parameter(torch.zeros(()))
-        self.register_buffer("calls", torch.zeros(()))
+        self.register_buffer("calls", torch.zeros(()), persistent=False)  # A merge might move it by a step.
 
     def forward(self, inputs, with_features=False):
         assert not script.is_swapped_out, "the last forward pass has had no backward pass"
