@@ -9,6 +9,8 @@ import torch
 from anabranch.job.optimizer.fixed_scaling import is_adam
 from anabranch.job.optimizer.prodigy import is_prodigy
 
+LONG_MOMENTUM = 0.95  # Above this, the lag of SGD harms more than a lower momentum does.
+
 
 class ScaledRates:
     """Scales one setting of one optimizer at a time, and restores it exactly."""
@@ -45,7 +47,7 @@ class ShortenedMomentum:
     """Lets the momentum of Adam fade as fast per step of the job as it does alone, and restores it exactly.
 
     With β₁ = 0.9, the momentum trails the gradient by ten steps. If each step stands for two, that would be twenty.
-    SGD keeps its momentum, because a smaller one lowers the highest rate at which it is stable.
+    SGD keeps a usual momentum, because a smaller one lowers the highest rate at which it is stable.
     """
 
     def __init__(self) -> None:
@@ -61,6 +63,16 @@ class ShortenedMomentum:
                 self._change(group, "betas", (betas[0] ** stride, *betas[1:]))
             elif is_prodigy(optimizer):  # It has no bias correction by default, so β₂ acts as a schedule.
                 self._change(group, "betas", (betas[0] ** stride, betas[1] ** stride))
+            elif isinstance(optimizer, torch.optim.SGD):
+                self._shorten_sum(group, stride)
+
+    def _shorten_sum(self, group: dict[str, Any], stride: float) -> None:
+        """SGD's momentum is a sum and not a mean, so the rate makes up for its fewer terms."""
+        momentum = group["momentum"]
+        if isinstance(group["lr"], float) and LONG_MOMENTUM < momentum < 1:
+            shortened = max(LONG_MOMENTUM, momentum**stride)
+            self._change(group, "momentum", shortened)
+            self._change(group, "lr", group["lr"] * (1 - shortened) / (1 - momentum))
 
     def _change(self, group: dict[str, Any], key: str, value: Any) -> None:
         self._changes.append((group, key, group[key], value))

@@ -8,6 +8,7 @@ import torch
 from anabranch.errors import UsageError
 from anabranch.job.metrics import shareable
 from anabranch.job.optimizer.rate_checks import RateComparison
+from anabranch.job.optimizer.rates import ShortenedMomentum
 from anabranch.job.optimizer.scaling import Factors
 from anabranch.job.optimizer.step import BatchPart, OptimizerStep
 
@@ -82,3 +83,19 @@ def test_a_step_that_stands_for_two_lets_adams_momentum_fade_twice(kind, used):
         step.begin(BatchPart(8, 8, factors=[Factors(stride=2)]))
         optimizer.step()
     assert (seen, optimizer.param_groups[0]["betas"]) == ([(pytest.approx(used), 0.999)], (0.9, 0.999))
+
+
+def test_a_stride_with_a_long_momentum_goes_as_far_as_the_steps_that_it_stands_for():
+    def distance(stride):
+        weight = torch.nn.Parameter(torch.zeros(()))
+        optimizer = torch.optim.SGD([weight], 0.01 * stride, momentum=0.99)
+        momentum = ShortenedMomentum()
+        for _ in range(120 // stride):
+            weight.grad = torch.ones(())
+            momentum.shorten(optimizer, stride)
+            optimizer.step()
+            momentum.restore()
+        assert (optimizer.param_groups[0]["lr"], optimizer.param_groups[0]["momentum"]) == (0.01 * stride, 0.99)
+        return weight.item()
+
+    assert distance(4) == pytest.approx(distance(1), rel=0.06)
