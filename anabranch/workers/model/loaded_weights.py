@@ -18,6 +18,7 @@ _TENSORS = 8  # spread over the model
 _VALUES = 64  # per tensor
 _KEPT_UP_TO = 1 << 18  # elements of a tensor whose view is kept, which delays the release of its memory by a step
 _STEPS = 2.0  # the distance, in steps, from which a change counts as a load
+_PRUNED = 0.05  # A write that sets this share of the samples to zero prunes the model.
 _TINY = 0.01  # A write below this share of the weights' norm is small,
 _PARTIAL = 0.95  # and so is one below this share of the distance that the training has covered.
 
@@ -116,10 +117,18 @@ class LoadedWeights:
         self._changed_before = not torch.equal(now, mark)
         if not self._changed_before:
             return False
+        if not habitual and self._is_a_pruning(now, mark):
+            return True
         if self._is_a_small_write(now, mark):
             self._usual_write = float((now - mark).norm())
             return False
         return not habitual and self._is_a_load(now, mark)
+
+    def _is_a_pruning(self, now: torch.Tensor, mark: torch.Tensor) -> bool:
+        """A merge would leave such zeros only near zero, so they must be in the weights with which a job begins."""
+        if self._origin is None:
+            return False
+        return bool(((now == 0) & (mark != 0) & (self._origin != 0)).float().mean() > _PRUNED)
 
     def _is_a_small_write(self, now: torch.Tensor, mark: torch.Tensor) -> bool:
         if self._origin is None or self._were_replaced:

@@ -82,3 +82,15 @@ def test_an_unchanged_loop_may_pull_its_weights_back_regularly_but_not_load_othe
     assert not any(script.train(8))
     script.load(script.first)
     assert script.train(1) == [True]
+
+
+@pytest.mark.parametrize("was_pruned", [False, True])
+def test_only_the_first_pruning_of_an_unchanged_loop_is_a_load(was_pruned):
+    script = Script()
+    prune = script.model.weight.data[:4].zero_
+    if was_pruned:
+        prune()
+    script.watch.accept_small_writes()
+    script.train(3)
+    prune()
+    assert script.train(1) == [not was_pruned]
