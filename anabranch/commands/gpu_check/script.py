@@ -47,11 +47,17 @@ class Model(torch.nn.Module):
         self.head = torch.nn.Linear(width, VOCABULARY)
         self.layers = torch.nn.ModuleList(torch.nn.Linear(width, width) for _ in range(layers))
 
-    def forward(self, input_ids: torch.Tensor, labels: torch.Tensor) -> dict[str, torch.Tensor]:
+    def forward(self, input_ids: torch.Tensor, labels: torch.Tensor | None = None) -> dict[str, torch.Tensor]:
         hidden = self.embedding(input_ids)
         for layer in self.layers:
             hidden = hidden + layer(hidden).tanh() / len(self.layers)
-        return {"loss": torch.nn.functional.cross_entropy(self.head(hidden).flatten(0, 1), labels.flatten())}
+        if labels is None:
+            return {"logits": self.head(hidden)}
+        return {"loss": _loss_of(self.head(hidden), labels)}
+
+
+def _loss_of(logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+    return torch.nn.functional.cross_entropy(logits.flatten(0, 1), labels.flatten())
 
 
 def examples(count: int, length: int) -> Any:
@@ -86,9 +92,11 @@ def as_unchanged_loop(model: Any, optimizer: Any, data: Any, device: torch.devic
         if number == 1:  # The script has joined its job in its first step.
             meet_the_others()
         with torch.autocast("cuda", torch.float16) if is_cuda else nullcontext():
-            loss = compiled(**{name: values.to(device) for name, values in batch.items()})["loss"]
-        loss.register_hook(partial(_observe_backward, observe, len(batch["labels"])))
-        scaler.scale(loss).backward()
+            # A compiled loss would keep the batches whole.
+            loss = _loss_of(compiled(batch["input_ids"].to(device))["logits"], batch["labels"].to(device))
+        # Only the backward pass of a real batch reaches the weights.
+        with model.head.bias.register_hook(partial(_observe_backward, observe, len(batch["labels"]))):
+            scaler.scale(loss).backward()
         scaler.unscale_(optimizer)
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         scaler.step(optimizer)

@@ -293,6 +293,39 @@ def test_an_unchanged_loop_can_be_detached_and_attached(laptop):
     assert laptop.result()["first"] == 0
 
 
+ENDS_AT_AN_EQUAL_LOSS = """
+import pathlib, time, torch
+
+class Slow(torch.nn.Linear):
+    def forward(self, inputs):
+        time.sleep(0.03)
+        return super().forward(inputs)
+
+torch.manual_seed(0)
+model = Slow(4, 1)
+optimizer = torch.optim.Adam(model.parameters())
+losses = []
+while len(losses) < 400 and len(set(losses[-2:])) == len(losses[-2:]):
+    loss = model(torch.randn(8, 4)).square().mean()
+    loss.backward()
+    losses.append(loss.item())
+    if len(losses) % 4 == 0:
+        optimizer.step()
+        optimizer.zero_grad()
+    if len(losses) == 8:
+        model.eval().train()  # This pause waits for the other machine.
+pathlib.Path("batches.txt").write_text(str(len(losses)))
+"""
+
+
+@pytest.mark.release
+def test_an_unchanged_loop_that_a_repetition_has_ended_is_started_again(laptop):
+    (laptop.project / "train.py").write_text(ENDS_AT_AN_EQUAL_LOSS)
+    [line] = lines_of(ROOT / "docs/unchanged-loop.md")
+    assert "One worker trains it as it is" in laptop.type(line).ends()
+    assert (laptop.project / "batches.txt").read_text() == "400"
+
+
 @pytest.mark.release
 def test_an_unchanged_loop_resumes_from_the_files_that_ctrl_c_has_fetched(laptop):
     shutil.copy(ROOT / "tests/support/training/resuming_loop.py", laptop.project / "train.py")
