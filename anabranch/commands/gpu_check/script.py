@@ -96,7 +96,7 @@ def as_unchanged_loop(model: Any, optimizer: Any, data: Any, device: torch.devic
             loss = _loss_of(compiled(batch["input_ids"].to(device))["logits"], batch["labels"].to(device))
         # Only the backward pass of a real batch reaches the weights.
         with model.head.bias.register_hook(partial(_observe_backward, observe, len(batch["labels"]))):
-            scaler.scale(loss).backward()
+            scaler.scale(loss).backward()  # type: ignore[no-untyped-call]
         scaler.unscale_(optimizer)
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         scaler.step(optimizer)

@@ -546,6 +546,7 @@ class LoopWorker:
         source = self._batches.source
         is_after_pass = source is not None and source.is_exhausted and self._batches.takes_one_at_a_time
         is_at_repetition = self.replay.has_answered_last and not is_after_pass
+        self._course.note_end(0 if self._batches.has_batch_boundaries else len(self._turns.step_batches))
         self.ending.finish(
             self._batches.position,
             self._move_to,

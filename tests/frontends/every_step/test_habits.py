@@ -29,6 +29,7 @@ REASONS = {
     "penalties": "a list of penalties",
     "late_targets": "start it again without repetitions",
     "ends_at_equal_loss": "start it again without repetitions",
+    "ends_at_equal_loss no_loader long_steps": "start it again without repetitions",
     "fails_at_equal_loss": "start it again without repetitions",
 }
 BATCHES = habits_loop.BATCHES * habits_loop.EPOCHS
@@ -79,11 +80,13 @@ def test_steps_count_as_soon_as_they_are_attempted(machines, habits):
 @pytest.mark.parametrize(
     "habit",
     [
-        habit if habit in ("counter", "ends_at_equal_loss") else pytest.param(habit, marks=pytest.mark.release)
+        habit
+        if habit in ("counter", "ends_at_equal_loss no_loader long_steps")
+        else pytest.param(habit, marks=pytest.mark.release)
         for habit in REASONS
     ],
 )
 def test_any_other_habit_trains_on_one_worker_and_says_why(machines, habit):
-    compare(machines, [habit, "scaler"])
+    compare(machines, [*habit.split(), "scaler"])
     assert REASONS[habit] in machines.log("a") + machines.log("b")
     assert "One worker trains it as it is" in machines.log("a")

@@ -169,6 +169,7 @@ class Training:
 
     def run(self):
         batches = itertools.cycle(self.batches()) if "cycle" in habits else self.batches()
+        accumulation = 4 if "long_steps" in habits else 1 + ("accumulation" in habits)
         last_loss = None
         for script.position, batch in enumerate(itertools.islice(batches, BATCHES * EPOCHS)):
             if script.position == 4:
@@ -178,7 +179,7 @@ class Training:
                 self.scaler.scale(losses).backward(torch.full_like(losses, 1 / len(losses)))
             else:
                 self.scaler.scale(losses.mean()).backward()
-            if "steps_in_hooks" not in habits and ("accumulation" not in habits or script.position % 2):
+            if "steps_in_hooks" not in habits and script.position % accumulation == accumulation - 1:
                 self.step()
             loss = losses.mean().item()
             assert loss != last_loss or "fails_at_equal_loss" not in habits

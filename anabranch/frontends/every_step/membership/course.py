@@ -31,6 +31,7 @@ class Course:
         self._young_until = time.monotonic() + YOUNG_S if is_first_job else 0.0
         self._has_saved = False
         self._ended_at = 0.0
+        self._uncounted_batches = 0
 
     def note_save(self) -> None:
         self._has_saved = True
@@ -60,9 +61,11 @@ class Course:
 
     # --- the end ------------------------------------------------------------------------------------------
 
-    def note_end(self) -> None:
+    def note_end(self, uncounted_batches: int) -> None:
+        """Without a loader, a position counts only whole steps, and the script may have ended within one."""
+        self._uncounted_batches = uncounted_batches
         self._ended_at = time.monotonic()
-        self._facts.agree(_end_fact(self._link.incarnation), True)
+        self._facts.agree(_end_fact(self._link.incarnation), uncounted_batches)
 
     def _peers(self) -> dict[int, int]:
         """A worker that has missed evaluations may decide otherwise, so its course does not count."""
@@ -74,14 +77,19 @@ class Course:
         if self._facts.known(_SKIPS_FACT) and time.monotonic() - self._ended_at < SKIPPING_S:
             return False
         status = self._link.status
-        return max([status.position, status.lead_position or 0, *self._peers().values()]) > self._batches.position
+        reached = [(at, self._facts.known(_end_fact(number)) or 0) for number, at in self._peers().items()]
+        return max([(status.position, 0), (status.lead_position or 0, 0), *reached]) > self._end
+
+    @property
+    def _end(self) -> tuple[int, int]:
+        return self._batches.position, self._uncounted_batches
 
     def have_all_ended(self) -> bool:
         """The run stops counting a worker that takes too long for its last evaluation."""
         if any(at < self._batches.position for at in self._link.status.others.values()):
             return False
         peers = self._peers() if self._link.reports_ends else {}
-        return all(at == self._batches.position and self._facts.known(_end_fact(one)) for one, at in peers.items())
+        return all((at, self._facts.known(_end_fact(number))) == self._end for number, at in peers.items())
 
     def note_misled_end(self) -> None:
         self._facts.agree(_MISLED_FACT, True)

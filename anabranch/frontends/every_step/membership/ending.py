@@ -125,7 +125,6 @@ class JobEnding:
                 asked_at = time.monotonic()
             return bool(doubt)
 
-        course.note_end()
         link.wait_without_training(is_decided)
         if not doubt:
             return ""

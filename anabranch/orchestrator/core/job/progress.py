@@ -196,8 +196,8 @@ def _note_little_gain(state: State, job: JobState, oversize: float, gain: float)
         state.job_end.has_little_gain = True
         yield Note(
             f"further machines hardly help this job so far: they train {oversize:.1f} times its batch, but its "
-            f"gradients have so little noise that such a step is worth only {gain:.1f} steps. The model is not "
-            "affected, and the gain usually grows later in the training",
+            f"gradients have so little noise that such a step is worth only {gain:.1f} steps. The gain "
+            "usually grows later in the training",
             "job",
         )
 
