@@ -89,6 +89,7 @@ capacity = st.builds(
     pace=st.none() | pace,
 )
 JOB_STATUS = {
+    "tuned_rates": st.lists(st.floats(0, 1), max_size=2), "setbacks": count,
     "initial": st.none() | digest, "positions": st.none() | positions,
     "recipe": recipe, "done": finite, "stage": st.sampled_from(["training", "stopping", "closing", "trained"]),
     "incarnations": numbers, "batches": numbers, "gains": st.lists(finite, max_size=4), "best": st.none() | claim,

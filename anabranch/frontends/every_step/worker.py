@@ -545,7 +545,9 @@ class LoopWorker:
         self._guards.stop_if_harmed()
         source = self._batches.source
         is_after_pass = source is not None and source.is_exhausted and self._batches.takes_one_at_a_time
-        is_at_repetition = self.replay.has_answered_last and not is_after_pass
+        # A suppressed step leaves the loss as it is too, as in a late worker's first batches.
+        is_suppressed = self.optimizers.last_state is StepState.SUPPRESSED and not self._turns.step_batches
+        is_at_repetition = (self.replay.has_answered_last or is_suppressed) and not is_after_pass
         self._course.note_end(0 if self._batches.has_batch_boundaries else len(self._turns.step_batches))
         self.ending.finish(
             self._batches.position,

@@ -7,6 +7,7 @@ without repetitions. Otherwise the longer course decides, unless it ends at a re
 
 from __future__ import annotations
 
+import math
 import time
 
 from anabranch.frontends.every_step.evidence.obstacles import Obstacle
@@ -30,6 +31,7 @@ class Course:
         self._batches = batches
         self._young_until = time.monotonic() + YOUNG_S if is_first_job else 0.0
         self._has_saved = False
+        self._first_missed_pause = math.inf
         self._ended_at = 0.0
         self._uncounted_batches = 0
 
@@ -42,7 +44,13 @@ class Course:
         if self._batches.skipped and self._facts.known(_SKIPS_FACT) is None:
             self._facts.propose(_SKIPS_FACT, True)
 
+    @property
+    def has_missed_earlier(self) -> bool:
+        """Whether this worker has missed a pause before its current position, which may explain an early end."""
+        return self._first_missed_pause < self._batches.position
+
     def note_missed_pause(self) -> None:
+        self._first_missed_pause = min(self._first_missed_pause, self._batches.position)
         if self._facts.known(_missed_fact(self._link.incarnation)) is None:
             self._facts.propose(_missed_fact(self._link.incarnation), True)
 

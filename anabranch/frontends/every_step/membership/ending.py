@@ -149,7 +149,7 @@ class JobEnding:
     def _other_end(self, position: int, *, is_at_repetition: bool) -> str:
         """Say why the job has not ended at this position, or return ""."""
         if self._link.status.stage == "training":
-            is_misled = is_at_repetition and self._course.is_outlasted() and not self._catch_up.missed_pauses
+            is_misled = is_at_repetition and self._course.is_outlasted() and not self._course.has_missed_earlier
             if is_misled and not self._course.ask_to_start_again(Obstacle.OTHER_COURSE):
                 self._course.note_misled_end()
             if self._course.is_outlasted():

@@ -19,6 +19,7 @@ class ScaledSteps:
 
     Attributes:
         state: What the optimizers do in the current step.
+        last_state: What they have done in the one before.
         skipped: The steps that a gradient scaler has skipped.
         strides: The source of the factors.
     """
@@ -34,6 +35,7 @@ class ScaledSteps:
     ) -> None:
         """Without `responses`, the job uses fixed factors."""
         self.state = StepState.EMPTY
+        self.last_state = StepState.EMPTY
         self.skipped = 0
         self.strides = Strides(responses)
         self._step = OptimizerStep(optimizers)
@@ -102,6 +104,7 @@ class ScaledSteps:
     def end(self, batches: int) -> None:
         self._stepping |= self._step.made
         self.strides.end(batches)
+        self.last_state = self.state
         self.state = after(self.state, LoopEvent.END_STEP)
         self._step.made.clear()
         self._step.tried.clear()
