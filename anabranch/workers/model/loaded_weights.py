@@ -43,7 +43,7 @@ class LoadedWeights:
         self._changed_before = False
         self._found = False
         self._origin: torch.Tensor | None = None  # the first samples, if small writes are training
-        self._usual_write = 0.0  # the norm of the last such write
+        self._largest_write = 0.0  # the largest norm of such a write. One that follows a merge undoes more.
         self._were_replaced = False  # `are_replaced` has said so since the last step.
 
     def accept_small_writes(self) -> None:
@@ -86,7 +86,7 @@ class LoadedWeights:
             return False
         now = self._sample().cpu()
         mark = self._mark.cpu()
-        self._were_replaced = self._is_a_load(now, mark) and bool((now - mark).norm() > _STEPS * self._usual_write)
+        self._were_replaced = self._is_a_load(now, mark) and bool((now - mark).norm() > _STEPS * self._largest_write)
         return self._were_replaced
 
     def close(self) -> bool:
@@ -120,7 +120,7 @@ class LoadedWeights:
         if not habitual and self._is_a_pruning(now, mark):
             return True
         if self._is_a_small_write(now, mark):
-            self._usual_write = float((now - mark).norm())
+            self._largest_write = max(self._largest_write, float((now - mark).norm()))
             return False
         return not habitual and self._is_a_load(now, mark)
 

@@ -94,3 +94,15 @@ def test_only_the_first_pruning_of_an_unchanged_loop_is_a_load(was_pruned):
     script.train(3)
     prune()
     assert script.train(1) == [not was_pruned]
+
+
+def test_a_regular_write_that_also_undoes_a_merge_has_not_replaced_the_weights():
+    script = Script()
+    script.watch.accept_small_writes()
+    for rate in (1e-3, 1e-6):
+        script.optimizer.param_groups[0]["lr"] = rate
+        script.train(3, lambda: script.load(script.first))
+    script.model.weight.data += 1e-4
+    script.watch.adopted()
+    script.load(script.first)
+    assert not script.watch.are_replaced()
