@@ -20,8 +20,8 @@ from anabranch.frontends.every_step.evidence.origins import (
     NO_SOURCES,
     Origins,
     Period,
-    Source,
     SourceKind,
+    TensorSource,
     ended,
     kinds_of,
 )
@@ -106,7 +106,7 @@ class Examination:
             kind = SourceKind.INPUTS if tensor is tensors[0] else SourceKind.LABELS
             if _are_indices(tensor, batch.indices):
                 kind = SourceKind.INDICES
-            self._origins.set(tensor, frozenset([Source(kind, period)]))
+            self._origins.set(tensor, frozenset([TensorSource(kind, period)]))
         observe_operations(self._tracer.on_operation)
 
     def begin_batch(self, batch: TrackedBatch) -> None:
@@ -185,7 +185,7 @@ class Examination:
             self._gradients = Period()
         if self._window is None:
             return
-        sources = frozenset([Source(SourceKind.GRADIENTS, self._gradients)])
+        sources = frozenset([TensorSource(SourceKind.GRADIENTS, self._gradients)])
         others = leaves_of(backward.roots) if self.evidence.shortcuts is Shortcuts.UNPROVEN else []
         for leaf in [*self._parameters, *others]:
             if leaf.grad is not None:

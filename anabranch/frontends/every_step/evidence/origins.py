@@ -38,7 +38,7 @@ class Period:
     end: int | None = None
 
 
-class Source(NamedTuple):
+class TensorSource(NamedTuple):
     kind: SourceKind
     period: Period
 
@@ -47,15 +47,15 @@ class Source(NamedTuple):
         return self.period.end is not None
 
 
-Sources = frozenset[Source]
+Sources = frozenset[TensorSource]
 NO_SOURCES: Sources = frozenset()
 
 
-def kinds_of(sources: Iterable[Source]) -> set[SourceKind]:
+def kinds_of(sources: Iterable[TensorSource]) -> set[SourceKind]:
     return {source.kind for source in sources}
 
 
-def ended(sources: Iterable[Source]) -> list[Source]:
+def ended(sources: Iterable[TensorSource]) -> list[TensorSource]:
     return [source for source in sources if source.has_ended]
 
 
@@ -94,7 +94,7 @@ class Origins:
     def _can_have(self, tensor: torch.Tensor, sources: Sources) -> bool:
         return tensor.requires_grad or not self.is_summary(tensor) or kinds_of(sources) == {SourceKind.INDICES}
 
-    def alive(self) -> frozenset[Source]:
+    def alive(self) -> frozenset[TensorSource]:
         """Return the sources of all tensors that still exist, apart from single numbers."""
         items = list(self._sources.items())  # type: ignore[no-untyped-call]
         larger = (sources for memory, sources in items if isinstance(memory, torch.Tensor) or memory.nbytes() > 8)

@@ -15,9 +15,9 @@ from anabranch.frontends.every_step.evidence.origins import (
     NO_SOURCES,
     Origins,
     Period,
-    Source,
     SourceKind,
     Sources,
+    TensorSource,
     combined,
     ended,
     kinds_of,
@@ -48,7 +48,7 @@ class Tracer:
     def __init__(self, origins: Origins, evidence: Evidence) -> None:
         self.period = Period()
         self.has_marked_data = False
-        self.exported: set[Source] = set()
+        self.exported: set[TensorSource] = set()
         self._exported_shapes: set[torch.Size] = set()  # of the outputs among those
         self._exports: Counter[torch.Size] = Counter()  # the first batches with each such shape
         self._origins = origins
@@ -92,7 +92,7 @@ class Tracer:
         sources = self._of_result(inputs, may_pair=True)
         if any(output.requires_grad for output in outputs):
             earlier = [source for source in sources if source.has_ended or source.kind is SourceKind.PAIRING]
-            sources = frozenset([*earlier, Source(SourceKind.OUTPUTS, self.period)])
+            sources = frozenset([*earlier, TensorSource(SourceKind.OUTPUTS, self.period)])
         self._set_new(outputs, inputs, sources)
         if token is not None and nodes:
             self._calls.append((nodes, token))
@@ -136,7 +136,7 @@ class Tracer:
             of_rows = [self._origins.of(tensor) for tensor in inputs if self._has_rows(tensor)]
             has_current = any(not ended(one) and (one or not self.has_marked_data) for one in of_rows)
             if has_current and any(map(ended, of_rows)):
-                sources |= {Source(SourceKind.PAIRING, self.period)}
+                sources |= {TensorSource(SourceKind.PAIRING, self.period)}
         return sources
 
     def _mark_returned_outputs(self, inputs: list[torch.Tensor]) -> None:
@@ -144,7 +144,7 @@ class Tracer:
         for tensor in inputs:
             is_alike = tensor.is_floating_point() and self._exports[tensor.shape] >= REGULAR_EXPORTS
             if is_alike and self._has_rows(tensor) and not self._origins.of(tensor):
-                self._origins.set(tensor, frozenset([Source(SourceKind.OUTPUTS, Period(end=0))]))
+                self._origins.set(tensor, frozenset([TensorSource(SourceKind.OUTPUTS, Period(end=0))]))
 
     def _has_rows(self, tensor: torch.Tensor) -> bool:
         return not self._origins.is_summary(tensor) and memory_of(tensor) not in self._weights
