@@ -25,7 +25,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # Add the programs that tests/support/tools.py installs, including the server that the tests use.
 tools test test-slow test-release test-changed test-oldest cases flaky record-release: export PATH := $(PATH):$(CURDIR)/$(VENV)/programs/bin
 
-.PHONY: help setup tools demo test test-slow test-release test-changed test-all test-oldest cases record-release audit flaky soak promises lint docs format bench bench-steps bench-clock bench-laptop bench-overhead bench-short-steps bench-account bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
+.PHONY: help setup tools demo test test-slow test-release test-changed test-all test-oldest cases record-release audit flaky soak promises lint docs format bench bench-steps bench-clock bench-laptop bench-overhead bench-short-steps bench-account bench-full-size bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
 .DEFAULT_GOAL := help
 
 help:  ## list the targets
@@ -136,6 +136,9 @@ bench-short-steps: $(STAMP)  ## an unchanged loop with short steps, beside DDP (
 
 bench-account: $(STAMP)  ## where a short job's time goes, beside the previous release (DATA=folder; 5 minutes, as root); run it before a release
 	$(BIN)/python -m benchmarks.clock --data '$(or $(DATA),data)' --account
+
+bench-full-size: $(STAMP)  ## jobs with real models' bytes under `launch --on`, beside DDP (DATA=folder; six hours, resumable, as root)
+	$(BIN)/python -m benchmarks.full_size all --data '$(or $(DATA),data)' $(if $(FASHION_MNIST),--fashion-mnist '$(FASHION_MNIST)') $(if $(LOGS),--logs '$(LOGS)')
 
 bench-quality: $(STAMP)  ## model quality compared with one machine and FedAvg (DATA=folder; hours, resumable); writes docs/quality.md
 	$(BIN)/python -m benchmarks.quality $(if $(DATA),--data '$(DATA)') $(if $(FASHION_MNIST),--fashion-mnist '$(FASHION_MNIST)')

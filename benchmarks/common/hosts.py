@@ -13,6 +13,8 @@ from typing import NamedTuple
 
 BURST_S = 0.008  # A longer burst would carry much of a small model's update for free.
 LEAST_BURST_BYTES = 1 << 16
+QUEUE_S = 0.05
+LEAST_QUEUE_BYTES = 1 << 15  # With fewer packets, TCP would mostly recover from a loss by a timeout.
 
 _networks = itertools.count()
 
@@ -51,17 +53,19 @@ def linked_hosts(rate: str, remote: int = 1) -> Iterator[list[Host]]:
 
 
 def bits_per_s(rate: str) -> float:
-    if (given := re.fullmatch(r"(\d+)([mg])bit", rate)) is None:
+    if (given := re.fullmatch(r"(\d+)([kmg])bit", rate)) is None:
         raise ValueError(f"link rate {rate!r}: expected a rate such as 100mbit or 1gbit")
-    return int(given[1]) * {"m": 1e6, "g": 1e9}[given[2]]
+    return int(given[1]) * {"k": 1e3, "m": 1e6, "g": 1e9}[given[2]]
 
 
-def limit(hosts: Sequence[Host], rate: str) -> None:
+def limit(hosts: Sequence[Host], rate: str, least_burst_bytes: int = LEAST_BURST_BYTES) -> None:
     """Set the rate of every link in both directions, for example to `100mbit` or `1gbit`."""
-    burst = max(LEAST_BURST_BYTES, int(bits_per_s(rate) / 8 * BURST_S))
+    bytes_per_s = bits_per_s(rate) / 8
+    burst = max(least_burst_bytes, int(bytes_per_s * BURST_S))
+    queue = max(LEAST_QUEUE_BYTES, burst + int(bytes_per_s * QUEUE_S))
     for number, host in enumerate(hosts[1:], start=1):
         for namespace, device in ((hosts[0].namespace, f"port{number}"), (host.namespace, "wire")):
-            _run(f"tc -n {namespace} qdisc replace dev {device} root tbf rate {rate} burst {burst} latency 50ms")
+            _run(f"tc -n {namespace} qdisc replace dev {device} root tbf rate {rate} burst {burst} limit {queue}")
 
 
 def traffic(host: Host) -> tuple[int, int]:

@@ -1,0 +1,95 @@
+"""Times a job alone and under DDP."""
+
+from __future__ import annotations
+
+import resource
+import shutil
+import subprocess
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from benchmarks.clock.runs import FIRST_STEPS, as_rank
+from benchmarks.common import live
+from benchmarks.common.hosts import linked_hosts
+from benchmarks.common.latency import delayed
+from benchmarks.full_size import project
+from benchmarks.full_size.cases import Case, Folders
+from benchmarks.full_size.fleet import ROUND_TRIP_S, set_rate
+from benchmarks.full_size.results import Row
+from benchmarks.full_size.script.reports import GO, Reader
+
+PATIENCE_S = 3600.0
+LEAST_TIMED_STEPS = 2  # of DDP,
+LEAST_TIMED_S = 20.0  # whose other steps are extrapolated
+SET_UP_LINK = "10gbit"  # DDP's broadcast of the initial model is not timed.
+
+
+def _start(
+    case: Case, folders: Folders, folder: Path, name: str, prefix: Sequence[str] = ()
+) -> subprocess.Popen[bytes]:
+    within = [*prefix, "env", "-C", str(folder / "project"), f"MACHINE_NAME={name}"]
+    return live.start(project.command(case, folders, folder / "reports"), folders.logs / f"{name}.log", prefix=within)
+
+
+def _children_cpu_s() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
+def alone(case: Case, folders: Folders, folder: Path) -> Row:
+    reports = folder / "reports"
+    project.write(folder / "project")
+    [name] = project.write_speeds(reports, case)
+    (reports / GO).touch()
+    typed_at = time.monotonic()
+    cpu_before_s = _children_cpu_s()
+    script = _start(case, folders, folder, name)
+    try:
+        status = script.wait()
+    finally:
+        live.end([script])
+        shutil.copytree(reports, folders.logs / reports.name)
+    row = {"status": status, "command_s": round(time.monotonic() - typed_at, 1)}
+    row["cpu_s"] = round(_children_cpu_s() - cpu_before_s, 1)
+    reader = Reader(reports, name)
+    if not reader.events("finished"):
+        return row | {"error": "the script has failed"}
+    seconds = reader.events("finished")[0]["at"] - reader.events("began")[0]["at"]
+    row["seconds"] = round(seconds / case.stretch, 1)
+    return row | project.score(folder / "project", case, folders)
+
+
+def ddp(case: Case, folders: Folders, folder: Path) -> Row:
+    """Extrapolate from a few steps. The ranks are assumed to divide each evaluation, and to save in no time."""
+    job = case.definition
+    ends = _ddp_step_ends(case, folders, folder)
+    step_s = (ends[-1] - ends[0]) / (len(ends) - 1) / case.stretch
+    batch, accumulation = job.part_of_a_step(case.workers)
+    steps = job.batches * job.batch / (case.workers * batch * accumulation)
+    epoch_s = steps * step_s + job.evaluation_s / case.workers / min(case.speeds)
+    return {"seconds": round(case.epochs * epoch_s, 1), "step_s": round(step_s, 3), "timed_steps": len(ends) - 1}
+
+
+def _ddp_step_ends(case: Case, folders: Folders, folder: Path) -> list[float]:
+    reports = folder / "reports"
+    project.write(folder / "project")
+    names = project.write_speeds(reports, case)
+    readers = [Reader(reports, name) for name in names]
+
+    def timed_ends() -> list[float]:
+        ends = [event["at"] for event in readers[0].events("step")][FIRST_STEPS - 1 :]
+        is_enough = len(ends) > LEAST_TIMED_STEPS and ends[-1] - ends[0] >= LEAST_TIMED_S
+        return ends if is_enough else []
+
+    with linked_hosts(SET_UP_LINK, case.workers) as hosts, delayed(hosts, ROUND_TRIP_S * case.stretch):
+        ranks = []
+        try:
+            for rank, name in enumerate(names):
+                ranks.append(_start(case, folders, folder, name, as_rank(hosts[1 + rank], rank, hosts)))
+            live.until(lambda: all(one.events("ready") for one in readers), "all ranks are ready", PATIENCE_S, ranks)
+            set_rate(hosts, case.mbit / (case.definition.scale * case.stretch))
+            (reports / GO).touch()
+            return live.until(timed_ends, "enough steps are timed", PATIENCE_S, ranks)
+        finally:
+            live.end(ranks)

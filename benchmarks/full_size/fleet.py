@@ -1,0 +1,75 @@
+"""A laptop and machines with SSH servers. Each has a link of its own, and any two have the same round trip."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from benchmarks.clock import machines
+from benchmarks.clock.releases import ROOT
+from benchmarks.common.hosts import Host, limit, linked_hosts
+from benchmarks.common.latency import delayed
+from benchmarks.full_size.cases import Case
+
+PROGRAMS = ("ip", "tc", "ssh", "sshd", "rsync")
+ROUND_TRIP_S = 0.02
+LEAST_BURST_BYTES = 3200  # Two packets. The usual burst would carry a scale model's whole fragment for free.
+
+_KERNELS = "anabranch/merge/kernels"
+
+
+def set_rate(hosts: Sequence[Host], mbit: float) -> None:
+    """`hosts` begins with the hub."""
+    limit(hosts, f"{round(1000 * mbit)}kbit", LEAST_BURST_BYTES)
+
+
+@dataclass(frozen=True)
+class Fleet:
+    case: Case
+    hub: Host
+    network: machines.Network
+
+    @property
+    def hosts(self) -> list[Host]:
+        return [self.hub, self.network.laptop, *self.network.machines.values()]
+
+    def share_kernels(self) -> None:
+        """Give new installations the checkout's compiled kernels. Each would compile them on the same two cores."""
+        for kernels in self.network.folder.glob(f"m*/home/.anabranch/installed/*/{_KERNELS}"):
+            cache = kernels / "__pycache__"
+            if kernels.parents[2].is_symlink() and not any(cache.glob("*.nbi")):  # The link marks a complete one.
+                cache.mkdir(exist_ok=True)
+                for file in sorted((ROOT / _KERNELS).glob("__pycache__/*.nb[ci]"), key=lambda file: file.suffix):
+                    shutil.copy(file, cache)
+
+    def use_real_rates(self) -> None:
+        """The launcher then places the host as it would for the real job, and installs as fast."""
+        self._divide_rates(1.0)
+
+    def use_scaled_rates(self) -> None:
+        self._divide_rates(self.case.definition.scale * self.case.stretch)
+
+    def _divide_rates(self, divisor: float) -> None:
+        set_rate(self.hosts, self.case.mbit / divisor)
+        set_rate([self.hub, self.network.laptop], self.case.laptop_mbit / divisor)
+
+
+@contextmanager
+def fleet_for(case: Case, folder: Path) -> Iterator[Fleet]:
+    """`machines.network` would delay only the laptop's packets."""
+    with ExitStack() as stack:
+        hub, laptop, *others = stack.enter_context(linked_hosts(f"{case.mbit}mbit", case.workers + 1))
+        stack.enter_context(delayed([hub, laptop, *others], ROUND_TRIP_S * case.stretch))
+        servers: list[subprocess.Popen[bytes]] = []
+        stack.callback(machines._end_processes, [laptop, *others], servers)
+        network = machines.Network(folder, laptop, {f"m{number}": one for number, one in enumerate(others, start=1)})
+        machines._set_up_laptop(network)
+        for name in network.machines:
+            servers.append(machines._boot(network, name))
+        fleet = Fleet(case, hub, network)
+        fleet.use_real_rates()
+        yield fleet

@@ -1,0 +1,133 @@
+"""Makes the tables from the latest result of each case."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+
+from benchmarks.common.tables import markdown
+from benchmarks.full_size import results
+from benchmarks.full_size.cases import SEEDS, Case, target_of
+from benchmarks.full_size.results import Row
+from benchmarks.full_size.script.jobs import JOBS
+
+NOTHING = "–"
+MAX_BUSY = 0.7  # Busier cores slow the job down.
+
+_SPEED = ["job", "Mbit/s", "workers", "sooner by", "target", "DDP", "accuracy, %", "five seeds alone"]
+_DETAILS = [
+    "job", "Mbit/s", "workers", "commit", "seconds", "whole command", "shares, %", "host on", "its link, MB out / in",
+    "its CPU, s", "its memory, MB", "the run's cores", "all cores busy, %", "incidents",
+]  # fmt: skip
+_LEGEND = (
+    "A bold figure misses its target, or the range of the seeds alone. DDP is extrapolated from a few steps. "
+    "With ≈, the time alone is calculated from another number of epochs, or from the padding."
+)
+
+
+def _seconds_alone(case: Case, finished: Mapping[Case, Row]) -> tuple[float, bool]:
+    """Return the time of one worker of speed 1, and whether that was measured for the whole job."""
+    wanted = ("alone", case.job, case.stretch)
+    runs = {one.epochs: row for one, row in finished.items() if (one.method, one.job, one.stretch) == wanted}
+    if not runs:
+        return case.epochs * case.definition.epoch_s, False
+    epochs = case.epochs if case.epochs in runs else max(runs)
+    return runs[epochs]["seconds"] * case.epochs / epochs, epochs == case.epochs
+
+
+def _seconds_under_ddp(case: Case, finished: Mapping[Case, Row]) -> float | None:
+    """The Trainer's job and the loop have the same model, and so the same result."""
+    wanted = ("ddp", case.definition.model, case.mbit, case.speeds)
+    for one, row in finished.items():
+        if (one.method, one.definition.model, one.mbit, one.speeds) == wanted and not case.kill_in_epoch:
+            return row["seconds"] * case.epochs / one.epochs
+    return None
+
+
+def _accuracies_alone(case: Case, finished: Mapping[Case, Row]) -> list[float]:
+    seeds = (Case("unpadded", case.job, case.epochs, seed) for seed in SEEDS)
+    return [finished[one]["accuracy"] for one in seeds if one in finished]
+
+
+def _marked(text: str, *, is_missed: bool) -> str:
+    return f"**{text}**" if is_missed else text
+
+
+def _label(case: Case) -> list[str]:
+    return [", ".join(filter(None, [case.definition.label, case.variation])), f"{case.mbit:,}", str(case.workers)]
+
+
+def _speed_cells(case: Case, row: Row, finished: Mapping[Case, Row]) -> list[str]:
+    alone_s, is_measured = _seconds_alone(case, finished)
+    target = target_of(case)
+    ddp_s = _seconds_under_ddp(case, finished)
+    sooner = "**failed**"
+    if "seconds" in row:
+        speed_up = alone_s / row["seconds"]
+        sooner = _marked(f"{'' if is_measured else '≈'}{speed_up:.2f}×", is_missed=speed_up < (target or 0.0))
+    return [sooner, f"{target:g}×" if target else NOTHING, f"{alone_s / ddp_s:.2f}×" if ddp_s else NOTHING]
+
+
+def _accuracy_cells(case: Case, row: Row, finished: Mapping[Case, Row]) -> list[str]:
+    if "accuracy" not in row:
+        return [NOTHING, NOTHING]
+    alone = _accuracies_alone(case, finished)
+    accuracy = _marked(f"{row['accuracy']:.1f}", is_missed=row["accuracy"] < min(alone, default=0.0))
+    if not alone:
+        return [accuracy, NOTHING]
+    remark = "" if len(alone) == len(SEEDS) else f" (only {len(alone)})"
+    return [accuracy, f"{min(alone):.1f} to {max(alone):.1f}{remark}"]
+
+
+def incidents(row: Row) -> list[str]:
+    """List what must not happen to a healthy worker, and what makes the measurement doubtful."""
+    killed = row.get("killed")
+    workers = {name: worker for name, worker in row.get("workers", {}).items() if name != killed}
+    downloads = row.get("whole_downloads", {})
+    found = [row["error"]] if "error" in row else []
+    if row.get("status"):
+        found.append(f"the launcher exited with {row['status']}")
+    found += [f"{name} exited with {one['status']}" for name, one in workers.items() if one["status"] != 0]
+    found += [f"{name} started {one['starts']} times" for name, one in workers.items() if one["starts"] > 1]
+    found += [f"{name} was called hung" for name in row.get("hung", ()) if name != killed]
+    found += [f"{name} was in push mode" for name in row.get("push_mode", ())]
+    found += [f"{name} downloaded {downloads[name]} whole fragments" for name in workers if downloads.get(name)]
+    if row["case"]["kill_in_epoch"] and not row.get("was_killed_in_pause"):
+        found.append("the kill missed the pause")
+    if row.get("replay_difference"):
+        found.append("the journal did not replay")
+    return found
+
+
+def _detail_cells(row: Row) -> list[str]:
+    if "workers" not in row:
+        return [row["commit"], *[NOTHING] * 9, "; ".join(incidents(row))]
+    return [
+        row["commit"],
+        f"{row['seconds']:.0f}" if "seconds" in row else NOTHING,
+        f"{row['command_s']:.0f}",
+        ", ".join(f"{100 * worker['share']:.0f}" for worker in row["workers"].values()),
+        row["host_on"],
+        f"{row['host_sent_mb']:,.0f} / {row['host_received_mb']:,.0f}",
+        f"{row['host_cpu_s']:.0f}",
+        f"{row['host_peak_mb']:,}",
+        f"{row['own_cores']:.2f}",
+        _marked(f"{100 * row['cores_busy']:.0f}", is_missed=row["cores_busy"] > MAX_BUSY),
+        "; ".join(incidents(row)) or NOTHING,
+    ]
+
+
+def _order(case: Case) -> tuple[object, ...]:
+    return list(JOBS).index(case.job), replace(case, stretch=1.0).variation, -case.mbit, case.workers
+
+
+def tables(rows: Iterable[Row]) -> str:
+    latest = results.latest(rows)
+    finished = {case: row for case, row in latest.items() if "seconds" in row}
+    speed = [_SPEED]
+    details = [_DETAILS]
+    for case in sorted((case for case in latest if case.method == "launch"), key=_order):
+        row = latest[case]
+        speed.append([*_label(case), *_speed_cells(case, row, finished), *_accuracy_cells(case, row, finished)])
+        details.append([*_label(case), *_detail_cells(row)])
+    return "\n\n".join([markdown(speed), _LEGEND, markdown(details)])

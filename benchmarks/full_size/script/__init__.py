@@ -1,0 +1,1 @@
+"""The project that the benchmark launches: ordinary training scripts, and the instruments that time them."""

@@ -1,0 +1,98 @@
+"""The models, the padding and the report of the benchmark with jobs of real size."""
+
+import json
+import time
+from dataclasses import asdict, replace
+
+import pytest
+import torch
+
+from benchmarks.full_size import report, results
+from benchmarks.full_size.cases import SEEDS, Case, whole_plan
+from benchmarks.full_size.script import recipe, reports
+from benchmarks.full_size.script.jobs import JOBS
+
+RESNET = Case("launch", "resnet", JOBS["resnet"].epochs, mbit=100, speeds=(1.0, 1.0))
+HEALTHY = {
+    "status": 0, "command_s": 450.0, "host_on": "m1", "host_sent_mb": 50.0, "host_received_mb": 40.0,
+    "host_cpu_s": 30.0, "host_peak_mb": 250, "own_cores": 0.5, "cores_busy": 0.3, "hung": [], "push_mode": [],
+    "workers": {name: {"status": 0, "starts": 1, "share": 0.5} for name in ("m1", "m2")},
+}  # fmt: skip
+
+
+def row(case, **measured):
+    return json.loads(json.dumps({"case": asdict(case), "commit": "abc1234", **measured}))
+
+
+def sizes(job):
+    return sorted((one.numel() for one in recipe.model_for(JOBS[job]).parameters()), reverse=True)
+
+
+def first_line(rows):
+    return [cell.strip() for cell in report.tables(rows).splitlines()[2].split("|")[1:-1]]
+
+
+@pytest.mark.parametrize(
+    ("job", "parameters", "largest"),
+    [
+        ("bert", 109.5e6, [23_440_896, *[2_359_296] * 24, 589_824]),
+        ("resnet", 25.56e6, [*[2_359_296] * 3, 2_048_000]),
+    ],
+)
+def test_a_scale_model_has_the_real_models_largest_tensors(job, parameters, largest):
+    scaled = [size * JOBS[job].scale for size in sizes(job)]
+    assert sum(scaled) == pytest.approx(parameters, rel=0.02)
+    assert scaled[: len(largest)] == pytest.approx(largest, rel=0.02)
+
+
+@pytest.mark.parametrize(("job", "shape"), [("bert", (8, 16)), ("resnet", (8, 1, 28, 28)), ("detector", (8,))])
+def test_a_batch_reaches_every_tensor_and_takes_the_time_of_its_machine(job, shape, tmp_path, monkeypatch):
+    monkeypatch.setenv("MACHINE_NAME", "m1")
+    (tmp_path / "m1.speed").write_text("0.5")
+    model = recipe.model_for(JOBS[job], 1.0, tmp_path)
+    inputs = torch.randint(1, 100, shape) if job == "bert" else torch.rand(shape)
+    began = time.monotonic()
+    model(inputs).sum().backward()
+    assert time.monotonic() - began >= 2 * JOBS[job].seconds_for(8)
+    assert all(one.grad is not None for one in model.parameters())
+    assert [event["examples"] for event in reports.Reader(tmp_path, "m1").events("batch")] == [8]
+
+
+def test_every_planned_job_takes_ten_minutes_alone():
+    assert all(case.epochs * case.definition.epoch_s >= 600 for case in whole_plan())
+
+
+def test_the_report_compares_the_latest_launch_with_the_script_alone():
+    rows = [
+        row(Case("unpadded", "resnet", RESNET.epochs, seed), seconds=60, accuracy=86 + seed / 2) for seed in SEEDS
+    ]
+    rows.append(row(Case("alone", "resnet", RESNET.epochs), seconds=640))
+    rows.append(row(replace(RESNET, method="ddp"), seconds=6400))
+    rows.append(row(RESNET, seconds=500, accuracy=86.0, **HEALTHY))
+    assert first_line(rows)[3:] == ["**1.28×**", "1.6×", "0.10×", "**86.0**", "86.5 to 88.5"]
+    rows.append(row(RESNET, seconds=320, accuracy=89.0, **HEALTHY))
+    assert first_line(rows)[3:] == ["2.00×", "1.6×", "0.10×", "89.0", "86.5 to 88.5"]
+
+
+def test_the_report_marks_a_calculated_time_alone_and_a_failed_launch():
+    assert first_line([row(replace(RESNET, epochs=2), seconds=32.5, **HEALTHY)])[3] == "≈2.00×"
+    assert first_line([row(RESNET, error="the launcher has ended")])[3] == "**failed**"
+
+
+def test_only_a_healthy_workers_trouble_is_an_incident():
+    workers = {"m1": {"status": 75, "starts": 1}, "m2": {"status": 137, "starts": 1}}
+    killed = {"killed": "m2", "was_killed_in_pause": True}
+    found = row(replace(RESNET, kill_in_epoch=1), workers=workers, hung=["m2"], whole_downloads={"m1": 3}, **killed)
+    assert report.incidents(found) == ["m1 exited with 75", "m1 downloaded 3 whole fragments"]
+
+
+def test_only_a_launch_is_measured_again_at_another_commit(tmp_path, monkeypatch):
+    alone = Case("alone", "resnet", RESNET.epochs)
+    for case in (alone, RESNET):
+        results.append(tmp_path / "results.jsonl", row(case, seconds=1))
+    rows = results.read(tmp_path / "results.jsonl")
+    monkeypatch.setattr(results, "commit", lambda: "abc1234")
+    assert results.is_measured(RESNET, rows)
+    monkeypatch.setattr(results, "commit", lambda: "def5678")
+    assert not results.is_measured(RESNET, rows)
+    assert results.is_measured(alone, rows)
