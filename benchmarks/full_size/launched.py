@@ -68,6 +68,8 @@ class Launch:
             self._row["error"] = str(error)
         finally:
             self._keep_logs()
+            if launcher.poll() is None:  # After SIGTERM, it would fetch the host's checkpoint for minutes.
+                os.killpg(launcher.pid, signal.SIGKILL)
             live.end([launcher])
         return self._row
 

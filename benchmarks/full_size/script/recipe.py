@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import ctypes
+import platform
 from pathlib import Path
 
 import torch
@@ -19,6 +21,18 @@ from benchmarks.full_size.script.small_resnet import SmallResNet
 WARM_UP_SHARE = 0.06
 ADAM_RATE = 5e-4
 
+# From glibc's malloc.h.
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
+
+
+def _keep_freed_memory() -> None:
+    """As a GPU's allocator does. Each batch would otherwise pay for the page faults of its gradients."""
+    if platform.libc_ver()[0] == "glibc":
+        mallopt = ctypes.CDLL(None).mallopt
+        mallopt(_M_TRIM_THRESHOLD, 1 << 30)
+        mallopt(_M_MMAP_THRESHOLD, 1 << 25)
+
 
 def start() -> argparse.Namespace:
     """Parse the arguments, and prepare the process."""
@@ -30,6 +44,7 @@ def start() -> argparse.Namespace:
     parser.add_argument("--reports", type=Path, required=True, help="the folder of reports.py")
     parser.add_argument("--data", type=Path)
     options = parser.parse_args()
+    _keep_freed_memory()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # Adam's moments of rare words decay to numbers on which a CPU is slow.
     torch.manual_seed(options.seed)
