@@ -24,7 +24,7 @@ def main() -> None:
     loader = DataLoader(training, job.batch, shuffle=True)
     held_out = DataLoader(recipe.held_out_part(job, test), job.batch)
     optimizer = recipe.optimizer_for(job, model)
-    schedule = recipe.schedule_for(optimizer, options.epochs * len(loader) // job.accumulation)
+    schedule = recipe.schedule_for(job, optimizer, options.epochs * len(loader) // job.accumulation)
 
     reports.begin_together(options.reports)
     for epoch in range(1, options.epochs + 1):

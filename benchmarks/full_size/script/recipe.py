@@ -85,8 +85,10 @@ def optimizer_for(job: Job, model: nn.Module) -> torch.optim.Optimizer:
     return torch.optim.SGD(model.parameters(), 1e-4)  # It has no state, which spares the CPU.
 
 
-def schedule_for(optimizer: torch.optim.Optimizer, steps: int) -> torch.optim.lr_scheduler.LambdaLR:
+def schedule_for(job: Job, optimizer: torch.optim.Optimizer, steps: int) -> torch.optim.lr_scheduler.LambdaLR:
     def factor(step: int) -> float:
+        if not job.learns:
+            return 1.0
         return min((step + 1) / (WARM_UP_SHARE * steps), (steps - step) / ((1 - WARM_UP_SHARE) * steps), 1.0)
 
     return torch.optim.lr_scheduler.LambdaLR(optimizer, factor)
