@@ -287,8 +287,14 @@ class Term:
         if batch is None:
             return
         now = self._clock.now
+        # A fragment's next merge builds on the version that this batch commits, which is installed only afterwards.
+        committed = {i.fragment for i in batch.instructions if isinstance(i, do.Commit)}
+        later_merges = []
         for instruction in batch.instructions:
-            self._start_at_once(instruction, now)
+            if isinstance(instruction, do.Merge) and instruction.fragment in committed:
+                later_merges.append(instruction)
+            else:
+                self._start_at_once(instruction, now)
         if not batch.writes:
             self.core.stored(batch, self._broadcast, now)
             return
@@ -307,6 +313,8 @@ class Term:
             self._context.metrics.stored(self._batch_writer.shown)
         self._record(tape_events)
         self._follow_up(batch, time.monotonic() - began)
+        for merge in later_merges:
+            self._start_at_once(merge, now)
         self.core.stored(batch, self._broadcast, now)
 
     def _start_at_once(self, instruction: do.Instruction, now: float) -> None:

@@ -21,6 +21,7 @@ from anabranch.orchestrator import synchronizer as module
 from anabranch.orchestrator.core.port import Core
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.inbox import InboxReader
+from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.options import LeadOptions
 from anabranch.orchestrator.reporting.tape import FILE_NAME
 from anabranch.orchestrator.storage.checkpoints import FOLDER
@@ -32,7 +33,7 @@ from anabranch.queue.client.streams import send_command
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.keys import Keys
-from anabranch.workers.member.synthetic import Pace, SyntheticWorker
+from anabranch.workers.member.synthetic import Pace, SyntheticWorker, decay
 from tests.conftest import ServerFactory
 from tests.support.checkpoints import LAYOUT, complete_checkpoints, save_model
 from tests.support.harness import Bench, bench, make_spec
@@ -297,6 +298,41 @@ async def test_a_run_directory_need_not_be_named_in_utf_8(run_url: str, run_name
 
 async def command(run: Bench, action: str, **details: Any) -> None:
     await send_command(run.redis, run.keys, action, **details)
+
+
+async def test_a_merge_that_is_ordered_with_the_previous_commit_builds_on_that_version(
+    run_url, run_name, monkeypatch
+):
+    """A pushed update that arrives during a merge opens the next round as soon as that merge has ended."""
+    merge = GlobalModel.merge
+    may_merge = asyncio.Event()
+    bases = []
+    results = []
+
+    async def merging(model, order):
+        bases.append(model.versions[order.fragment].theta_claim)
+        await may_merge.wait()
+        results.append(await merge(model, order))
+        return results[-1]
+
+    async def make_one_step(name, *, is_pushed):
+        def train(store, step):
+            worker.client.current.learner.distant = is_pushed
+            return decay(store, step)
+
+        worker = SyntheticWorker(run.url, name, train=train)
+        await worker.run(ending=lambda: worker.step > 0)
+
+    monkeypatch.setattr(GlobalModel, "merge", merging)
+    async with bench(run_url, make_spec(run_name, rounds={"fragments": 1})) as run:
+        await make_one_step("answering", is_pushed=False)
+        await wait_until(lambda: bases, "the first merge has begun")
+        await make_one_step("pushing", is_pushed=True)
+        await wait_until(lambda: not any(member.live for member in run.state.members.values()), "both have left")
+        await wait_until(lambda: len(run.state.fragments[0].in_hand) == 2, "the pushed update is verified")
+        may_merge.set()
+        await run.reach(2)
+    assert bases[1] == results[0][0]
 
 
 async def test_pause_opens_no_round_and_resume_does(run_url: str, run_name: str) -> None:
