@@ -87,19 +87,26 @@ class EarnedStride:
 
 @dataclass
 class UpdateNorms:
-    """The largest accepted updates of one fragment. A late worker's is large in total, and a slow one's per step."""
+    """The largest accepted updates of one fragment. A late worker's is large in total, and a slow one's per step.
+
+    `rate` is the highest learning rate behind them, times its stride. With rare merges, a warm-up and a new stride
+    can multiply that between two updates, which then says nothing about an explosion.
+    """
 
     total: float = 0.0
     per_step: float = 0.0
     count: int = 0
+    rate: float = 0.0
 
-    def is_explosion(self, norm: float, steps: int) -> bool:
+    def is_explosion(self, norm: float, steps: int, rate: float) -> bool:
         if self.count < MIN_UPDATES:
             return False
-        return norm > EXPLODED_NORM * max(self.total, steps * self.per_step)
+        growth = max(1.0, rate / self.rate) if self.rate else 1.0
+        return norm > EXPLODED_NORM * growth * max(self.total, steps * self.per_step)
 
-    def add(self, norm: float, steps: int) -> None:
+    def add(self, norm: float, steps: int, rate: float) -> None:
         if norm:
+            self.rate = max(self.rate, rate)
             self.total = max(self.total, norm)
             self.per_step = max(self.per_step, norm / steps)
             self.count += 1
@@ -174,12 +181,16 @@ class Stability:
             return "its loss has suddenly risen in its last steps"
         return None
 
-    def explosion(self, fragment: int, norm: float, steps: int, loss: float | None) -> str | None:
-        """Take in a finite update. If the stride may have made the training explode, say how that shows."""
+    def explosion(self, fragment: int, norm: float, steps: int, loss: float | None, rate: float = 0.0) -> str | None:
+        """Take in a finite update. If the stride may have made the training explode, say how that shows.
+
+        `rate` is the script's learning rate, or 0 if it is unknown.
+        """
+        rate *= self.stride.value
         norms = self.norms.setdefault(fragment, UpdateNorms())
-        if self.stride.is_suspect and norms.is_explosion(norm, steps):
+        if self.stride.is_suspect and norms.is_explosion(norm, steps, rate):
             return f"update norm is {norm / norms.total:.3g} times the largest so far for fragment {fragment}"
-        norms.add(norm, steps)
+        norms.add(norm, steps, rate)
         if loss is not None and self.losses.add(loss, is_suspect=self.stride.is_suspect):
             return "the training loss has risen far above its earlier level"
         return None

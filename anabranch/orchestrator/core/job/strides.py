@@ -52,7 +52,9 @@ def judge(state: State, offer: Offer) -> str | None:
     if job is None or job.stability is None or offer.length is None:
         return None
     message = offer.message
-    reason = job.stability.explosion(message.fragment, offer.length, message.steps, message.loss)
+    report = state.members[message.incarnation].report
+    rate = (report.learning_rate if report is not None else None) or 0.0
+    reason = job.stability.explosion(message.fragment, offer.length, message.steps, message.loss, rate)
     if reason is None:
         job.stability.accepted_tokens += message.tokens
     return reason

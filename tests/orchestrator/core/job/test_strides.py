@@ -79,6 +79,16 @@ def test_an_exploded_update_is_refused_and_the_stride_stays_short_under_a_new_le
     assert 1 < stride(job) < 1.1
 
 
+def test_an_update_that_a_warm_up_has_enlarged_is_no_explosion():
+    job = robust_job("a", "b")
+    job.run(5, "a", "b")
+    job.report("a", learning_rate=1e-4)
+    assert all(is_accepted(job, 1) for _ in range(4))
+    job.report("a", learning_rate=3e-4)
+    assert is_accepted(job, 8)
+    assert not is_accepted(job, 64)
+
+
 def test_a_large_update_without_a_stride_is_the_scripts_own():
     job = robust_job("a")
     job.run(5, "a")
