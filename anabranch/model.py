@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from anabranch.merge.average import MergeRules
 from anabranch.merge.fragments import Layout, TensorSpec, indivisible_groups, plan_layout
 from anabranch.merge.merger import Merger
-from anabranch.merge.names import Kind, Rule
+from anabranch.merge.names import BaseCodec, Kind, Rule
 from anabranch.merge.outer import OuterOptimizer
 from anabranch.spec import RunSpec
 
@@ -24,6 +24,7 @@ def layout_for(
     buffers: Mapping[str, Kind] | None = None,
     exact: Collection[str] = (),
     copied: Collection[str] = (),
+    base: BaseCodec = "bf16",
 ) -> Layout:
     """Compute the layout of (name, shape) pairs, independently of their order.
 
@@ -37,7 +38,7 @@ def layout_for(
 
     named = [TensorSpec(name, tuple(shape), kind(name), name in exact, name in copied) for name, shape in tensors]
     named.sort(key=lambda tensor: (tensor.is_buffer, tensor.is_exact, tensor.is_copied, tensor.name))
-    return plan_layout(named, min(spec.rounds.fragments, max(1, len(indivisible_groups(named)))))
+    return plan_layout(named, min(spec.rounds.fragments, max(1, len(indivisible_groups(named)))), base)
 
 
 def merger_for(spec: RunSpec, description: Mapping[str, Any] | None = None) -> Merger:

@@ -13,7 +13,7 @@ from functools import cached_property
 from typing import cast, get_args
 
 from anabranch.errors import MalformedMessage, SpecError
-from anabranch.merge.names import Kind
+from anabranch.merge.names import BaseCodec, Kind
 
 BYTES_PER_ELEMENT = 4  # float32 everywhere
 
@@ -57,10 +57,13 @@ class Fragment:
     ├── `rounded` ──┼──────── `exact` ───────┤
     ├────────── `weights` ──────────┤
     ```
+
+    `base` is the form in which workers hold the rounded weights between two differences (`version_parts.py`).
     """
 
     index: int
     tensors: tuple[TensorSpec, ...]
+    base: BaseCodec = "bf16"
 
     @cached_property
     def size(self) -> int:
@@ -127,7 +130,8 @@ class Layout:
     def to_wire(self) -> dict[str, object]:
         """For msgpack: `{"tensors": [[name, [dim, ...], kind], ...], "fragments": P}`.
 
-        A layout with exact tensors also has `"exact"`, the list of their names, and likewise `"copied"`.
+        A layout with exact tensors also has `"exact"`, the list of their names, and likewise `"copied"`. One with
+        a float32 base has `"base"`.
         """
         tensors = [[tensor.name, list(tensor.shape), tensor.kind] for tensor in self.tensors]
         wire: dict[str, object] = {"tensors": tensors, "fragments": len(self.fragments)}
@@ -135,7 +139,13 @@ class Layout:
             wire["exact"] = sorted(self.exact_names)
         if self.copied_names:
             wire["copied"] = sorted(self.copied_names)
+        if self.base != "bf16":
+            wire["base"] = self.base
         return wire
+
+    @property
+    def base(self) -> BaseCodec:
+        return self.fragments[0].base
 
     @cached_property
     def copied_names(self) -> frozenset[str]:
@@ -148,9 +158,9 @@ class Layout:
     @staticmethod
     def from_wire(obj: object) -> Layout:
         """Validate the output of `to_wire` and plan its fragments. Raise MalformedMessage for the first problem."""
-        if not isinstance(obj, dict) or set(obj) - {"exact", "copied"} != {"tensors", "fragments"}:
+        if not isinstance(obj, dict) or set(obj) - {"exact", "copied", "base"} != {"tensors", "fragments"}:
             raise MalformedMessage(
-                "layout: must be a map with the keys 'tensors', 'fragments' and perhaps 'exact' and 'copied'"
+                "layout: must be a map with the keys 'tensors', 'fragments' and perhaps 'exact', 'copied' and 'base'"
             )
         rows = obj["tensors"]
         fragments = obj["fragments"]
@@ -158,6 +168,9 @@ class Layout:
             raise MalformedMessage(f"layout: 'tensors' must be a list of at most {_MAX_TENSORS} tensors")
         if type(fragments) is not int:
             raise MalformedMessage(f"layout: 'fragments' must be an integer, not {type(fragments).__name__}")
+        base = obj.get("base", "bf16")
+        if base not in get_args(BaseCodec):
+            raise MalformedMessage(f"layout: 'base' must be one of {', '.join(get_args(BaseCodec))}")
         tensors = [_tensor_from_wire(position, row) for position, row in enumerate(rows)]
         if "exact" in obj:
             tensors = _with_exact(tensors, obj["exact"])
@@ -166,7 +179,7 @@ class Layout:
         if sum(tensor.size for tensor in tensors) > _MAX_ELEMENTS:
             raise MalformedMessage(f"layout: the model has more than {_MAX_ELEMENTS} elements")
         try:
-            return plan_layout(tensors, fragments)
+            return plan_layout(tensors, fragments, base)
         except SpecError as error:
             raise MalformedMessage(f"layout: {error}") from error
 
@@ -195,10 +208,12 @@ class Layout:
             here = len(self.fragments)
             count = len(other.fragments)
             return f"the model is split into {here} fragments here, {count} in the run"
+        if self.base != other.base:
+            return f"the base weights are {self.base} here, {other.base} in the run"
         return None
 
 
-def plan_layout(tensors: Sequence[TensorSpec], fragments: int) -> Layout:
+def plan_layout(tensors: Sequence[TensorSpec], fragments: int, base: BaseCodec = "bf16") -> Layout:
     """Split the model into `fragments` fragments of nearly equal bytes.
 
     Whole tensors, largest first (ties: model order), each into the lightest fragment so far (ties: lowest
@@ -216,7 +231,7 @@ def plan_layout(tensors: Sequence[TensorSpec], fragments: int) -> Layout:
     return Layout(
         tensors=tuple(tensors),
         fragments=tuple(
-            Fragment(index, tuple(tensors[position] for position in sorted(positions)))
+            Fragment(index, tuple(tensors[position] for position in sorted(positions)), base)
             for index, positions in enumerate(members)
         ),
     )

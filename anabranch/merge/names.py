@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 Codec = Literal["fp32", "bf16", "fp16", "int8", "int4"]
+BaseCodec = Literal["bf16", "fp32"]  # the form in which workers hold the weights that differences advance
 COARSE: frozenset[Codec] = frozenset({"int4"})
 """Codecs whose quantization error is large enough to need error feedback."""
 

@@ -16,7 +16,7 @@ from anabranch.merge._blocks import Float32, MapBlocks
 from anabranch.merge.fragments import Fragment
 from anabranch.merge.merger import Merger
 from anabranch.merge.packed import Update
-from anabranch.merge.version_parts import QuantizedStep, complete, differ, implied_rest, worker_copy
+from anabranch.merge.version_parts import QuantizedStep, complete, differ, first_copy, implied_rest, worker_copy
 
 
 class VersionData(NamedTuple):
@@ -24,7 +24,7 @@ class VersionData(NamedTuple):
 
     theta: Float32  # [size]
     momentum: Float32 | None = None  # None: zeros
-    worker_weights: memoryview | None = None  # the workers' copy if a difference led to it; None: Θ, rounded
+    worker_weights: memoryview | None = None  # the workers' copy; None: Θ, rounded to bfloat16
     difference: memoryview | None = None  # from the workers' previous copy; None: they fetch the version whole
 
 
@@ -69,15 +69,17 @@ def next_version(
     advanced = advance()
     if broadcast == "int4" and not isinstance(advanced, str):
         theta, momentum = advanced
-        before = worker_copy(old.theta, old.worker_weights, fragment.exact, map_blocks=map_blocks)
+        held = old.worker_weights or first_copy(fragment, old.theta)
+        before = worker_copy(old.theta, held, fragment.exact, map_blocks=map_blocks)
         step = differ(before, theta, fragment.exact, in_place=bool(deltas), map_blocks=map_blocks)
         if step is not None:
-            theta = _rounded(step, fragment) if last else step.theta
+            theta = _rounded(step, fragment) if last and fragment.base == "bf16" else step.theta
             return VersionData(theta, momentum, step.worker_weights, step.difference)
         advanced = advance()  # The difference overflowed, and has overwritten Θ.
     if isinstance(advanced, str):
         return advanced
-    return VersionData(*advanced)
+    theta, momentum = advanced
+    return VersionData(theta, momentum, first_copy(fragment, theta))
 
 
 def _rounded(step: QuantizedStep, fragment: Fragment) -> Float32:

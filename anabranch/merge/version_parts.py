@@ -10,15 +10,20 @@ residual in bfloat16. Θ is rounded to the sum of the halves, by at most 2⁻⁹
 
 The second half is as large as four differences, and a worker needs it only for the final model. The last versions of
 a job on a slow link are therefore rounded to what their difference implies (`implied_rest`).
+
+If the layout asks for it, the workers' copy is float32 instead (`float32_base.py`). Its length tells the two apart.
 """
 
 from __future__ import annotations
 
-from typing import Literal, NamedTuple
+from functools import partial
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from anabranch.errors import UnusablePayload
+from anabranch.merge import float32_base
 from anabranch.merge._blocks import Float32, MapBlocks, run_blocks, scratch, spans
 from anabranch.merge.codecs import (
     SHARING,
@@ -28,7 +33,9 @@ from anabranch.merge.codecs import (
     linear_parts,
     widened,
 )
+from anabranch.merge.fragments import Fragment
 from anabranch.merge.kernels import kernels_for
+from anabranch.merge.names import BaseCodec
 
 Part = Literal["theta", "rest", "momentum", "difference"]
 """The workers' copy of Θ, its remainder, the momentum, and the difference from the previous version."""
@@ -65,7 +72,7 @@ def split(theta: Float32, exact: int = 0, *, map_blocks: MapBlocks = map) -> tup
 def join(members: memoryview, rest: memoryview, size: int, exact: int = 0) -> Float32:
     """The float32 vector of `size` elements that was split, bit for bit. `UnusablePayload` for other lengths."""
     weights = size - exact
-    _check_halves(members, rest, size, exact)
+    _check_halves(members, rest, size, exact, "bf16")
     high = np.frombuffer(members, "<u2", weights)
     low = np.frombuffer(rest, "<u2")
     theta = np.empty(size, np.float32)
@@ -77,9 +84,8 @@ def join(members: memoryview, rest: memoryview, size: int, exact: int = 0) -> Fl
     return theta
 
 
-def _check_halves(members: memoryview, rest: memoryview, size: int, exact: int) -> None:
-    weights = size - exact
-    if (members.nbytes, rest.nbytes) != (2 * weights + 4 * exact, 2 * weights):
+def _check_halves(members: memoryview, rest: memoryview, size: int, exact: int, codec: BaseCodec) -> None:
+    if (members.nbytes, rest.nbytes) != (encoded_bytes(codec, size, exact), 2 * (size - exact)):
         raise UnusablePayload(f"halves of {members.nbytes} and {rest.nbytes} bytes do not match {size} elements")
 
 
@@ -97,7 +103,7 @@ def stored_parts(
     kernels_for(theta.size)  # Load them with version 0: a slow first round would raise H.
     if worker_weights is not None:
         rest = lack(theta, worker_weights, exact, map_blocks=map_blocks)
-        found |= {"theta": ("bf16", worker_weights), "rest": (LACK, rest)}
+        found |= {"theta": (codec_of(worker_weights, theta.size, exact), worker_weights), "rest": (LACK, rest)}
     elif halved:
         members, rest = split(theta, exact, map_blocks=map_blocks)
         found |= {"theta": ("bf16", members), "rest": ("rest", rest)}
@@ -115,8 +121,27 @@ class QuantizedStep(NamedTuple):
     """The result of quantizing the difference between two versions."""
 
     theta: Float32  # [size], rounded to what is stored
-    worker_weights: memoryview  # the workers' new copy: bfloat16, with buffers in float32
+    worker_weights: memoryview  # the workers' new copy, in the form of their old one
     difference: memoryview
+
+
+def codec_of(worker_weights: memoryview, size: int, exact: int) -> BaseCodec:
+    """Tell the form of the workers' copy. Both forms are equal if all elements are exact."""
+    if exact < size and worker_weights.nbytes == encoded_bytes("fp32", size):
+        return "fp32"
+    return "bf16"
+
+
+def _rounded_part(worker_weights: memoryview, size: int, exact: int) -> NDArray[Any]:
+    dtype = "<f4" if codec_of(worker_weights, size, exact) == "fp32" else "<u2"
+    return np.frombuffer(worker_weights, dtype, size - exact)
+
+
+def first_copy(fragment: Fragment, theta: Float32) -> memoryview | None:
+    """Return `worker_weights` for a version to which no difference has led. None stands for Θ in bfloat16."""
+    if fragment.base == "fp32" and fragment.rounded:
+        return encode("fp32", theta)
+    return None
 
 
 def worker_copy(
@@ -137,15 +162,16 @@ def differ(
     """
     size = theta.size - exact
     kernels = kernels_for(theta.size)
-    old = np.frombuffer(before, "<u2", size)
+    old = _rounded_part(before, theta.size, exact)
+    quantize_step = partial(float32_base.quantize_step, kernels) if old.dtype.kind == "f" else kernels.quantize_step
     stored = theta if in_place else theta.copy()
-    made = np.empty(2 * size + 4 * exact, np.uint8), np.empty(encoded_bytes("int4", theta.size, exact), np.uint8)
-    new = made[0][: 2 * size].view("<u2")
+    made = np.empty(before.nbytes, np.uint8), np.empty(encoded_bytes("int4", theta.size, exact), np.uint8)
+    new = made[0][: old.nbytes].view(old.dtype)
     scales, codes = linear_parts(made[1][: linear_bytes(size, _BITS)], size, _BITS)
 
     def step(part: slice) -> bool:
         at = _groups(part)
-        return bool(kernels.quantize_step(old[part], stored[part], scales[at], codes[at], new[part]))
+        return bool(quantize_step(old[part], stored[part], scales[at], codes[at], new[part]))
 
     if not all(run_blocks(map_blocks, step, _blocks(size))):
         return None
@@ -163,16 +189,17 @@ def follow(before: memoryview, difference: memoryview, size: int, exact: int = 0
         raise UnusablePayload(f"a difference of {difference.nbytes} bytes, {expected} expected ({size} elements)")
     cut = linear_bytes(weights, _BITS)
     scales, codes = linear_parts(np.frombuffer(difference, np.uint8, cut), weights, _BITS)
-    old = np.frombuffer(before, "<u2", weights)
-    worker_weights = np.empty(2 * weights + 4 * exact, np.uint8)
-    halves = worker_weights[: 2 * weights].view("<u2")
+    old = _rounded_part(before, size, exact)
+    worker_weights = np.empty(old.nbytes + 4 * exact, np.uint8)
+    new = worker_weights[: old.nbytes].view(old.dtype)
     kernels = kernels_for(size)
+    advance = float32_base.advance if old.dtype.kind == "f" else kernels.advance
     for part in _blocks(weights):
         at = _groups(part)
         step = scratch(np.float32, len(scales[at]) * SHARING)
         kernels.decode(scales[at], codes[at], step.reshape(-1, SHARING))
-        kernels.advance(old[part], step[: part.stop - part.start], halves[part])
-    worker_weights[2 * weights :] = np.frombuffer(difference[cut:], np.uint8)
+        advance(old[part], step[: part.stop - part.start], new[part])
+    worker_weights[old.nbytes :] = np.frombuffer(difference[cut:], np.uint8)
     return worker_weights.data
 
 
@@ -207,23 +234,24 @@ def implied_rest(worker_weights: memoryview, difference: memoryview, size: int, 
 def lack(theta: Float32, worker_weights: memoryview, exact: int = 0, *, map_blocks: MapBlocks = map) -> memoryview:
     """Return the residual Θ − `worker_weights`, for a Θ from `differ` or `complete`."""
     size = theta.size - exact
-    halves = np.frombuffer(worker_weights, "<u2", size)
+    held = _rounded_part(worker_weights, theta.size, exact)
     made = np.empty(size, "<u2")
-    residual = kernels_for(theta.size).residual
-    run_blocks(map_blocks, lambda part: residual(theta[part], halves[part], made[part]), _blocks(size))
+    residual = float32_base.residual if held.dtype.kind == "f" else kernels_for(theta.size).residual
+    run_blocks(map_blocks, lambda part: residual(theta[part], held[part], made[part]), _blocks(size))
     return made.view(np.uint8).data
 
 
 def complete(worker_weights: memoryview, lacking: memoryview, size: int, exact: int = 0) -> Float32:
     """Θ from its two halves, bit for bit. `UnusablePayload` for other lengths."""
     weights = size - exact
-    _check_halves(worker_weights, lacking, size, exact)
-    halves = np.frombuffer(worker_weights, "<u2", weights)
+    _check_halves(worker_weights, lacking, size, exact, codec_of(worker_weights, size, exact))
+    held = _rounded_part(worker_weights, size, exact)
+    combine = float32_base.combine if held.dtype.kind == "f" else kernels_for(size).combine
     rest = np.frombuffer(lacking, "<u2")
     theta = np.empty(size, np.float32)
     for part in _blocks(weights):
-        kernels_for(size).combine(halves[part], rest[part], theta[part])
-    theta[weights:] = np.frombuffer(worker_weights, "<f4", exact, offset=2 * weights)
+        combine(held[part], rest[part], theta[part])
+    theta[weights:] = np.frombuffer(worker_weights, "<f4", exact, offset=held.nbytes)
     return theta
 
 

@@ -18,7 +18,7 @@ from anabranch.merge.codecs import decode
 from anabranch.merge.fragments import Layout
 from anabranch.merge.merger import norm
 from anabranch.merge.next_version import VersionData, next_version
-from anabranch.merge.version_parts import worker_copy
+from anabranch.merge.version_parts import codec_of, first_copy, worker_copy
 from anabranch.model import Float32, merger_for
 from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core.events import Fetched, InitReady, MergeFinished, Offer, Received
@@ -95,7 +95,8 @@ class World:
 
     def __post_init__(self) -> None:
         self._entries = itertools.count(1)
-        self._versions = [VersionData(theta) for theta in self.theta]
+        initial = zip(self.layout.fragments, self.theta, strict=True)
+        self._versions = [VersionData(theta, None, first_copy(fragment, theta)) for fragment, theta in initial]
         self._merging_until = [0.0] * MERGE_THREADS
         self._payloads: dict[bytes, Float32] = {}
         self._samples: dict[bytes, Float32 | None] = {}
@@ -317,7 +318,8 @@ class World:
         exact = self.layout.fragments[fragment].exact
         if self.spec.workers.broadcast == "fp32":
             return version.theta
-        return decode("bf16", worker_copy(version.theta, version.worker_weights, exact), version.theta.size, exact)
+        copy = worker_copy(version.theta, version.worker_weights, exact)
+        return decode(codec_of(copy, version.theta.size, exact), copy, version.theta.size, exact)
 
     def _call(self, call: messages.Call) -> None:
         def arrive() -> None:

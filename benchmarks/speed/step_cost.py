@@ -73,7 +73,7 @@ def script(kind, device):
     paces, marks, calls = [ms for ms, count in STEPS.items() for _ in range(count)], [], Counter()
 
     def counted(learner, usual, *args):
-        is_moving = device != "cpu" and len(learner.packed._halves) < len(learner.ledger)
+        is_moving = device != "cpu" and len(learner.packed._on_device) < len(learner.ledger)
         calls.update(all=1, moving=is_moving)
         return usual(learner, *args)
 

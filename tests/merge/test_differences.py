@@ -5,7 +5,7 @@ import pytest
 
 from anabranch.errors import UnusablePayload
 from anabranch.merge import _blocks, kernels
-from anabranch.merge.codecs import decode, encoded_bytes
+from anabranch.merge.codecs import decode, encode, encoded_bytes
 from anabranch.merge.version_parts import complete, differ, follow, lack, split, stored_parts
 
 SIZES = [7, 64, 200, _blocks.BLOCK + 9]
@@ -32,6 +32,26 @@ def test_members_follow_bit_for_bit(size, exact):
         given = decode("bf16", held, size, exact)
         assert given[size - exact :].tobytes() == theta[size - exact :].tobytes(), "buffers are not rounded"
         assert np.abs(given - theta).max() < 0.1 * np.abs(theta - first).max() + 2.0**-8
+
+
+@pytest.mark.parametrize("exact", [0, 5])
+@pytest.mark.parametrize("size", SIZES)
+def test_the_error_of_a_float32_base_follows_the_last_step_and_not_the_size_of_the_weights(size, exact):
+    first, *later = (theta + np.float32(100) for theta in versions(size, 5))
+    is_frozen = np.arange(size) % 3 == 0
+    held = encode("fp32", first)
+    for theta in later:
+        theta[is_frozen] = first[is_frozen]
+        gap = np.abs(theta - decode("fp32", held, size)).max()
+        step = differ(held, theta, exact)
+        held = follow(held, step.difference, size, exact)
+        assert held == step.worker_weights
+        base = decode("fp32", held, size)
+        assert np.abs(base - theta).max() < gap / 13 + 1e-5  # bfloat16 would be off by up to 0.25.
+        assert np.array_equal(base[is_frozen], first[is_frozen])
+        parts = stored_parts(step.theta, None, exact, halved=True, worker_weights=held)
+        assert parts["theta"] == ("fp32", held)
+        assert np.array_equal(complete(held, parts["rest"][1], size, exact), step.theta)
 
 
 @pytest.mark.parametrize("compiled_from", [0, kernels.COMPILED_FROM])

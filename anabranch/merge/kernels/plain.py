@@ -27,7 +27,7 @@ def widened(halves: Halves, out: Float32 | None = None) -> Float32:
     return made
 
 
-def _narrow(values: Float32, out: Halves) -> None:
+def narrow(values: Float32, out: Halves) -> None:
     """Round to bfloat16, with ties away from zero. This overwrites `values`."""
     bits = values.view(np.uint32)
     bits += np.uint32(0x8000)
@@ -103,13 +103,13 @@ def _is_finite(values: Float32) -> bool:
 @np.errstate(all="ignore")
 def advance(old: Halves, step: Float32, new: Halves) -> None:
     held = widened(old, scratch(np.float32, old.size, "held"))
-    _narrow(np.add(held, step, out=held), new)
+    narrow(np.add(held, step, out=held), new)
 
 
 @np.errstate(all="ignore")
 def residual(theta: Float32, halves: Halves, rest: Halves) -> None:
     gap = widened(halves, scratch(np.float32, theta.size, "held"))
-    _narrow(np.subtract(theta, gap, out=gap), rest)
+    narrow(np.subtract(theta, gap, out=gap), rest)
 
 
 @np.errstate(all="ignore")

@@ -17,6 +17,7 @@ from anabranch.merge.codecs import codec_named, decode, encoded_bytes, widened
 from anabranch.merge.fragments import Fragment, Layout
 from anabranch.merge.merger import inspect
 from anabranch.merge.names import Kind
+from anabranch.merge.version_parts import first_copy
 from anabranch.model import Float32, flatten, layout_for
 from anabranch.orchestrator.housekeeping.retention import SPARE_BYTES
 from anabranch.orchestrator.model.backend import ABSURD_NORM
@@ -44,6 +45,7 @@ async def from_worker(store: VersionStore, offer: messages.Init) -> ModelVersion
         {t.name: t.kind for t in layout.tensors if t.is_buffer},
         layout.exact_names,
         layout.copied_names,
+        layout.base if store.spec.workers.broadcast == "int4" else "bf16",
     )
     if expected.hash != layout.hash:
         raise LayoutMismatch(expected.first_difference(layout) or "its tensors are in a different order")
@@ -87,7 +89,7 @@ async def from_file(spec: RunSpec, path: Path) -> ModelVersions:
 
 async def _verified(fragment: Fragment, flat: Float32) -> Version:
     await asyncio.to_thread(inspect, fragment, flat, max_norm=ABSURD_NORM)
-    return Version(flat, None, exact=fragment.exact)
+    return Version(flat, None, exact=fragment.exact, worker_weights=first_copy(fragment, flat))
 
 
 def _kind_in_file(spec: RunSpec, name: str, array: NDArray[Any]) -> Kind | Literal["local"] | None:

@@ -25,7 +25,7 @@ class Version:
     momentum: Float32 | None
     claims: dict[Part, messages.Claim] = field(default_factory=dict)
     exact: int = 0  # elements at the end that are never rounded
-    worker_weights: memoryview | None = None  # the workers' copy if a difference led to it; None: Θ, rounded
+    worker_weights: memoryview | None = None  # the workers' copy; None: Θ, rounded to bfloat16
     merge_s: float = 0.0  # time to compute it, which includes the upload if a merger did
     upload_s: float = 0.0
 

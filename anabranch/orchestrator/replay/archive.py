@@ -34,7 +34,7 @@ from anabranch.merge.fragments import Fragment, Layout
 from anabranch.merge.merger import Merger
 from anabranch.merge.names import Codec
 from anabranch.merge.next_version import VersionData, next_version
-from anabranch.merge.version_parts import Part, stored_parts, worker_copy
+from anabranch.merge.version_parts import Part, codec_of, stored_parts, worker_copy
 from anabranch.model import Float32, merger_for
 from anabranch.queue.payloads.blobs import make_claim
 from anabranch.queue.protocol.keys import SYNCHRONIZER
@@ -266,7 +266,7 @@ def _merger(spec: RunSpec, recorded: list[Any]) -> Merger:
 
 def _as_uploaded(old: VersionData, new: VersionData, exact: int, claims: list[list[Any]]) -> VersionData:
     """Before 0.5.0, a weight of −0 kept its sign in the workers' copy if a negative step was rounded to zero."""
-    if new.worker_weights is None:
+    if new.worker_weights is None or codec_of(new.worker_weights, new.theta.size, exact) == "fp32":
         return new
     weights = new.theta.size - exact
     bits = np.frombuffer(new.worker_weights, "<u2").copy()

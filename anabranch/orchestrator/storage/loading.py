@@ -15,6 +15,7 @@ from typing import Any
 
 from anabranch._version import VERSION
 from anabranch.errors import CheckpointError, MessageError, PayloadError, ServerChanged
+from anabranch.merge.version_parts import first_copy
 from anabranch.orchestrator.context import Context
 from anabranch.orchestrator.core import timelines
 from anabranch.orchestrator.core.ledger import Account
@@ -252,7 +253,11 @@ async def put_back(
     claims = copy.claims or [{} for _ in copy.thetas]
     momenta = [momentum if global_model.spec.merge.outer_momentum else None for momentum in copy.momenta]
     tensors = zip(copy.thetas, momenta, claims, copy.layout.fragments, worker_weights, strict=True)
-    versions = [Version(theta, momentum, of, planned.exact, held) for theta, momentum, of, planned, held in tensors]
+    versions = []
+    for theta, momentum, of, planned, held in tensors:
+        if held is None and theta.size:  # Otherwise a merger has the tensors.
+            held = first_copy(planned, theta)
+        versions.append(Version(theta, momentum, of, planned.exact, held))
     global_model.versions = await global_model.upload_all(versions, upload)
     global_model.description = copy.description
     timelines.raise_counters(state, stored.state)

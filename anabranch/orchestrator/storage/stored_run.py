@@ -214,7 +214,7 @@ async def load_tensors(redis: Redis, keys: Keys, global_model: GlobalModel, layo
         of: dict[Part, messages.Claim] = {"theta": head.claim}
         of |= {part: records.unpack_claim(data) for part, data in zip(LEADERS, found[1:], strict=True) if data}
         needed: dict[Part, bool] = {
-            "rest": head.claim.codec != "fp32",
+            "rest": head.claim.codec != "fp32" or layout.base == "fp32",
             "momentum": head.version > 0 and global_model.spec.merge.outer_momentum > 0,
         }
         for part, is_needed in needed.items():

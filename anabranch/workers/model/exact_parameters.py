@@ -7,7 +7,7 @@ cost little to transfer, so they stay in float32 in both directions.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 import torch
 
@@ -36,6 +36,11 @@ def choose_exact(model: torch.nn.Module) -> set[str]:
         if room >= 0:
             chosen.add(name)
     return chosen
+
+
+def rounded_dtypes(model: torch.nn.Module, exact: Collection[str]) -> set[torch.dtype]:
+    """Return the types of the trained parameters that are not exact."""
+    return {parameter.dtype for name, parameter in trainable(model) if name not in exact}
 
 
 class ExactParameters:

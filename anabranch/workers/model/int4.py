@@ -51,8 +51,11 @@ class Int4:
         return values.view(-1)[: span.stop - span.start]
 
     def advance(self, span: slice, old: torch.Tensor) -> torch.Tensor:
-        """Add this difference to bfloat16 values. Ties round away from zero, unlike in torch's own cast."""
-        bits = self.read(span).add_(old).view(torch.int32)
+        """Add this difference to a base. In bfloat16, ties round away from zero, unlike in torch's own cast."""
+        new = self.read(span).add_(old)
+        if old.dtype == torch.float32:
+            return new
+        bits = new.view(torch.int32)
         return bits.add_(0x8000).bitwise_right_shift_(16).to(torch.int16).view(torch.bfloat16)
 
     def _groups(self, span: slice) -> tuple[torch.Tensor, torch.Tensor]:

@@ -1,8 +1,9 @@
 """A `TorchStore` for the default codecs that works in chunks and never expands a fragment to float32.
 
-Workers receive versions in bfloat16, so the base needs only 2 bytes per parameter. An accelerator advances its base
-with the int4 differences, which the host has verified. A CPU or an offloaded base uses the downloaded bytes directly.
-With an offloaded base, the device holds nothing between steps (`placement.py`).
+Workers receive versions in bfloat16, so the base needs only 2 bytes per parameter, or 4 if the layout has a float32
+base. An accelerator advances its base with the int4 differences, which the host has verified. A CPU or an offloaded
+base uses the downloaded bytes directly. With an offloaded base, the device holds nothing between steps
+(`placement.py`).
 
 On a rank of a sharded model, all payloads are those of the rank's cover (`covers.py`).
 """
@@ -31,6 +32,7 @@ from anabranch.workers.model.tensors import Buffer, joined, local, share_in, tra
 from anabranch.workers.model.torch_store import TorchStore, from_numpy
 
 CHUNK = 1 << 22  # elements on an accelerator; larger chunks need fewer kernel launches but more memory
+BASE_DTYPES = {"bf16": torch.bfloat16, "fp32": torch.float32}
 
 
 class _Piece(NamedTuple):
@@ -54,8 +56,6 @@ class _Quantized(EncodedDelta):
 class PackedStore(TorchStore, PackedParameters):
     """Requires consecutive shards. The inherited float32 methods still work, and keep their bases on the host."""
 
-    PEAK_BYTES = 3
-
     def __init__(
         self,
         model: torch.nn.Module,
@@ -77,7 +77,8 @@ class PackedStore(TorchStore, PackedParameters):
             ExactParameters([(name, parameter) for name, parameter, _, _ in parts if name in layout.exact_names])
             for parts in self._parts
         ]
-        self._halves: dict[int, torch.Tensor] = {}  # the bases that are on the device
+        self._base_dtype = BASE_DTYPES[layout.base]
+        self._on_device: dict[int, torch.Tensor] = {}  # the bases that are on the device
         self._indices = {  # of the shared groups' elements and bytes
             i: (torch.from_numpy(cover.edges).to(self._home), torch.from_numpy(cover.shared_bytes).to(self._home))
             for i, cover in enumerate(self._covers)
@@ -85,7 +86,11 @@ class PackedStore(TorchStore, PackedParameters):
         }
         # Adds the other ranks' elements to a fragment's shared groups, [groups, SHARING]. All ranks must call it.
         self.complete: Callable[[int, Float32], Float32] = lambda fragment, groups: groups
-        self._digests: dict[int, bytes] = {}  # of the versions in `_halves`
+        self._digests: dict[int, bytes] = {}  # of the versions in `_on_device`
+
+    @staticmethod
+    def _peak_bytes(layout: Layout) -> int:
+        return BASE_DTYPES[layout.base].itemsize + 1
 
     @property
     def _offload_base(self) -> bool:
@@ -101,11 +106,11 @@ class PackedStore(TorchStore, PackedParameters):
     @property
     def can_adopt_unchecked(self) -> bool:
         """A rebase leaves non-finite weights as they are, and the base does not depend on them."""
-        return bool(self._halves) and self.is_whole and not self._adopter.compares
+        return bool(self._on_device) and self.is_whole and not self._adopter.compares
 
     def _release(self) -> None:
         super()._release()
-        self._halves.clear()
+        self._on_device.clear()
         self._digests.clear()
         for exact in self._exact:
             exact.base = exact.base.cpu()
@@ -218,21 +223,21 @@ class PackedStore(TorchStore, PackedParameters):
     @torch.no_grad()
     def _adopt(self, fragment: int, version: PackedVersion, applied: list[Int4] | None) -> None:
         """Rebase onto the version, or overwrite the parameters if `applied` is None."""
-        weights = self._covers[fragment].size
+        cut = self._base_dtype.itemsize * self._covers[fragment].size
         host = _bytes(version.data)
-        base = host[: 2 * weights].view(torch.bfloat16)
-        tail = host[2 * weights :]
+        base = host[:cut].view(self._base_dtype)
+        tail = host[cut:]
         steps = self.placement.attempt(partial(self._differences, fragment, version))
         self._digests.pop(fragment, None)
         if applied is None or not self._rebase_as_one_vector(fragment, base, steps, applied):
             self._put(self._new_values(fragment, base, steps, applied))
-        base = self._halves.get(fragment, base)
+        base = self._on_device.get(fragment, base)
         if fragment in self._joinable:
             self._joined_bases[fragment] = base
         self._bases |= {name: base[span.start : span.stop] for name, span in self._covers[fragment].spans.items()}
         if len(tail):
             self._adopt_tail(fragment, steps[-1].buffers if steps else tail, applied)
-        if fragment in self._halves:
+        if fragment in self._on_device:
             self._digests[fragment] = version.digest
 
     def _adopt_tail(self, fragment: int, tail: torch.Tensor, applied: list[Int4] | None) -> None:
@@ -276,8 +281,8 @@ class PackedStore(TorchStore, PackedParameters):
     def _differences(self, fragment: int, version: PackedVersion) -> list[Int4]:
         """Make room for a base that belongs on the device, and upload the differences that advance it, if any do."""
         weights = self._covers[fragment].size
-        if self.placement.is_resident and self._home.type != "cpu" and fragment not in self._halves:
-            self._halves[fragment] = torch.empty(weights, dtype=torch.bfloat16, device=self._home)
+        if self.placement.is_resident and self._home.type != "cpu" and fragment not in self._on_device:
+            self._on_device[fragment] = torch.empty(weights, dtype=self._base_dtype, device=self._home)
         if fragment not in self._digests or self._digests[fragment] != version.since:
             return []
         self._uploading += (sources := [_bytes(difference) for difference in version.differences])
@@ -304,8 +309,8 @@ class PackedStore(TorchStore, PackedParameters):
         parts = self._rounded_parts[fragment]
         pieces = values.split_with_sizes([parameter.numel() for _, parameter in parts])
         self._put((name, parameter, piece) for (name, parameter), piece in zip(parts, pieces, strict=True))
-        if fragment in self._halves:
-            self._halves[fragment].copy_(new)
+        if fragment in self._on_device:
+            self._on_device[fragment].copy_(new)
         return True
 
     def _new_values(
@@ -324,15 +329,15 @@ class PackedStore(TorchStore, PackedParameters):
                     attempt(partial(self._rebase_piece, piece, live[piece.own], new, merged))
                 if piece.own.stop == len(live):
                     yield piece.name, piece.parameter, live
-            if fragment in self._halves:
-                self._halves[fragment][span].copy_(new)
+            if fragment in self._on_device:
+                self._on_device[fragment][span].copy_(new)
 
     def _new_chunk(
         self, fragment: int, span: slice, base: torch.Tensor, steps: list[Int4], applied: list[Int4] | None
     ) -> tuple[torch.Tensor, torch.Tensor | None]:
         """Return a chunk of the new base, and of this worker's updates that it contains."""
-        if steps and fragment in self._halves:
-            new = reduce(lambda old, step: step.advance(span, old), steps, self._halves[fragment][span])
+        if steps and fragment in self._on_device:
+            new = reduce(lambda old, step: step.advance(span, old), steps, self._on_device[fragment][span])
         else:
             new = base[span].to(self._device)
         return new, _total(version.read(span, self._device) for version in applied) if applied else None

@@ -10,10 +10,12 @@ import torch
 from anabranch.merge.codecs import decode, encode
 from anabranch.merge.fragments import Layout
 from anabranch.merge.kernels import COMPILED_FROM, kernels_for
+from anabranch.merge.names import BaseCodec
 from anabranch.merge.version_parts import follow
 from anabranch.spec import RunSpec, WorkersSpec
 from anabranch.workers.member.updates.packed import PackedVersion
 from anabranch.workers.model.covers import run_of
+from anabranch.workers.model.exact_parameters import rounded_dtypes
 from anabranch.workers.model.packed_store import PackedStore
 from anabranch.workers.model.tensors import is_sharded, layout_of, share_in, trainable
 from anabranch.workers.model.torch_store import TorchStore
@@ -42,15 +44,19 @@ def can_pack(model: torch.nn.Module, layout: Layout) -> bool:
     # float16 cannot represent every bfloat16 base.
     if any(p.device != device or p.dtype == torch.float16 for p in parameters):
         return False
+    # Nor can bfloat16 represent a float32 base.
+    if layout.base == "fp32" and torch.bfloat16 in rounded_dtypes(model, layout.exact_names):
+        return False
     if any(run_of(tuple(p.shape), share_in(p)) is None for p in parameters):
         return False
-    if layout.exact_names and any(map(is_sharded, parameters)):  # Only an unsharded worker begins such a run.
+    is_for_whole_models = bool(layout.exact_names) or layout.base == "fp32"  # Only those begin such a run.
+    if is_for_whole_models and any(map(is_sharded, parameters)):
         return False
     # Without the compiled kernels, quantizing is too slow for the training thread.
     if device.type == "cpu" and _largest(layout) < COMPILED_FROM:
         return False
     try:
-        verify(device)
+        verify(device, layout.base)
     except Exception as error:  # A backend may lack any operation.
         log.warning(
             "quantization on %s failed its check (%s: %s). This worker quantizes on the host instead, which is "
@@ -65,21 +71,21 @@ def _largest(layout: Layout) -> int:
 
 
 @torch.no_grad()
-def verify(device: torch.device) -> None:
+def verify(device: torch.device, base: BaseCodec = "bf16") -> None:
     """Synchronize a small tensor on `device`, and raise an error unless the results equal the host's."""
     magnitudes = np.geomspace(1e-9, 1e3, _CHECKED, dtype=np.float32)
     theta, live, step = np.random.default_rng(0).standard_normal((3, _CHECKED), np.float32) * magnitudes
     theta[:200] = 0
     live[:200] = 0
     step[:100] = 0
-    old = encode("bf16", theta)
+    old = encode(base, theta)
     difference = encode("int4", step)
     new = follow(old, difference, _CHECKED)
-    before = decode("bf16", old, _CHECKED)
-    after = decode("bf16", new, _CHECKED)
+    before = decode(base, old, _CHECKED)
+    after = decode(base, new, _CHECKED)
 
     model = torch.nn.ParameterList([torch.empty(_CHECKED, dtype=torch.float32, device=device)])
-    store = PackedStore(model, layout_of(RunSpec(), model, {}))
+    store = PackedStore(model, layout_of(RunSpec(), model, {}, base=base))
     store.placement.insist()
     store.load_packed(0, PackedVersion(old, b"old"))
     model[0].copy_(torch.from_numpy(live))

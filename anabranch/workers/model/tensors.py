@@ -11,7 +11,7 @@ import torch
 
 from anabranch.errors import UsageError
 from anabranch.merge.fragments import Layout
-from anabranch.merge.names import Kind
+from anabranch.merge.names import BaseCodec, Kind
 from anabranch.model import layout_for
 from anabranch.spec import MergeSpec, RunSpec, is_running
 from anabranch.workers.common.torch_versions import FSDP2_TORCH, has_torch, require_torch
@@ -274,9 +274,13 @@ def names_in(layout: Layout) -> list[list[str]]:
 
 
 def layout_of(
-    spec: RunSpec, model: torch.nn.Module, buffers: Mapping[str, Buffer], exact: Collection[str] = ()
+    spec: RunSpec,
+    model: torch.nn.Module,
+    buffers: Mapping[str, Buffer],
+    exact: Collection[str] = (),
+    base: BaseCodec = "bf16",
 ) -> Layout:
     """Compute the layout of the model's trainable parameters and these buffers."""
     named = [*shapes(model), *((name, tuple(buffer.shape)) for name, buffer in buffers.items())]
     copied = {name for name, buffer in buffers.items() if buffer.is_copied}
-    return layout_for(spec, named, {name: buffer.kind for name, buffer in buffers.items()}, exact, copied)
+    return layout_for(spec, named, {name: buffer.kind for name, buffer in buffers.items()}, exact, copied, base)

@@ -44,8 +44,6 @@ class TorchStore:
     contain only this rank's shards (`sharded_store.py`).
     """
 
-    PEAK_BYTES = 6  # per parameter, on the device
-
     def __init__(
         self,
         model: torch.nn.Module,
@@ -87,7 +85,7 @@ class TorchStore:
         release = weakref.WeakMethod(self._release)  # A cycle would keep the base on the device after the session.
         self.placement = BasePlacement(
             self.parameters,
-            self.PEAK_BYTES,
+            self._peak_bytes(layout),
             lambda: (method := release()) and method(),
             offload=offload_base,
             cautious=launched() is not None,
@@ -99,6 +97,11 @@ class TorchStore:
         self._uploading: list[torch.Tensor] = []  # sources of asynchronous copies, kept until the next wait
         self.assumes_finite = False  # set by the session for a boundary, if the store `can_adopt_unchecked`
         self.known_finite: set[int] = set()  # fragments checked by `wait`; its caller clears this before training
+
+    @staticmethod
+    def _peak_bytes(layout: Layout) -> int:
+        """Return the most that this store needs on the device for each parameter."""
+        return 6
 
     @property
     def parameters(self) -> list[torch.nn.Parameter]:
@@ -384,7 +387,7 @@ def _share_of(layout: Layout, named: Mapping[str, torch.nn.Parameter]) -> Layout
             return replace(tensor, shape=tuple(local(named[tensor.name]).shape))
         return tensor
 
-    fragments = tuple(Fragment(f.index, tuple(map(share, f.tensors))) for f in layout.fragments)
+    fragments = tuple(replace(f, tensors=tuple(map(share, f.tensors))) for f in layout.fragments)
     return Layout(tuple(map(share, layout.tensors)), fragments)
 
 

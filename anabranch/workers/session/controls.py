@@ -34,6 +34,7 @@ class Controls(NamedTuple):
     count_passed_step: Callable[[], None]  # counts that time as training, although it has changed no weight
     holding_weights: Callable[[], AbstractContextManager[None]]  # as `StepBoundary.held`
     load_final: Callable[[float, Claim | None], None]  # loads the global or a published model within a time limit
+    has_precise_base: Callable[[], bool]  # as `LocalModel.has_precise_base`
     show_exact: Callable[[float], None]  # as `LocalModel.show_exact`, within a time limit
     weight_checks: WeightWatch
     store: TorchStore | None

@@ -10,8 +10,9 @@ from typing import Any
 import torch
 
 from anabranch.errors import LayoutMismatch
-from anabranch.merge import copied_buffers
+from anabranch.merge import copied_buffers, float32_base
 from anabranch.merge.fragments import Layout
+from anabranch.merge.names import BaseCodec
 from anabranch.queue.protocol.messages import Claim
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.workers.export.adapter_checks import check_exportable
@@ -53,7 +54,8 @@ class LocalModel:
     allow_differences: bool
     step: int | None = None  # of the checkpoint that the script has loaded
     wants_exact_tensors: bool = False  # in a run whose model this worker supplies
-    initial_step: int | None = None  # likewise for the worker whose model became the run's
+    wants_float32_base: bool = False  # likewise
+    initial_step: int | None = None  # `step` of the worker whose model became the run's
     adopter: Adopter = field(default_factory=Adopter)
     # `prepare` fills this in place before the client reads it.
     description: dict[str, Any] = field(default_factory=lambda: {"extra": []})
@@ -71,7 +73,8 @@ class LocalModel:
         if record.layout is not None:
             follow(selection, record.layout, record.description)
         self.buffers = buffers_of(selection, record.spec.merge, copies=self._copies_buffers(record))
-        layout = layout_of(record.spec, selection, self.buffers, self._exact_names(record))
+        exact = self._exact_names(record)
+        layout = layout_of(record.spec, selection, self.buffers, exact, self._base_codec(record, exact))
         if record.layout is not None and (difference := layout.first_difference(record.layout)) is not None:
             raise LayoutMismatch(f"this model differs from the run's: {difference}")
         check_exportable(unwrapped(selection), new_run=record.layout is None)
@@ -111,6 +114,15 @@ class LocalModel:
             return exact_parameters.choose_exact(self.selection)
         return ()
 
+    def _base_codec(self, record: RunRecord, exact: Collection[str]) -> BaseCodec:
+        if record.layout is not None:
+            return record.layout.base
+        is_possible = record.schema >= float32_base.SCHEMA and record.spec.workers.broadcast == "int4"
+        dtypes = exact_parameters.rounded_dtypes(self.selection, exact)
+        if self.wants_float32_base and is_possible and dtypes and torch.bfloat16 not in dtypes:
+            return "fp32"
+        return "bf16"
+
     def compare(self, record: RunRecord) -> None:
         compare(self.selection, self.description, record.description, allow=self.allow_differences)
         step = record.description.get("step")  # Another member wrote it.
@@ -147,13 +159,21 @@ class LocalModel:
             store.load(fragment, theta)
             self.companion.adopted([fragment])
 
+    def has_precise_base(self) -> bool:
+        """Whether the global weights that this worker holds have the precision of its parameters."""
+        assert self._prepared is not None
+        assert self.layout is not None
+        if "fp32" in (self.layout.base, self._prepared[0].spec.workers.broadcast):
+            return True
+        return exact_parameters.rounded_dtypes(self.selection, self.layout.exact_names) <= {torch.bfloat16}
+
     def show_exact(self, client: Client, within_s: float) -> None:
         """Give an unsharded model the exact global weights, until its store is `reset`. The bases stay rounded."""
         assert self._prepared is not None
         assert self.layout is not None
         assert self.store is not None
-        leftovers = client.current.leftovers() if client.current is not None else None
         record = self._prepared[0]
+        leftovers = client.current.leftovers() if client.current is not None else None
         for fragment, theta in final_fragments(client.connection, record, self.layout, within_s, leftovers=leftovers):
             self.store.show(fragment, theta)
 

@@ -89,6 +89,7 @@ class Session(Participation):
         measures: Internal functions with which this member evaluates the run's checkpoints.
         head_start: Internal. The session may begin while the initial model is uploaded, because a job follows.
         exact_tensors: Internal. If this model becomes the run's, its small tensors are never rounded.
+        float32_base: Internal. If this model becomes the run's, all workers hold its weights in float32.
 
     Raises:
         UsageError: An argument is invalid.
@@ -124,6 +125,7 @@ class Session(Participation):
         step: int | None = None,
         head_start: bool = False,
         exact_tensors: bool = False,
+        float32_base: bool = False,
     ) -> None:
         optimizers = optimizers_of(optimizer)
         if warm_start and len(optimizers) != 1:
@@ -142,7 +144,9 @@ class Session(Participation):
         # A task's model is rebuilt for samples and replays, which know only its trainable parameters.
         selection = companion.selection or select(model, optimizers, also_sync, shares=not task)
         lenient = allowed(allow_differences)
-        local = LocalModel(selection, optimizers, companion, offload_base, processor, lenient, step, exact_tensors)
+        local = LocalModel(
+            selection, optimizers, companion, offload_base, processor, lenient, step, exact_tensors, float32_base
+        )
         self._local = local
 
         if not isinstance(url, RunUrl):
@@ -368,6 +372,7 @@ class Session(Participation):
             count_passed_step=lambda: self._timer.count_passed_step(self._client.vitals),
             holding_weights=self._boundary.held,
             load_final=self._boundary.load_final,
+            has_precise_base=self._local.has_precise_base,
             show_exact=partial(self._local.show_exact, self._client),
             weight_checks=self._weight_checks,
             store=self._local.store,

@@ -6,7 +6,7 @@ import numpy as np
 import torch
 
 from anabranch.merge.codecs import decode
-from anabranch.merge.version_parts import differ, split
+from anabranch.merge.version_parts import differ, first_copy, worker_copy
 from anabranch.queue.protocol.messages import Call, Verdict
 from anabranch.spec import parse_spec
 from anabranch.workers.member.learner import Learner, NewVersion
@@ -23,12 +23,15 @@ VARIANTS = [{}, {"dtype": torch.bfloat16}, {"offload_base": True}, {"observed": 
 VECTORS = ("0.bias", "1.weight", "1.bias", "2.bias")
 VARIANTS += [variant | {"exact": VECTORS} for variant in VARIANTS]
 VARIANTS.append({"exact": (*VECTORS, "0.weight", "2.weight")})
+VARIANTS += [{"base": "fp32"}, {"base": "fp32", "exact": VECTORS}, {"base": "fp32", "offload_base": True}]
 
 
 class Worker:
     """A learner with one fragment of odd-sized tensors, including buffers and a transposed matrix."""
 
-    def __init__(self, kind, device, *, dtype=torch.float32, offload_base=False, observed=False, exact=()):
+    def __init__(
+        self, kind, device, *, dtype=torch.float32, offload_base=False, observed=False, exact=(), base="bf16"
+    ):
         model = torch.nn.Sequential(torch.nn.Linear(101, 7), torch.nn.BatchNorm1d(7), torch.nn.Linear(7, 51))
         model[2].weight.data = torch.empty(7, 51).t()
         for parameter in model.parameters():
@@ -38,12 +41,14 @@ class Worker:
         self.master = torch.zeros_like(model[0].weight)
         adopter = Adopter(OptimizerCopies(fixed={model[0].weight: [self.master]}), self.note_adoption)
         buffers = buffers_of(model, SPEC.merge)
-        layout = layout_of(SPEC, model, buffers, exact)
+        layout = layout_of(SPEC, model, buffers, exact, base)
+        self.base = base
         self.size, self.exact = layout.size, layout.fragments[0].exact
         self.store = kind(model, layout, buffers, offload_base=offload_base, adopter=adopter if observed else None)
         self.learner = Learner(self.store, adoption_of(SPEC.workers), Ledger(1), "int4", fragments=layout.fragments)
         self.random, self.version = np.random.default_rng(0), 0
-        self.given = split(self.noise(self.size), self.exact)[0]
+        first = self.noise(self.size)
+        self.given = worker_copy(first, first_copy(layout.fragments[0], first), self.exact)
         self.publish()
         self.boundary()
 
@@ -68,7 +73,7 @@ class Worker:
             step.worker_weights, bytes([self.version]), bytes([self.version - 1]), (step.difference,)
         )
         if decoded or self.learner.packed is None:
-            theta = decode("bf16", step.worker_weights, self.size, self.exact)
+            theta = decode(self.base, step.worker_weights, self.size, self.exact)
         if not lost:
             self.learner.offer(NewVersion(0, self.version, bytes([self.version]), theta))
 

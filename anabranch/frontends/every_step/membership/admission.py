@@ -62,7 +62,7 @@ def admit(
     if with_launch_options(own_data=False)["own_data"]:
         raise UsageError("--own-data: all workers of an unchanged loop need the same data, so use `anabranch.share`")
     script = replace(_script_of(trained, source, batch, loss), has_own_weights=not follows_lead)
-    options: dict[str, Any] = {"also_sync": _frozen_for_now(trained)}
+    options: dict[str, Any] = {"also_sync": _frozen_for_now(trained), "float32_base": True}
     if follows_lead:
         options |= {"can_init": False, "timeout_s": LEAD_TIMEOUT_S}
     note_unfinished(is_unfinished=True)

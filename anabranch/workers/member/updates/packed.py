@@ -11,7 +11,7 @@ from anabranch.workers.member.updates.outgoing import EncodedDelta
 
 @dataclass(frozen=True)
 class PackedVersion:
-    """A verified version in bf16, and the int4 differences that led to it from the version with digest `since`."""
+    """A verified, undecoded version, and the int4 differences that led to it from the version with digest `since`."""
 
     data: memoryview
     digest: bytes

@@ -52,7 +52,7 @@ class Fetcher:
     superseded_ttl_s: float
     transfers: Transfers
     differences: bool = False  # whether the run publishes them
-    packed: bool = False  # leaves bf16 versions undecoded
+    packed: bool = False  # leaves the versions undecoded
     prepare: Callable[[NewVersion], None] = lambda version: None  # runs in another thread, before delivery
     own: Callable[[int], Float32] | None = None  # reads a fragment of the joiner's model, in another thread
     deferred: bool = False
@@ -157,7 +157,11 @@ class Fetcher:
         size = self.fragments[fragment].size
         exact = self.fragments[fragment].exact
         data = version.data
-        if self.packed and codec == "bf16" and data.nbytes == encoded_bytes(codec, size, exact):
+        if (
+            self.packed
+            and codec in ("bf16", self.fragments[fragment].base)
+            and data.nbytes == encoded_bytes(codec, size, exact)
+        ):
             return version
         return await off_loop(data.nbytes, decode, codec, data, size, exact)
 

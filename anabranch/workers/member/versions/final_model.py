@@ -198,7 +198,7 @@ async def _from_halves(
         rounded = held.data
     else:
         rounded = await blobs.get(head.claim, 4 * size)
-    if held is not None and held.difference is not None and rest.codec == LACK:
+    if held is not None and held.difference is not None and rest.codec == LACK and fragment.base == "bf16":
         remainder = await blobs.repair(rest, implied_rest(rounded, held.difference, size, exact))
     else:
         remainder = await blobs.get(rest, 4 * size)
