@@ -56,7 +56,7 @@ def job_lines(jobs: list[dict[str, Any]]) -> list[str]:
             ("interrupted" if job["interrupted"] else job["state"])
             + (f" after {duration_text(job['seconds'])}" if job["seconds"] is not None else ""),
             metric and f"{metric['name']} {metric['value']:.4g}",
-            job["speedup"] and f"estimated speed-up {job['speedup']:.1f}×",
+            job["speedup"] and f"speed-up about {job['speedup']:.1f}×",
         ]
         what = ", ".join(f"{name} {settings[name]}" for name in _JOB_SETTINGS if name in settings)
         lines.append(f"job {job['number']}: {', '.join(filter(None, figures))}")

@@ -99,6 +99,7 @@ def progress_line(shown: dict[str, Any], loss: float | None) -> str:
     job = shown.get("job") or {}
     done = shown.get("progress")
     left_s = shown.get("pace", {}).get("left_s")
+    real_interval = shown.get("pace", {}).get("sync_interval_steps") or 0
     spares = job.get("spares", ())
     reached = f"{quantity(shown['tokens'])} tokens"
     if job.get("steps"):  # The share follows the whole steps that are shown.
@@ -111,7 +112,7 @@ def progress_line(shown: dict[str, Any], loss: float | None) -> str:
         f"loss {loss:.4g}" if loss is not None else "",
         f"held-out loss {shown['heldout'][-1][1]:.4g}" if shown["heldout"] else "",
         count_text(shown["live"], "worker") + (f" ({len(spares)} spare)" if spares else ""),
-        f"sync interval {shown['settings']['inner_steps']:,}",
+        f"sync interval {max(shown['settings']['inner_steps'], round(real_interval)):,}",
         f"about {duration_text(max(1, round(left_s)))} left" if left_s else "",
     ]
     return ", ".join(part for part in parts if part)

@@ -67,8 +67,17 @@ recipe = st.builds(
     seed=count,
     sliced=st.booleans(),
 )
+loop_times = st.builds(
+    messages.LoopTimes, batches=count, elapsed_s=seconds, script_s=seconds, wait_s=seconds, pause_batches=count
+)
 pace = st.builds(
-    messages.ScriptPace, position=count, missed=count, overhead=seconds, accumulation=count, repeat_s=seconds
+    messages.ScriptPace,
+    position=count,
+    missed=count,
+    overhead=seconds,
+    accumulation=count,
+    repeat_s=seconds,
+    times=st.none() | loop_times,
 )
 positions = st.builds(
     messages.Positions,
@@ -133,7 +142,8 @@ FIELDS: dict[str, dict[str, st.SearchStrategy[Any]]] = {
                  "heldout_loss": loss, "measured_tokens": count, "timeline": text, "leased": count,
                  "leases": st.lists(held, max_size=3), "idle": st.booleans(), "diverged": st.booleans(),
                  "evaluating": st.booleans(), "learning_rate": st.none() | st.floats(1e-9, 1),
-                 "capacity": st.none() | capacity,
+                 "capacity": st.none() | capacity, "uploading": st.booleans(), "downloading": st.booleans(),
+                 "loading": st.booleans(),
                  "load": st.none() | load, "logged": st.dictionaries(text, loss, max_size=3)},
     "welcome": {"name": name, "nonce": nonce, "incarnation": count},
     "refused": {"name": name, "nonce": nonce, "reason": text, "retry": st.booleans()},

@@ -29,6 +29,7 @@ from anabranch.frontends.every_step.membership.sync_triggers import (
     SyncPredictor,
     TriggerFilter,
 )
+from anabranch.frontends.every_step.membership.time_account import TimeAccount
 from anabranch.frontends.every_step.patches.backward import BackwardPass, script_thread
 from anabranch.frontends.every_step.patches.eager import is_in_backward
 from anabranch.frontends.every_step.patches.loaders import LoaderPass
@@ -104,6 +105,7 @@ class LoopWorker:
         self._catch_up.begin_job()
         self._stack = ExitStack()
         self._position = loop.batches.position - len(loop.batches.step_batches)  # at the end of the last step
+        self._account = TimeAccount(self._position)
         self._evidence = Evidence()
         self._has_paused = False  # since the last step
         self._is_lead = False
@@ -131,7 +133,9 @@ class LoopWorker:
         )
         for optimizer in trained.optimizers:
             stack.enter_context(optimizer.register_step_post_hook(post_hook))
-        self._pacing = Pacing(admitted.link, admitted.limits, self.optimizers, loop.catch_up, store.accelerators)
+        self._pacing = Pacing(
+            admitted.link, admitted.limits, self.optimizers, loop.catch_up, self._account, store.accelerators
+        )
         self.draws = RandomStates(admitted.seed, admitted.session.data_seed, stack, store.accelerators)
         on_inference = partial(self.on_trigger, SyncTrigger.INFERENCE)
         optimized = [one for optimizer in trained.optimizers for one in parameters_of(optimizer)]
@@ -160,7 +164,7 @@ class LoopWorker:
     def _attach_to_pauses(self, loop: LoopSetup) -> None:
         admitted = self._admitted
         swaps_weights = any(callable(getattr(optimizer, "eval", None)) for optimizer in loop.trained.optimizers)
-        self._pauses = Pauses(admitted.controls, admitted.link, swaps_weights=swaps_weights)
+        self._pauses = Pauses(admitted.controls, admitted.link, self._account, swaps_weights=swaps_weights)
         self._rehearsal = Rehearsal(admitted, self._pauses)
         self._course = Course(admitted.link, admitted.facts, loop.batches, is_first_job=loop.is_first_job)
         self._arrivals = Arrivals(admitted.link, loop.catch_up.expected_workers)
@@ -219,6 +223,7 @@ class LoopWorker:
 
     def deliver(self, source: LoaderPass, batch: TrackedBatch, data: Any) -> Any:
         """Return what the script gets for a batch."""
+        self._link.set_loading(is_loading=False)
         if not self.mode.is_training_batch(source):
             return data
         return self._turns.deliver(source, batch, data)
@@ -234,6 +239,7 @@ class LoopWorker:
             self.mode.is_after_pass = not self._has_paused
 
     def begin_pass(self, source: LoaderPass) -> None:
+        self._link.set_loading(is_loading=source.processes > 0)
         self._guards.check_skipped_slices()
         if self._batches.is_for_training(source):
             self._examination.begin_pass()
@@ -352,6 +358,7 @@ class LoopWorker:
         batches = self._turns.end_step()
         has_trained = self.optimizers.state is StepState.TRAINING
         self.optimizers.end(len(batches))
+        self._link.set_loading(is_loading=False)  # Another thread may read the loader.
         self.steps += has_new_batch
         if self._admitted.controls.weight_checks.step_began_with_loaded_weights:
             self.must_restart = True
@@ -493,7 +500,7 @@ class LoopWorker:
         self._course.note_save()
         self._catch_up.before_save(file)
 
-    def _pause(self, *, exact: bool) -> None:
+    def _pause(self, *, exact: bool, is_last: bool = False) -> None:
         self._guards.check_skipped_slices()
         self._has_paused = True
         self.mode.note_pause()
@@ -503,7 +510,8 @@ class LoopWorker:
         self._course.before_pause()
         self._report()
         if not self.must_restart:
-            self._pauses.begin(self._batches.position, exact=exact)
+            self._pauses.begin(self._batches.position, exact=exact, is_last=is_last)
+            self._report()  # The host may decide by this wait that the worker should not train on.
         if self._pauses.is_missed:
             self._course.note_missed_pause()
             self._catch_up.miss_pause(self._pauses.checksum())
@@ -540,7 +548,7 @@ class LoopWorker:
         has_seen_result = self._has_paused or continues
         if continues or self._evidence.obstacle is not None:
             self._await_spares(self._batches.position)
-        self._pause(exact=continues)
+        self._pause(exact=continues, is_last=True)
         problem = self._saves.problem() if self._watches_saves else ""
         self._guards.stop_if_harmed()
         source = self._batches.source

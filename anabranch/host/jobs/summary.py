@@ -58,14 +58,14 @@ def _update_workers_and_time(job: JobRecord, state: State) -> None:
 
 
 def _update_speedup(job: JobRecord, state: State, passed_s: float) -> None:
-    """Keep the mean of the speedup over the time for which it was known."""
+    """Keep the mean of an estimate over the time for which it was known. A measurement covers the whole job."""
     if state.job is None or state.job.stage != "training":
         return
     speedup = progress.speedup(state, state.job)
     if not speedup:
         return
     job.sampled_s += passed_s
-    if job.speedup is None:
+    if job.speedup is None or progress.measured_speedup(state, state.job) is not None:
         job.speedup = speedup
     else:
         job.speedup += (speedup - job.speedup) * passed_s / job.sampled_s

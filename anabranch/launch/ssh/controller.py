@@ -146,7 +146,9 @@ class Controller:
             fetching_at=self._fetching_at,
             ended_at=time.monotonic(),
         )
-        self._notify(time_report.describe(times, self._job.merged_tokens))
+        job = self._job
+        shares = job.shares or time_report.shares_of(job.merged_tokens)
+        self._notify(time_report.describe(times, shares, job.measured_speedup))
 
     async def _run_stages(self) -> int:
         methods = {

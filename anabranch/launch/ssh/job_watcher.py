@@ -28,6 +28,8 @@ class JobWatcher:
 
     def __init__(self, launch: LaunchContext, hosting: Hosting) -> None:
         self.merged_tokens: dict[str, float] = {}  # of each of this launch's workers that has joined
+        self.shares: dict[str, float] = {}  # of an unchanged loop's examples, by worker
+        self.measured_speedup: float | None = None
         self.live_workers: set[str] = set()  # those that are in the run now
         self.is_trained = False
         self.first_step_at: float | None = None  # by `time.monotonic`
@@ -72,7 +74,11 @@ class JobWatcher:
             if name in live or name in merged:
                 self.merged_tokens[name] = merged.get(name, 0)
         progress = status.get("progress") or 0.0
-        has_steps = bool((status.get("job") or {}).get("step"))  # An unchanged loop has no known length.
+        job = status.get("job") or {}
+        self.shares = job.get("shares") or self.shares
+        if job.get("is_measured") and job["speedup"]:
+            self.measured_speedup = job["speedup"]
+        has_steps = bool(job.get("step"))  # An unchanged loop has no known length.
         if progress or has_steps:
             if self.first_step_at is None and progress < 1:
                 self.first_step_at = time.monotonic()

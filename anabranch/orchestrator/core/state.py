@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, fields
 from functools import cached_property, lru_cache
+from statistics import median
 from typing import Annotated, Literal, TypeVar
 
 from pydantic import PlainSerializer
@@ -137,6 +138,7 @@ class Stall:
     since: float
     awaited_since: float | None = None  # since when another worker is further
     is_overdue: bool = False  # The others no longer wait for it.
+    was_loading: bool = False  # Its last heartbeat has reported the start of a loader.
 
 
 @dataclass
@@ -239,6 +241,7 @@ class Member:
     steps: int = 0  # reported steps, capped by elapsed time
     step_s: float = 0.0
     observed_s: float | None = None  # average time per step as the counter shows it
+    downloading_at: float | None = None  # when a heartbeat last reported a download
     stepped_at: float | None = None  # when the step counter last advanced; None: not since this leader began
     mark: float = 0.0  # step count from which its steps count for the next opening
     marked_at: float = 0.0  # when `mark` was last reset to the step count
@@ -303,6 +306,19 @@ class Member:
     def idle(self) -> bool:
         """Makes no steps because there is no data left for it."""
         return self.report is not None and self.report.idle
+
+    @property
+    def uploading(self) -> bool:
+        return self.report is not None and self.report.uploading
+
+    @property
+    def downloading(self) -> bool:
+        return self.report is not None and self.report.downloading
+
+    @property
+    def loading(self) -> bool:
+        """Whether its script waits for the processes of a loader to start."""
+        return self.report is not None and self.report.loading
 
     @property
     def transfer_s(self) -> float:
@@ -439,6 +455,8 @@ class FragmentState:
     stride: float = 0.0  # median norm per step
     lengths: dict[int, tuple[float, float]] = field(default_factory=dict)  # both values for each worker's newest Δ
     opened_at: float | None = None  # when its last round opened
+    merged_at: float | None = None  # when its version appeared
+    merged_steps: float = 0.0  # the mean steps of the updates in that version
     merged_with: frozenset[int] = frozenset()  # the workers that trained in the job at its last merge
     left_out: dict[int, int] = field(default_factory=dict)  # by incarnation: its merges in a row without that worker
 
@@ -631,6 +649,13 @@ class State:
         else:
             lowered = 0
         return min(lowered, rounds.inner_steps) or rounds.inner_steps
+
+    @property
+    def real_inner_steps(self) -> int:
+        """The steps between two merges, which exceed H if the rounds wait for the workers' links."""
+        if self.revision < 14 or not self.fragments:
+            return self.inner_steps
+        return max(self.inner_steps, round(median(fragment.merged_steps for fragment in self.fragments)))
 
     @property
     def has_short_interval(self) -> bool:

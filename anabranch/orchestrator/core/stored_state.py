@@ -59,6 +59,8 @@ JOB_END_NOT_STORED = {
 FRAGMENT_NOT_STORED = {
     "in_hand": "its inbox entries are read again",
     "opened_at": "set by its next round",
+    "merged_at": "set by its next merge",
+    "merged_steps": "set by its next merge",
     "merged_with": "set by its next merge",
     "left_out": "counted again",
 }
@@ -76,6 +78,7 @@ MEMBER_NOT_STORED = {
     "observed_s": "measured again",
     "marked_at": "its next step counts whole",
     "stepped_at": "set by the next heartbeat",
+    "downloading_at": "set by the next heartbeat",
     "fetching": "its inbox entries are read again",
     "outcome_read": "reset to the last broadcast entry",
     "imbalances": "noted again",

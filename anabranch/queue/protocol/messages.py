@@ -180,6 +180,20 @@ class JobRecipe(_Extended):
         return self
 
 
+#: A link slows the pauses of an unchanged loop if an update of the model takes so long. A busy machine causes less.
+SLOW_PAUSE_S = 1.0
+
+
+class LoopTimes(_Body):
+    """What a worker of an unchanged loop has measured since it joined."""
+
+    batches: Count  # of the script, which it has passed in that time
+    elapsed_s: Seconds
+    script_s: Seconds  # of that time, in the script's own evaluations and saves
+    wait_s: Seconds  # for the merged weights, in the last pause for which it has trained
+    pause_batches: Count  # between its last two pauses, or since the last one if that is more
+
+
 class ScriptPace(_Extended):
     """Where a worker of a sliced job is in its script. A position counts the script's training batches."""
 
@@ -188,6 +202,7 @@ class ScriptPace(_Extended):
     overhead: Rate = 0.0  # the time that a batch takes whatever its size, in items
     accumulation: Later[Count] = 0  # from schema 12: the batches of one step; 0 if the worker cannot take turns
     repeat_s: Later[Seconds] = 0.0  # from schema 12: the time in which it passes through another worker's batch
+    times: Later[LoopTimes | None] = None  # from schema 14
 
 
 class Capacity(_Extended):
@@ -386,6 +401,7 @@ class Progress(Message):
 
     since: ClassVar[dict[str, int]] = {
         "transfer_s": 2, "diverged": 2, "evaluating": 4, "learning_rate": 4, "capacity": 5,
+        "uploading": 14, "downloading": 14, "loading": 14,
     }  # fmt: skip
 
     incarnation: Count
@@ -416,6 +432,9 @@ class Progress(Message):
     evaluating: bool = False  # makes no steps because it evaluates a checkpoint
     learning_rate: Loss = None  # the largest of its optimizer's groups
     capacity: Capacity | None = None  # None: it does not share a job
+    uploading: bool = False  # a contribution
+    downloading: bool = False  # a version
+    loading: bool = False  # Its script waits for the first batch of a loader with processes.
 
 
 # --- `broadcast` ------------------------------------------------------------------------------------------

@@ -390,5 +390,7 @@ class Client:
             bytes_sent=self.bytes_sent,
             memory_bytes=resident_bytes(),
             transfer_s=incarnation.transfers.transfer_s,
+            uploading=incarnation.outbox.is_uploading,
+            downloading=incarnation.is_downloading,
         )
         return self.connection.encode(message, incarnation.record.schema)

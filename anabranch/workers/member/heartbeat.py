@@ -44,6 +44,7 @@ class Vitals:
     idle: bool = False  # no data is left for us
     waiting_for_data: bool = False
     evaluating: bool = False
+    loading: bool = False
     learning_rate: float | None = None
     capacity: Capacity | None = None  # of a job's worker
     heldout_loss: float | None = None

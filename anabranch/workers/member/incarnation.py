@@ -134,6 +134,10 @@ class Incarnation:
         """Whether the run has its initial model."""
         return self._initialization.has_model
 
+    @property
+    def is_downloading(self) -> bool:
+        return any(map(self._fetcher.is_fetching, range(len(self._layout.fragments))))
+
     async def post(self, message: messages.Message) -> None:
         await self._connection.post(message, self.record.schema)
 

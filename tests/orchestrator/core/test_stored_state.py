@@ -142,6 +142,9 @@ def a_report() -> msg.Progress:
         transfer_s=12.5,
         diverged=True,
         evaluating=True,
+        uploading=True,
+        downloading=True,
+        loading=True,
         learning_rate=0.5,
         capacity=a_capacity(),
     )
@@ -201,6 +204,7 @@ def a_member() -> Member:
         step_s=0.25,
         observed_s=0.5,
         stepped_at=NOW - 2.0,
+        downloading_at=NOW - 1.0,
         mark=7.5,
         marked_at=NOW - 4.0,
         known=[(700, 10), (700, 20)],
@@ -246,6 +250,8 @@ def a_fragment() -> FragmentState:
         opened_at=3.0,
         merged_with=frozenset({7}),
         left_out={8: 2},
+        merged_at=NOW - 3.0,
+        merged_steps=9.5,
     )
 
 
@@ -484,12 +490,12 @@ def test_of_a_member_exactly_what_is_named_does_not_survive() -> None:
             "evaluating "
             "changed removed unmarked committing unmerged_since spares_fit_at slicing failure joiners",
         ),
-        (stored_state.FRAGMENT_NOT_STORED, "in_hand opened_at merged_with left_out"),
+        (stored_state.FRAGMENT_NOT_STORED, "in_hand opened_at merged_at merged_steps merged_with left_out"),
         (stored_state.ROUND_NOT_STORED, "stage quorum_at grace_s closed closed_at parts"),
         (
             stored_state.MEMBER_NOT_STORED,
             "account joined_at marked_at observed_s stepped_at fetching outcome_read imbalances lately state_from "
-            "twins evaluation_failed sync_cost",
+            "twins evaluation_failed sync_cost downloading_at",
         ),
     ],
     ids=["state", "fragment", "round", "member"],

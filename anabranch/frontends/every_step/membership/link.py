@@ -9,13 +9,22 @@ from typing import NamedTuple
 
 from anabranch.errors import DatasetMismatch, UsageError
 from anabranch.frontends.every_step.turns.dealing import Turns, turns_of
-from anabranch.queue.protocol.messages import ANY_DATASET, Capacity, JobRecipe, JobReport, JobStage, JobStatus
+from anabranch.queue.protocol.messages import (
+    ANY_DATASET,
+    SLOW_PAUSE_S,
+    Capacity,
+    JobRecipe,
+    JobReport,
+    JobStage,
+    JobStatus,
+)
 from anabranch.workers.member.steps.data_ranges import DataFeed, JobRequest
 from anabranch.workers.session.controls import Controls
 
 SCHEMA = 11  # the first message schema with sliced jobs
 SCHEMA_WITH_TURNS = 12
 SCHEMA_WITH_ENDS = 14
+SCHEMA_WITH_TIMES = 14
 POLL_S = 0.005
 
 
@@ -112,14 +121,20 @@ class RunLink:
     @property
     def can_take_turns(self) -> bool:
         """The host of an earlier release only slices batches."""
-        incarnation = self._client.current
-        return incarnation is not None and incarnation.record.schema >= SCHEMA_WITH_TURNS
+        return self._has_schema(SCHEMA_WITH_TURNS)
 
     @property
     def reports_ends(self) -> bool:
         """Whether every worker says when its script has ended, which those of an earlier release do not."""
+        return self._has_schema(SCHEMA_WITH_ENDS)
+
+    @property
+    def reports_times(self) -> bool:
+        return self._has_schema(SCHEMA_WITH_TIMES)
+
+    def _has_schema(self, schema: int) -> bool:
         incarnation = self._client.current
-        return incarnation is not None and incarnation.record.schema >= SCHEMA_WITH_ENDS
+        return incarnation is not None and incarnation.record.schema >= schema
 
     @property
     def incarnation(self) -> int:
@@ -135,6 +150,14 @@ class RunLink:
     def has_unmerged_work(self) -> bool:
         incarnation = self._client.current
         return incarnation is not None and incarnation.ledger.max_tokens_since_base() > 0
+
+    @property
+    def trains_alone_on_a_slow_link(self) -> bool:
+        incarnation = self._client.current
+        status = self.status
+        if incarnation is None or not status.part or status.others:
+            return False
+        return len(incarnation.ledger) * incarnation.transfers.transfer_s >= SLOW_PAUSE_S
 
     def has_versions(self, versions: tuple[int, ...]) -> bool:
         incarnation = self._client.current
@@ -170,6 +193,11 @@ class RunLink:
         self._client.vitals.evaluating = is_evaluating
         self._controls.restart_clock()
         self._report_soon()
+
+    def set_loading(self, *, is_loading: bool) -> None:
+        if is_loading != self._client.vitals.loading:
+            self._client.vitals.loading = is_loading
+            self._report_soon()
 
     def set_idle(self, *, is_idle: bool) -> None:
         self._client.vitals.idle = is_idle

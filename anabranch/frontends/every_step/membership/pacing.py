@@ -11,6 +11,7 @@ import torch
 from anabranch.frontends.every_step.membership.catching_up import CatchUp
 from anabranch.frontends.every_step.membership.link import LoopStatus, RunLink
 from anabranch.frontends.every_step.membership.speed import BatchTimes
+from anabranch.frontends.every_step.membership.time_account import TimeAccount
 from anabranch.frontends.every_step.slicing.slices import SliceLimits
 from anabranch.frontends.every_step.states import TrackedBatch
 from anabranch.frontends.every_step.stepping.steps import ScaledSteps
@@ -32,10 +33,12 @@ class Pacing:
         limits: SliceLimits,
         steps: ScaledSteps,
         catch_up: CatchUp,
+        account: TimeAccount,
         accelerators: Iterable[torch.device],
     ) -> None:
         self.speed = BatchTimes(limits.batch)
         self._catch_up = catch_up
+        self._account = account
         self._link = link
         self._limits = limits
         self._steps = steps
@@ -93,6 +96,8 @@ class Pacing:
             pace = pace.model_copy(
                 update={"accumulation": self._steps.strides.accumulation, "repeat_s": speed.repeat_s}
             )
+        if self._link.reports_times:
+            pace = pace.model_copy(update={"times": self._account.times(position)})
         capacity = Capacity(
             least=limits.least if can_slice else limits.batch,
             most=limits.batch,

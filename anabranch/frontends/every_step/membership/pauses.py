@@ -1,7 +1,10 @@
 """Gives the model the merged weights whenever the script evaluates or saves, since any such moment may be its last.
 
-The worker waits until all others have reached the same position and their work is merged. It trains on rounded
-global weights, so it then downloads the rest of their bits.
+The worker waits until all others have reached the same position and their work is merged. That takes one ordinary
+exchange, because its base is as precise as its parameters. Only a model that mixes bfloat16 with other types, or the
+run of an earlier release, trains on rounded weights. Its worker then downloads the rest of their bits.
+
+A worker that trains alone has the script's weights already. It waits for a slow link only at the job's end.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 
 from anabranch.errors import AnabranchError
 from anabranch.frontends.every_step.membership.link import RunLink
+from anabranch.frontends.every_step.membership.time_account import TimeAccount
 from anabranch.job.host_client import RESULT_TIMEOUT_S
 from anabranch.workers.common.torch_versions import has_torch
 from anabranch.workers.session.controls import Controls
@@ -48,7 +52,7 @@ class Pauses:
         waited_s: The time that all pauses have taken from the script.
     """
 
-    def __init__(self, controls: Controls, link: RunLink, *, swaps_weights: bool) -> None:
+    def __init__(self, controls: Controls, link: RunLink, account: TimeAccount, *, swaps_weights: bool) -> None:
         """An optimizer that `swaps_weights` for an evaluation, as a schedule-free one does, rounds them."""
         assert controls.store is not None
         assert controls.layout is not None
@@ -58,27 +62,32 @@ class Pauses:
         self.waited_s = 0.0
         self._controls = controls
         self._link = link
+        self._account = account
         self._swaps_weights = swaps_weights
         self._store = controls.store
         self._fragments = range(len(controls.layout.fragments))
-        self._has_rounded_weights = any(fragment.rounded for fragment in controls.layout.fragments)
+        self._has_precise_base = controls.has_precise_base()
         self._is_exact = False
         self._written: list[int] = []  # the checksums of the weights that this pause has written
         self._unmerged: int | None = None  # that of the weights before
 
-    def begin(self, position: int, *, exact: bool) -> None:
+    def begin(self, position: int, *, exact: bool, is_last: bool = False) -> None:
         """Merge the workers' work into the model, unless the script has put other weights there, as an average."""
         began = time.monotonic()
         self.is_paused = True
+        self._account.begin_wait()
         with writing_weights(self._store.parameters):
-            if not self.is_merged and not self._controls.weight_checks.script_has_replaced_weights():
+            keeps_own = not is_last and self._has_precise_base and self._link.trains_alone_on_a_slow_link
+            if not (self.is_merged or keeps_own or self._controls.weight_checks.script_has_replaced_weights()):
                 self._link.set_evaluating(is_evaluating=False)
                 self._merge(position)
             self.is_missed = self.is_missed or (not self._is_exact and self._link.status.position > position)
             if self.is_merged:
                 self._show_merged(exact=exact and not self.is_missed)
         self._link.set_evaluating(is_evaluating=True)
-        self.waited_s += time.monotonic() - began
+        waited_s = time.monotonic() - began
+        self.waited_s += waited_s
+        self._account.end_wait(position, waited_s, is_training=self._link.status.part > 0 and not keeps_own)
 
     def _show_merged(self, *, exact: bool) -> None:
         checksum = self.checksum()
@@ -89,7 +98,7 @@ class Pauses:
             return
         if exact and not self._is_exact:
             self._is_exact = True
-            if self._has_rounded_weights:
+            if not self._has_precise_base:
                 self._show_exact()
 
     def has_other_weights(self) -> bool:
@@ -99,6 +108,7 @@ class Pauses:
         return not self._swaps_weights or self._controls.weight_checks.script_has_replaced_weights()
 
     def end(self) -> None:
+        self._account.end_pause()
         if self.is_merged:
             with writing_weights(self._store.parameters):
                 self.show_base()
@@ -134,12 +144,16 @@ class Pauses:
                 return True
             return self._controls.client.paused or is_silent()
 
+        def is_passed() -> bool:
+            """A spare on a slow link would fall further behind if it waited for weights that no longer count."""
+            return not link.status.part and link.status.position > position
+
         self._unmerged = self.checksum()
         link.wait(is_merged_or_futile)
         if link.has_unmerged_work or not link.has_weights:
             log.warning("the run has not merged the last steps, so the script continues with its own weights")
             return
-        link.wait(lambda: link.has_versions(latest.versions) or is_silent())
+        link.wait(lambda: link.has_versions(latest.versions) or is_passed() or is_silent())
         self.show_base()
         self.is_merged = True
         self._written.append(self.checksum())

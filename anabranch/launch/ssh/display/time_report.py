@@ -19,7 +19,14 @@ class LaunchTimes:
     ended_at: float
 
 
-def describe(times: LaunchTimes, merged_tokens: Mapping[str, float]) -> str:
+def shares_of(merged_tokens: Mapping[str, float]) -> dict[str, float]:
+    total = sum(merged_tokens.values())
+    if not total:
+        return {}
+    return {name: tokens / total for name, tokens in merged_tokens.items()}
+
+
+def describe(times: LaunchTimes, shares: Mapping[str, float], measured_speedup: float | None = None) -> str:
     """Return a line such as "the launch took 95 s: preparing 12 s, training 80 s, fetching 3 s. Examples: a 50 %"."""
     if times.training_at is None:
         phases = {"preparing and training": times.fetching_at - times.started_at}
@@ -31,8 +38,9 @@ def describe(times: LaunchTimes, merged_tokens: Mapping[str, float]) -> str:
     phases["fetching"] = times.ended_at - times.fetching_at
     listed = ", ".join(f"{name} {duration_text(seconds)}" for name, seconds in phases.items())
     line = f"the launch took {duration_text(times.ended_at - times.started_at)}: {listed}"
-    total = sum(merged_tokens.values())
-    if len(merged_tokens) < 2 or not total:
+    if len(shares) < 2:
         return line
-    shares = [f"{name} {100 * tokens / total:.0f} %" for name, tokens in sorted(merged_tokens.items())]
-    return f"{line}. Shares of the examples: {list_some(shares, limit=8)}"
+    if measured_speedup is not None:
+        line += f". The training was {measured_speedup:.1f}× as fast as the fastest worker alone"
+    listed_shares = [f"{name} {100 * share:.0f} %" for name, share in sorted(shares.items())]
+    return f"{line}. Shares of the examples: {list_some(listed_shares, limit=8)}"

@@ -1,15 +1,23 @@
-"""Chooses between the two ways to divide an unchanged loop: slices of each batch, or whole batches in turn."""
+"""Chooses the workers that divide an unchanged loop, and the way: slices of each batch, or whole batches in turn.
+
+Every pause of the script waits for the slowest link among the workers that train. If that costs more time than a
+worker saves, the job is faster without it.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from anabranch.orchestrator.core.job import division, slice_sizes, turns
+from anabranch.orchestrator.core import tuning
+from anabranch.orchestrator.core.job import division, links, slice_sizes, turns
 from anabranch.orchestrator.core.state import JobState, State
-from anabranch.queue.protocol.messages import Capacity
+from anabranch.queue.protocol.messages import SLOW_PAUSE_S, Capacity
 
 MIN_GAIN_OF_TURNS = 1.25  # Slices keep the script's steps, so turns with a longer stride must be so much faster.
+MAX_PAUSE_UPDATES = 2.0  # A link explains a wait of at most so many transfers of an update.
+NOTABLE_WAIT_SHARE = 0.03  # of the time, from which a link is a reason to do without its worker
+RETURN_HEADROOM = 1.25  # A spare returns only if it would help even with pauses that are longer by this factor.
 
 
 class LoopDivision(NamedTuple):
@@ -38,6 +46,58 @@ class LoopCosts:
         self._accumulation = max([1, *accumulations])
 
     def best(self) -> LoopDivision:
+        """Compare all workers with the groups that have the shortest pauses."""
+        if self._state.revision < 14 or not self._state.spec.job.spares:
+            return self._best_of_all()
+        members = self._state.members
+        called = [number for number in self._workers if not members[number].distant] or list(self._workers)
+        waits_s = {number: self.wait_s(number) for number in called}
+        limits_s = sorted(set(waits_s.values()), reverse=True)[-tuning.MAX_FLEET_SIZES_TRIED :]
+        groups = [[number for number in called if waits_s[number] <= limit_s] for limit_s in limits_s]
+        if called:
+            groups.append([min(called, key=lambda number: (self._alone_s(number), waits_s[number]))])
+        best = self._best_of(called)
+        smaller = (self._best_of(group) for group in groups)
+        helpful = [one for one in smaller if self.has_slow_links(best.sizes.keys() - one.sizes.keys(), one)]
+        return min([best, *helpful], key=self.batch_s)
+
+    def _alone_s(self, number: int) -> float:
+        """Workers of about the same speed count as equal, so that the one with the best link is chosen."""
+        fastest_s = min(cost.train_s for cost in self._turn_costs.values())
+        return max(fastest_s, turns.EQUAL_SPEED * self._turn_costs[number].train_s)
+
+    def _best_of(self, group: Iterable[int]) -> LoopDivision:
+        workers = {number: self._workers[number] for number in group}
+        return LoopCosts(self._state, self._job, workers)._best_of_all()
+
+    def wait_s(self, number: int) -> float:
+        """Return the time for which the pauses wait for this worker's link, for each of the script's batches."""
+        pace = self._workers[number].pace
+        update_s = links.update_s(self._state, [number])
+        if pace is None or pace.times is None or update_s < SLOW_PAUSE_S:
+            return 0.0
+        # The measured wait also has the time for slower workers and for the merge, which this worker does not cause.
+        wait_s = min(pace.times.wait_s, MAX_PAUSE_UPDATES * update_s)
+        if number not in self._job.batches:
+            wait_s *= RETURN_HEADROOM
+        return wait_s / max(1, pace.times.pause_batches)
+
+    def _pauses_s(self, chosen: LoopDivision) -> float:
+        """A worker that trains alone evaluates its own weights if its link is slow."""
+        if len(chosen.sizes) < 2:
+            return 0.0
+        return max(self.wait_s(number) for number in chosen.sizes)
+
+    def has_slow_links(self, others: Iterable[int], kept: LoopDivision) -> bool:
+        """Whether these workers' links are a reason to train only on those that are `kept`."""
+        kept_s = self._pauses_s(kept)
+        for number in others:
+            costs_time = self.wait_s(number) - kept_s > NOTABLE_WAIT_SHARE * self.batch_s(kept)
+            if costs_time or (self._state.revision >= 14 and self._state.members[number].distant):
+                return True
+        return False
+
+    def _best_of_all(self) -> LoopDivision:
         batch = self._job.recipe.batch
         keeps_slow = not self._state.spec.job.spares
         sliced = LoopDivision(slice_sizes.divide(batch, self._slice_costs, keeps_slow=keeps_slow), {})
@@ -62,14 +122,24 @@ class LoopCosts:
         return sliced
 
     def batch_s(self, chosen: LoopDivision) -> float:
-        """Return the time in which the job would advance by one batch."""
+        """Return the time in which the job would advance by one batch, with its part of the pauses."""
+        wait_s = self._pauses_s(chosen)
         if chosen.turns:
-            return turns.batch_s(self._turn_costs, chosen.turns, self.passes(chosen.turns))
-        return slice_sizes.step_s(self._slice_costs, chosen.sizes)
+            passes = max(self.passes(chosen.turns), self._passes_after_setback(chosen.turns))
+            return wait_s + turns.batch_s(self._turn_costs, chosen.turns, passes)
+        return wait_s + slice_sizes.step_s(self._slice_costs, chosen.sizes)
+
+    def _passes_after_setback(self, dealt: Mapping[int, int]) -> float:
+        """A new job's short stride soon grows, but that after an explosion lasts."""
+        stability = self._job.stability
+        if stability is None or stability.stride.ceiling is None or self._state.spec.job.exact_epochs:
+            return 1.0
+        return turns.longest_stride(dealt, self._accumulation) / stability.stride.ceiling
 
     def passes(self, dealt: Mapping[int, int]) -> float:
         """Return the batches that the workers train for each of the script's, if they take these turns."""
         if not dealt or self._state.spec.job.exact_epochs:
             return 1.0
         noise = division.noise(self._job.recipe.batch, {number: self._workers[number] for number in dealt})
-        return turns.passes(dealt, self._accumulation, noise, self._state.inner_steps, self._job.recipe.response)
+        inner_steps = self._state.real_inner_steps
+        return turns.passes(dealt, self._accumulation, noise, inner_steps, self._job.recipe.response)

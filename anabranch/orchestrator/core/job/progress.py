@@ -151,7 +151,7 @@ def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[I
     elif fleet:
         # The further examples of larger parts must make up for drift, so their stride stays short.
         allows_long_strides = state.revision >= 12 and larger_parts.factor(job) == 1
-        inner_steps = state.inner_steps if allows_long_strides else None
+        inner_steps = state.real_inner_steps if allows_long_strides else None
         discount = division.discount(oversize, noise, inner_steps, is_fragile=job.recipe.response == "linear")
     else:
         discount = job.discount
@@ -245,7 +245,10 @@ def ends_on_a_slow_link(state: State) -> bool:
 
 
 def speedup(state: State, job: JobState) -> float | None:
-    """Estimate how many times sooner the live workers finish the job than the fastest of them would alone."""
+    """Return how many times sooner the live workers finish the job than the fastest of them would alone."""
+    measured = measured_speedup(state, job)
+    if measured is not None:
+        return measured
     fleet = _training(state, job).values()
     alone = max((capacity.alone_per_s for capacity in fleet), default=0.0)
     if alone <= tuning.MIN_ITEMS_PER_S:
@@ -256,3 +259,17 @@ def speedup(state: State, job: JobState) -> float | None:
         return together / alone
     seconds = job.head_start_s + (items - job.head_start) / together + tuning.FINAL_TRANSFERS * cycle_s(state)
     return items / alone / seconds
+
+
+def measured_speedup(state: State, job: JobState) -> float | None:
+    """Compare an unchanged loop's time so far with that of its batches and evaluations on the fastest worker."""
+    fleet = workers(state)
+    training = [fleet[number] for number in job.batches if number in fleet]
+    reports = [worker.pace.times for worker in training if worker.pace is not None and worker.pace.times is not None]
+    alone_per_s = max((worker.alone_per_s for worker in fleet.values()), default=0.0)
+    if not reports or alone_per_s <= tuning.MIN_ITEMS_PER_S:
+        return None
+    times = max(reports, key=lambda times: times.elapsed_s)  # A later worker has passed some batches quickly.
+    if not times.elapsed_s:
+        return None
+    return (times.batches * job.recipe.batch / alone_per_s + times.script_s) / times.elapsed_s

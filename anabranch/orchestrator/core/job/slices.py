@@ -15,9 +15,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from anabranch._util.values import brief
 from anabranch.orchestrator.core.instructions import Instruction, Note, Send
-from anabranch.orchestrator.core.job import progress, strides
+from anabranch.orchestrator.core.job import links, progress, strides
 from anabranch.orchestrator.core.job.loop_division import LoopCosts, LoopDivision
+from anabranch.orchestrator.core.rounds import link_waits
 from anabranch.orchestrator.core.state import JobState, Member, Stall, State
 from anabranch.orchestrator.core.status.findings import several
 from anabranch.queue.protocol.messages import Capacity, Positions, ScriptPace
@@ -26,6 +28,7 @@ ADMITTED_LAG = 8  # batches by which a worker may trail the job when it gets a s
 HANG_S = 3.0  # for which the others wait for one step,
 HANG_STEPS = 4  # or for the time of so many steps.
 FIRST_TURNS_S = 60.0  # They wait so long for a worker that takes turns, until its speed is known.
+LOADING_S = 60.0  # They wait so long for the processes of a loader to start.
 PAUSE_S = 10.0  # They wait so long for the end of an evaluation,
 PAUSE_FACTOR = 2  # or this many times as long as their own has taken.
 DECIDER_PAUSE_S = 60.0
@@ -34,7 +37,8 @@ REBALANCE_FACTOR = 1.08  # by which a new division must shorten the steps, becau
 REBALANCE_S = 0.5  # It must do so for this time, which doubles with each new division,
 MAX_REBALANCE_S = 30.0  # up to this.
 HANDOVER_FACTOR = 1.3  # A spare replaces the only worker that trains if it is so many times faster.
-RETIRE_S = 10.0  # It takes a worker's slice away only after this time,
+RETIRE_FACTOR = 1.02  # A worker whose link slows the pauses becomes a spare if that saves so much time.
+RETIRE_S = 10.0  # Any other worker loses its share only after this time,
 CLEAR_GAIN = 2.0  # unless the steps become so many times shorter.
 
 
@@ -81,7 +85,9 @@ def _watch_stalls(state: State, paces: Mapping[int, ScriptPace], now: float) -> 
     """A worker is awaited if another is further, or waits at the same position for a merge or for the job's end."""
     earlier = state.slicing.stalls
     state.slicing.stalls = {}
-    reached = {number: (pace.position, _is_waiting(state.members[number])) for number, pace in paces.items()}
+    reached = {
+        number: (pace.position, _is_waiting_for_others(state.members[number])) for number, pace in paces.items()
+    }
     furthest = max(reached.values(), default=(0, False))
     longest_step_s = max((state.members[number].step_s for number in paces), default=0.0)
     for number, pace in paces.items():
@@ -94,13 +100,21 @@ def _watch_stalls(state: State, paces: Mapping[int, ScriptPace], now: float) -> 
             stall.awaited_since = None
             stall.is_overdue = stall.is_overdue and not _is_waiting(member)
             continue
-        if stall.awaited_since is None:
+        is_transferring = _is_waiting(member) and (member.uploading or member.downloading)
+        is_progress = is_transferring and now - stall.since < link_waits.patience_s(state, member)
+        if stall.awaited_since is None or is_progress:
             stall.awaited_since = now
         patience_s = max(HANG_S, HANG_STEPS * longest_step_s)
         if number in state.slicing.turns:
             patience_s = max(patience_s, _turn_s(member))
         if member.evaluating or member.idle:
             patience_s = max(patience_s, _pause_s(state, number, stall.awaited_since - stall.since))
+        if member.loading:
+            patience_s = max(patience_s, LOADING_S)
+            stall.was_loading = True
+        elif stall.was_loading:  # Its first step begins only now.
+            stall.awaited_since = now
+            stall.was_loading = False
         stall.is_overdue = stall.is_overdue or now - stall.awaited_since > patience_s
 
 
@@ -114,6 +128,10 @@ def _turn_s(member: Member) -> float:
 
 def _is_waiting(member: Member) -> bool:
     return member.idle and not member.evaluating
+
+
+def _is_waiting_for_others(member: Member) -> bool:
+    return _is_waiting(member) and not member.downloading
 
 
 def _pause_s(state: State, number: int, own_pause_s: float) -> float:
@@ -142,7 +160,7 @@ def _divide(state: State, job: JobState, ready: Mapping[int, Capacity], now: flo
     )
     has_refused_turns = state.revision >= 14 and bool(old.turns) and not costs.can_take_turns
     is_refused = has_refused_slices or has_refused_turns
-    if has_lost_a_worker or has_lost_the_turns or is_refused or len(new.sizes) > len(old.sizes):
+    if has_lost_a_worker or has_lost_the_turns or is_refused or _is_urgent(state, costs, old, new):
         state.slicing.rebalances = 0
     elif not _is_worth_rebalancing(state, costs, old, new, now):
         job.discount = 1 / costs.passes(old.turns)
@@ -153,21 +171,40 @@ def _divide(state: State, job: JobState, ready: Mapping[int, Capacity], now: flo
             "one worker trains and the others are spares, because the script's batches cannot be repeated", "job"
         )
     else:
-        yield from _explain(state, old, new, ready)
+        yield from _explain(state, costs, old, new, ready)
     job.batches = new.sizes
     job.discount = 1 / costs.passes(new.turns)
     state.slicing.turns = new.turns
 
 
-def _explain(state: State, old: LoopDivision, new: LoopDivision, ready: Mapping[int, Capacity]) -> Iterator[Note]:
+def _is_urgent(state: State, costs: LoopCosts, old: LoopDivision, new: LoopDivision) -> bool:
+    """Whether the new division applies at once, whatever time it saves."""
+    retired = old.sizes.keys() - new.sizes.keys()
+    if state.revision >= 14 and any(state.members[number].distant for number in retired):
+        return True  # Its pushed updates would be too stale to count.
+    # A worker that its link has made a spare returns only for a lasting gain, since each trial costs a slow pause.
+    is_doubtful = bool(old.sizes) and costs.has_slow_links(new.sizes.keys() - old.sizes.keys(), old)
+    return len(new.sizes) > len(old.sizes) and not is_doubtful
+
+
+def _explain(
+    state: State, costs: LoopCosts, old: LoopDivision, new: LoopDivision, ready: Mapping[int, Capacity]
+) -> Iterator[Note]:
     hung = [state.members[number].name for number in old.sizes.keys() & state.slicing.stalls.keys() - ready.keys()]
     if hung:
         work = "turns" if old.turns else "slices"
         yield Note(f"the others take over the {work} of {several(sorted(hung))}, which makes no steps", "spares")
-    slow = [state.members[number].name for number in old.sizes.keys() & ready.keys() - new.sizes.keys()]
+    slow = old.sizes.keys() & ready.keys() - new.sizes.keys()
     if slow:
+        names = several(sorted(state.members[number].name for number in slow))
+        cause = ""
+        if costs.has_slow_links(slow, new):
+            cause = (
+                f". An update of the model takes {brief(links.update_s(state, slow))} s on its link, and every "
+                "evaluation or save waits for that"
+            )
         yield Note(
-            f"kept as a spare, because the others are faster without it: {several(sorted(slow))}. To train on all "
+            f"kept as a spare, because the others are faster without it: {names}{cause}. To train on all "
             "of them: anabranch set URL job.spares=false",
             "spares",
         )
@@ -181,6 +218,9 @@ def _is_worth_rebalancing(state: State, costs: LoopCosts, old: LoopDivision, new
     slicing = state.slicing
     gain = costs.batch_s(old) / max(1e-12, costs.batch_s(new))
     is_handover = state.revision >= 14 and len(old.sizes) == len(new.sizes) == 1
+    if not is_handover and gain > RETIRE_FACTOR and costs.has_slow_links(old.sizes.keys() - new.sizes.keys(), new):
+        slicing.rebalances += 1
+        return True  # A pause has just ended, and any further step of that worker would need another slow upload.
     if gain <= (HANDOVER_FACTOR if is_handover else REBALANCE_FACTOR):
         slicing.unbalanced_since = None
         return False
@@ -188,7 +228,8 @@ def _is_worth_rebalancing(state: State, costs: LoopCosts, old: LoopDivision, new
         slicing.unbalanced_since = now
     wait_s = min(MAX_REBALANCE_S, REBALANCE_S * (2 ** min(slicing.rebalances, 16) - 1))
     # A spare's speed is not measured, so an error would last.
-    if not old.sizes.keys() <= new.sizes.keys() and gain < CLEAR_GAIN:
+    is_return = costs.has_slow_links(new.sizes.keys() - old.sizes.keys(), old)
+    if (is_return or not old.sizes.keys() <= new.sizes.keys()) and gain < CLEAR_GAIN:
         wait_s = max(wait_s, RETIRE_S)
     if now - slicing.unbalanced_since < wait_s:
         return False

@@ -2,17 +2,19 @@
 
 Such a straggler is not called or awaited, and does not pace rounds. It pushes updates asynchronously, and each is
 merged into the version current on arrival. Every call lists the workers in push mode. Enough workers for a quorum are
-always called, so if all links are slow, the rounds slow down.
+always called, so if all links are slow, the rounds slow down. A script's job calls at least half of its workers.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from statistics import median_high
 
 from anabranch._util.values import brief
+from anabranch.orchestrator.core import tuning
 from anabranch.orchestrator.core.instructions import Instruction, Note
 from anabranch.orchestrator.core.members.leaving import who
-from anabranch.orchestrator.core.rounds import closing, eligibility
+from anabranch.orchestrator.core.rounds import closing, eligibility, link_waits
 from anabranch.orchestrator.core.state import Member, State
 from anabranch.spec import RoundsSpec
 
@@ -30,6 +32,8 @@ def limit_s(state: State, now: float, rounds: RoundsSpec | None = None, step_s: 
         return None
     if step_s:
         interval_s = min(interval_s, (rounds or state.pacing).interval_steps * step_s)
+    if link_waits.applies(state):
+        return max(LATE_INTERVAL_SHARE * interval_s, _limit_of_a_job_s(state))
     workers = eligibility.candidates(state, now)
     if state.revision >= 9:  # A serving machine makes no rounds due, so it cannot replace a slower worker.
         workers = [m for m in workers if m.serving is None or m.serving.stage == "free"] or workers
@@ -39,6 +43,12 @@ def limit_s(state: State, now: float, rounds: RoundsSpec | None = None, step_s: 
     return max(
         LATE_INTERVAL_SHARE * interval_s, SLOW_LINK_FACTOR * needed[min(quorum, len(needed)) - 1], MIN_TRANSFER_S
     )
+
+
+def _limit_of_a_job_s(state: State) -> float:
+    """The fastest link says nothing about the others, because one worker usually shares the host's machine."""
+    measured = [m.transfer_s for m in state.members.values() if m.live and m.capacity is not None and m.transfer_s]
+    return max(SLOW_LINK_FACTOR * median_high(measured or [0.0]), tuning.SLOW_LINK_S / len(state.fragments))
 
 
 def look(state: State, now: float) -> Iterator[Instruction]:

@@ -37,6 +37,8 @@ def progressed(state: State, sender: str, message: Progress, now: float) -> Iter
     earlier = member.load
     fetched = joining.is_fetching(member, now)
     _take_steps(state, member, message, before, now)
+    if message.downloading:
+        member.downloading_at = now
     if not state.initialized and head_start.holds_its_own_model(state, message):
         if member.capacity is not None:
             head_start.reported(member, message)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from statistics import fmean
 from typing import Literal
 
 from anabranch.orchestrator.core.events import MergeFinished
@@ -13,6 +14,7 @@ from anabranch.orchestrator.core.rounds import (
     credit,
     eligibility,
     job_share,
+    link_waits,
     outcomes,
     short_interval,
     slow_adopters,
@@ -73,7 +75,10 @@ def _wait_for_more(state: State, round_: Round, now: float) -> Iterator[Instruct
         window = state.averages.grace_s
     else:
         window = state.averages.published_grace_s
-    round_.grace_s = max(window(state.pacing), short_interval.grace_s(state, eligibility.missing(round_, state)))
+    missing = eligibility.missing(round_, state)
+    round_.grace_s = max(
+        window(state.pacing), short_interval.grace_s(state, missing), link_waits.grace_s(state, missing)
+    )
     left = round_.grace_s - (now - round_.quorum_at)
     if left > 0:
         yield SetTimer("grace", "grace", left, round_.number)
@@ -90,13 +95,21 @@ def change_grace(state: State, now: float) -> Iterator[Instruction]:
 
 def grace_over(state: State, number: int, now: float) -> Iterator[Instruction]:
     round_ = state.rounds.get(number)
-    if round_ is not None and round_.stage in ("grace", "overtime"):
+    if round_ is None or round_.stage not in ("grace", "overtime"):
+        return
+    if link_waits.awaits_uploads(round_, state, now):
+        yield SetTimer("an update is on its way", "grace", link_waits.RECHECK_S, number)
+    else:
         yield from review(state, round_, now, "window")
 
 
 def deadline_over(state: State, number: int, now: float) -> Iterator[Instruction]:
     round_ = state.rounds.get(number)
-    if round_ is not None:
+    if round_ is None:
+        return
+    if round_.stage == "collecting" and link_waits.awaits_uploads(round_, state, now):
+        yield SetTimer("an update is on its way", "round deadline", link_waits.RECHECK_S, number)
+    else:
         yield from review(state, round_, now, "deadline")
 
 
@@ -177,10 +190,12 @@ def merged(state: State, event: MergeFinished, now: float) -> Iterator[Instructi
     yield from outcomes.book_all(state, fragment, round_, verdicts)
     fragment.version += 1
     fragment.digest = event.claim.digest
+    fragment.merged_at = now
     round_.move("merged")
     del state.rounds[round_.number]
     if round_.parts:
         standstill.merged(state, now)
+        fragment.merged_steps = fmean(offer.message.steps for offer, _ in round_.parts)
     state.count(round_.closed if round_.parts else "abandoned")
     state.committing.append(round_.closed_at)
     yield Commit(round_.reason, round_.number, fragment.index, fragment.version)

@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import pairwise
 
 from anabranch._util.values import brief
 from anabranch.orchestrator.core import tuning
 from anabranch.orchestrator.core.instructions import NOT_ON_TERMINAL, Instruction, Send
 from anabranch.orchestrator.core.members import distance
-from anabranch.orchestrator.core.rounds import credit, eligibility
+from anabranch.orchestrator.core.rounds import credit, eligibility, link_waits
+from anabranch.orchestrator.core.rounds.grace import RoundTimes
 from anabranch.orchestrator.core.state import Member, State
 from anabranch.queue.protocol.messages import Setting
 from anabranch.spec import RoundsSpec
@@ -79,15 +81,25 @@ def _expected_progress(rounds: RoundsSpec, workers: list[Member], state: State, 
         headroom = tuning.H_HEADROOM_TO_LOWER
     else:
         headroom = 1.0
-    if rounds.quorum == "all" or state.averages.keeps_up(rounds, headroom):
+    times = _round_times(state, limit_s)
+    if rounds.quorum == "all" or times.keeps_up(rounds, headroom):
         answers = len(called)
     else:
         answers = rounds.quorum
     work = sum(sorted(called, reverse=True)[:answers]) + sum(pushed_work)
-    steps = max(rounds.inner_steps, state.averages.least_steps(rounds))  # Round duration bounds the effective H.
+    steps = max(rounds.inner_steps, times.least_steps(rounds))  # Round duration bounds the effective H.
     if work > 0:
         return math.log2(work) - tuning.H_DOUBLING_COST * math.log2(steps)
     return -math.inf
+
+
+def _round_times(state: State, limit_s: float | None) -> RoundTimes:
+    """A job's round lasts until its slowest worker has answered, and the rounds in flight share that link."""
+    links_s = [m.transfer_s for m in link_waits.followed(state) if limit_s is None or m.transfer_s <= limit_s]
+    if not links_s:
+        return state.averages
+    slowest_s = state.pacing.in_flight * max(links_s)
+    return replace(state.averages, quorum_s=max(state.averages.quorum_s or 0.0, slowest_s))
 
 
 def update_value(member: Member, state: State) -> float:
@@ -108,7 +120,7 @@ def _stale_value(periods: float, state: State) -> float:
 
 def _reason(steps: int, state: State) -> str:
     rounds = state.pacing
-    averages = state.averages
+    averages = _round_times(state, None)
     if steps < rounds.inner_steps:
         return "links are fast enough for a shorter sync interval"
     if not averages.keeps_up(rounds):

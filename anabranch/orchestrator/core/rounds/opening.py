@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from anabranch.orchestrator.core.instructions import Instruction, Note, Send, SetTimer
 from anabranch.orchestrator.core.members import distance
-from anabranch.orchestrator.core.rounds import closing, eligibility, short_interval, slow_adopters
+from anabranch.orchestrator.core.rounds import closing, eligibility, link_waits, short_interval, slow_adopters
 from anabranch.orchestrator.core.rounds.grace import average
 from anabranch.orchestrator.core.rounds.stages import OVER
 from anabranch.orchestrator.core.state import ROUNDS_KEPT, FragmentState, Member, Round, State, keep
@@ -52,6 +52,8 @@ def makes_due(state: State, message: messages.Message) -> bool:
     """Whether a message can make a round due. This avoids scanning all members after every heartbeat."""
     if isinstance(message, messages.Progress):
         member = state.members.get(message.incarnation)
+        if state.revision >= 14 and message.idle and message.capacity and message.capacity.pace and any(message.held):
+            return True  # An unchanged loop may be waiting for this work to be merged.
         if member is None or member.deferred or state.due_at is not None:  # `became_able` handles a due round.
             return False
         return member.synchronizing or member.steps - member.mark >= state.interval_steps
@@ -121,6 +123,8 @@ def _next_fragment(state: State, now: float) -> tuple[FragmentState, list[Member
             continue
         if short_interval.awaits_workers(fragment, state, now) or slow_adopters.are_awaited(fragment, state, now):
             return None  # Workers take their snapshots in the order of the cycle.
+        if link_waits.awaits_downloads(fragment, state, now) or link_waits.awaits_spares(fragment, state, now):
+            return None
         called = eligibility.callable_for(fragment, state, now)
         if called and len(eligibility.counting(fragment, state) | eligibility.counted(called)) >= wanted:
             return fragment, called
@@ -164,6 +168,8 @@ def _open_for_what_is_left(state: State, now: float) -> Iterator[Instruction]:
     for member in state.members.values():
         if member.is_worker and eligibility.condition(member, state, now, longest_s) == "joining":
             return  # it has not reported since this leader began, or has yet to adopt
+    if not link_waits.is_remainder_needed(state):
+        return
     if state.spec.rounds.quorum == "all":
         needed = 1
     else:
@@ -177,6 +183,8 @@ def _open_for_what_is_left(state: State, now: float) -> Iterator[Instruction]:
             return
         if fragment.index in verifying:
             continue  # More final contributions are about to be buffered.
+        if link_waits.awaits_downloads(fragment, state, now):
+            continue
         answered = fragment.in_hand.keys() | fragment.refused.keys()
         called = [m for m in eligibility.callable_for(fragment, state, now) if m.incarnation not in answered]
         held = eligibility.counted(state.members[incarnation] for incarnation in fragment.in_hand)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from statistics import median_high
 from typing import Any
@@ -10,11 +11,13 @@ from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.core.ledger import weighted
 from anabranch.orchestrator.core.members import deferral, distance
 from anabranch.orchestrator.core.rounds import eligibility
-from anabranch.orchestrator.core.state import Departed, Earlier, Member, Round, State
+from anabranch.orchestrator.core.state import Departed, Earlier, JobState, Member, Round, State
 from anabranch.orchestrator.core.status import diagnosis, goodput
 from anabranch.queue.protocol.messages import DATASET_SIZE, MAX_LOGGED
 
 _PHASES = {"overtime": "grace", "short": "collecting"}  # simplified round stages
+
+MAX_SHARES = 64  # workers whose share of an unchanged loop is listed
 
 LEDGER = ("processed", "applied", "rejected", "discarded", "lost", "pending")
 CLOSED = ("all arrived", "grace expired", "abandoned")
@@ -227,7 +230,21 @@ def _job(state: State) -> dict[str, Any] | None:
         "spares": [members[number].name for number in job.spares if number in members],
         "discount": job.discount,
         "speedup": progress.speedup(state, job) if job.stage == "training" else None,
+        "is_measured": progress.measured_speedup(state, job) is not None,
+        "shares": _shares(state, job),
     }
+
+
+def _shares(state: State, job: JobState) -> dict[str, float]:
+    """Return the part of an unchanged loop's examples that each worker has trained. Further batches count too."""
+    if not job.recipe.sliced or not job.done:
+        return {}
+    trained = Counter[str]()
+    everyone: list[Member | Departed] = [*state.members.values(), *state.departed]
+    for one in everyone:
+        if one.role == "worker":
+            trained[one.name] += round(one.processed)
+    return {name: min(1.0, examples / job.done) for name, examples in trained.most_common(MAX_SHARES)}
 
 
 def _data(state: State) -> dict[str, Any] | None:

@@ -4,6 +4,8 @@ import { $, keyed, make, text } from "./dom.js";
 import { count, duration, loss, percent, whole } from "./format.js";
 import { isFinished } from "./known.js";
 
+const LISTED_SHARES = 8;
+
 export function drawJob(s) {
   if (!s.members) return;
   drawFigures(s);
@@ -25,6 +27,7 @@ function drawFigures({ data, job, progress, pace, phase, tokens, learning_rate: 
       : ["Progress", percent(done), job?.steps ? `step ${whole(job.step)} of ${whole(job.steps)}` : `epoch ${whole(epoch)} of ${whole(data.epochs)}`],
     ...(finished ? [] : [["Time remaining", left, done === null ? "no end is known" : ""]]),
     ...(job && !finished ? [["Speed-up", job.speedup ? `${job.speedup.toFixed(1)}×` : "–", speedupNote(job)]] : []),
+    ...sharesFigure(job?.shares ?? {}),
     ...(finished ? [] : [["Learning rate", rate ? rate.toExponential(2) : "–", ""]]),
     ...Object.entries(logged ?? {}).map(([name, value]) => [name, loss(value), "mean over members"]),
   ];
@@ -34,8 +37,17 @@ function drawFigures({ data, job, progress, pace, phase, tokens, learning_rate: 
   $("progress").value = done ?? 0;
 }
 
-function speedupNote({ discount }) {
-  const estimate = "estimated, over the fastest worker alone";
+/** The shares add up to more than 100 % if they train further batches. */
+function sharesFigure(shares) {
+  const workers = Object.entries(shares).sort(([, a], [, b]) => b - a);
+  if (workers.length < 2) return [];
+  const listed = workers.slice(0, LISTED_SHARES).map(([name, share]) => `${name} ${percent(share)}`);
+  if (workers.length > LISTED_SHARES) listed.push(`${workers.length - LISTED_SHARES} more`);
+  return [["Largest share of the script's batches", percent(workers[0][1]), listed.join(", ")]];
+}
+
+function speedupNote({ discount, is_measured: isMeasured }) {
+  const estimate = `${isMeasured ? "measured" : "estimated"}, over the fastest worker alone`;
   return discount < 1 ? `${estimate}; ${(1 / discount).toFixed(1)}× the passes` : estimate;
 }
 

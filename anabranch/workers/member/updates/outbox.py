@@ -91,6 +91,10 @@ class Outbox:
                 if self._queue.empty():
                     self.on_free()
 
+    @property
+    def is_uploading(self) -> bool:
+        return self._under_way is not None or bool(self._waiting)
+
     def _was_sent(self, fragment: int, base: int) -> bool:
         """Whether a contribution on this base is in flight. Its outcome then covers all of that base's tokens."""
         return self.sent(fragment, base) or self._under_way == (fragment, base)

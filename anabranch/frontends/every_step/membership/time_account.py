@@ -1,0 +1,59 @@
+"""Measures where the time of an unchanged loop goes, so that the host can compare the job with one machine."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from anabranch.queue.protocol.messages import LoopTimes
+
+
+class TimeAccount:
+    """Call `begin_wait` and `end_wait` around each wait for the merged weights, and `end_pause` before the next step.
+
+    Positions count the script's batches.
+    """
+
+    def __init__(self, position: int, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._began_at = clock()
+        self._first_position = position
+        self._script_s = 0.0  # of the evaluations and saves that have ended
+        self._script_since: float | None = None  # when the script began its current one
+        self._pause_position = position  # of the last pause
+        self._pause_batches = 0  # between the last two
+        self._wait_s = 0.0
+
+    def begin_wait(self) -> None:
+        self._count_script_time()
+
+    def end_wait(self, position: int, waited_s: float, *, is_training: bool) -> None:
+        """The script may pause several times at one position, as for an evaluation and then for a save."""
+        if position != self._pause_position:
+            self._pause_batches = position - self._pause_position
+            self._pause_position = position
+            if is_training:
+                self._wait_s = 0.0
+        if is_training:  # A spare keeps its last measurement, which says what its return would cost.
+            self._wait_s += waited_s
+        self._script_since = self._clock()
+
+    def end_pause(self) -> None:
+        self._count_script_time()
+
+    def _count_script_time(self) -> None:
+        if self._script_since is not None:
+            self._script_s += self._clock() - self._script_since
+            self._script_since = None
+
+    def times(self, position: int) -> LoopTimes:
+        script_s = self._script_s
+        if self._script_since is not None:
+            script_s += self._clock() - self._script_since
+        return LoopTimes(
+            batches=max(0, position - self._first_position),
+            elapsed_s=self._clock() - self._began_at,
+            script_s=script_s,
+            wait_s=self._wait_s,
+            pause_batches=max(self._pause_batches, position - self._pause_position, 1),
+        )

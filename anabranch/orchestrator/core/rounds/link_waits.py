@@ -1,0 +1,119 @@
+"""Makes the rounds of a script's job follow the links of the workers that train.
+
+The host usually shares a machine with one worker, whose transfers are free. Rounds at that worker's pace would leave
+the others out, and every such merge would cost them another download. So a round opens only once the workers that
+train hold its base, and stays open while they upload. They all train on meanwhile.
+
+A round waits only for a worker whose heartbeats report a transfer. One that is dead or hung delays it by a few
+seconds at most.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from anabranch.orchestrator.core import tuning
+from anabranch.orchestrator.core.rounds import eligibility
+from anabranch.orchestrator.core.state import FragmentState, Member, Round, State
+
+RECHECK_S = 0.25  # A round that waits for an upload beyond its window looks again after this time.
+MIN_PATIENCE_S = 60.0  # A transfer counts as progress for so long,
+PATIENCE_UPDATES = 4  # or for as long as so many updates of the whole model usually take.
+
+
+def applies(state: State) -> bool:
+    """Only `rebase` keeps the steps that are made during a round, and a window that the user has set is respected."""
+    job = state.job
+    if state.revision < 14 or job is None or not job.recipe.is_of_a_script:
+        return False
+    rounds = state.spec.rounds
+    return state.spec.workers.adoption == "rebase" and rounds.grace_cap_s is None and rounds.grace_factor > 0
+
+
+def followed(state: State) -> list[Member]:
+    """List the workers that train and are called in every round."""
+    if state.job is None or not applies(state):
+        return []
+    training = (state.members[number] for number in state.job.batches if number in state.members)
+    return [m for m in training if m.live and not (m.distant or m.serving is not None or m.standing.aside)]
+
+
+def patience_s(state: State, member: Member) -> float:
+    return max(MIN_PATIENCE_S, PATIENCE_UPDATES * len(state.fragments) * member.transfer_s)
+
+
+def _reaction_s(state: State, member: Member) -> float:
+    """Return the time in which a worker ends its step, and a heartbeat says what it has done then."""
+    step_s = min(tuning.AWAITED_STEP_FACTOR * member.step_s, state.averages.sync_period_s(state.pacing) / 2)
+    return step_s + member.transfer_s + state.spec.workers.heartbeat_s
+
+
+# --- before a round ---------------------------------------------------------------------------------------
+
+
+def awaits_downloads(fragment: FragmentState, state: State, now: float) -> bool:
+    """Whether a round on this fragment should not open yet, because a worker that trains could not answer."""
+    return any(_is_about_to_answer(member, fragment, state, now) for member in followed(state))
+
+
+def _is_about_to_answer(member: Member, fragment: FragmentState, state: State, now: float) -> bool:
+    merged_at = fragment.merged_at
+    if merged_at is None or eligibility.has_work_for(member, fragment) or now - merged_at > patience_s(state, member):
+        return False
+    if member.evaluating:  # In an unchanged loop, the others cannot get far without it.
+        return state.job is not None and state.job.recipe.sliced
+    if not (member.idle or eligibility.advances(member, state, now)):
+        return False
+    if member.downloading:
+        return True
+    since = max(merged_at, member.downloading_at or merged_at)
+    return member.adopted[fragment.index] != fragment.version and now - since < _reaction_s(state, member)
+
+
+def awaits_spares(fragment: FragmentState, state: State, now: float) -> bool:
+    """A single worker loses nothing by rarer merges, so its rounds leave the spares the time to follow."""
+    job = state.job
+    if job is None or len(job.batches) != 1 or fragment.merged_at is None or not applies(state):
+        return False
+    spares = (state.members[number] for number in job.spares if number in state.members)
+    return any(m.live and m.downloading and now - fragment.merged_at < patience_s(state, m) for m in spares)
+
+
+def is_remainder_needed(state: State) -> bool:
+    """Whether an unchanged loop, none of whose workers is training, waits for their work to be merged.
+
+    A worker that is ahead of another only waits for that one. Merging its few steps would cost a whole exchange.
+    """
+    job = state.job
+    if state.revision < 14 or job is None or not job.recipe.sliced:
+        return True
+    positions = {}
+    for number in job.batches:
+        member = state.members.get(number)
+        if member is not None and member.live and member.capacity is not None and member.capacity.pace is not None:
+            positions[number] = member.capacity.pace.position
+    slowest = min(positions.values(), default=0)
+    holders = [number for number, member in state.members.items() if member.live and any(member.held)]
+    return not holders or any(positions.get(number, slowest) == slowest for number in holders)
+
+
+# --- during a round ---------------------------------------------------------------------------------------
+
+
+def grace_s(state: State, missing: Iterable[Member]) -> float:
+    """Return the time in which these workers can begin their uploads."""
+    if not applies(state):
+        return 0.0
+    return max((_reaction_s(state, member) for member in missing if member.capacity is not None), default=0.0)
+
+
+def awaits_uploads(round_: Round, state: State, now: float) -> bool:
+    """Whether an update is still on its way to this round."""
+    if not applies(state):
+        return False
+    verifying = state.verifying
+    for member in eligibility.missing(round_, state):
+        is_on_its_way = member.uploading or (member.incarnation, round_.fragment) in verifying
+        if is_on_its_way and member.capacity is not None and now - round_.opened_at < patience_s(state, member):
+            return True
+    return False

@@ -1,0 +1,92 @@
+"""A job's rounds follow the links of the workers that train, although one of them sits beside the host."""
+
+import pytest
+
+from anabranch.orchestrator.core.status.view import view
+from tests.support.core.bench import notes
+from tests.support.core.linked_loop import BATCH_S, FRAGMENTS, LinkedLoop
+from tests.support.core.sliced_job import BATCH, SlicedJob
+
+
+def reasons(loop, what):
+    return [note.reason for note in notes(what, loop.bench.log)]
+
+
+@pytest.mark.parametrize(("workers", "update_s", "speedup"), [(2, 4.7, 1.4), (4, 1.1, 2.4), (4, 4.7, 1.3)])
+def test_every_merge_has_all_workers_and_a_pause_costs_about_one_exchange(workers, update_s, speedup):
+    loop = LinkedLoop(workers, update_s)
+    measured = loop.run(epochs=3)
+    assert measured > speedup
+    assert len(loop.training) == workers
+    assert reasons(loop, "distant") == reasons(loop, "spares") == []
+    assert set(loop.merges) == {workers}
+    job = view(loop.bench.state, loop.bench.now)["job"]
+    assert job["is_measured"]
+    assert job["speedup"] == pytest.approx(measured, rel=0.03)
+
+
+def test_the_rules_of_0_17_have_left_the_other_workers_behind():
+    loop = LinkedLoop(4, 4.7, revision=13)
+    loop.run_until(lambda: reasons(loop, "distant"), most_s=60)
+    assert min(loop.merges) == 1
+
+
+def test_the_sync_interval_follows_the_shared_link():
+    loop = LinkedLoop(4, 1.1)
+    loop.run(epochs=3)
+    needed = 3 * 1.1 / BATCH_S
+    assert needed <= loop.bench.state.inner_steps <= 2 * needed
+    assert loop.bench.state.real_inner_steps == loop.bench.state.inner_steps
+
+
+def test_one_worker_trains_if_the_pauses_cost_more_than_the_others_save():
+    loop = LinkedLoop(2, 23.0)
+    assert loop.run(epochs=8) > 0.95
+    assert loop.training == ["w0"]
+    [reason] = reasons(loop, "spares")
+    assert "w1. An update of the model takes 23 s on its link" in reason
+
+    loop.workers["w1"].fragment_s = 0.1
+    loop.run_until(lambda: len(loop.training) == 2, most_s=90)
+
+
+@pytest.mark.parametrize("stage", ["training", "merging"])
+@pytest.mark.parametrize("fault", ["dies", "hangs"])
+def test_a_failed_worker_delays_the_rounds_only_for_seconds(stage, fault):
+    loop = LinkedLoop(3, 1.1)
+    loop.run(epochs=1)
+    failing = loop.workers["w2"]
+    loop.run_until(lambda: failing.stage == stage and failing.uploads, most_s=60)
+    if fault == "dies":
+        failing.puppet.silent = True
+    else:
+        failing.stage = "hung"
+    merges = len(loop.merges)
+    loop.run_until(lambda: len(loop.merges) >= merges + 3, most_s=6)
+    loop.run(epochs=3)
+    assert loop.training == ["w0", "w1"]
+
+
+def test_a_worker_whose_link_is_far_slower_than_the_others_becomes_a_spare():
+    loop = LinkedLoop(3, 0.4)
+    loop.workers["w2"].fragment_s = 16 / FRAGMENTS
+    loop.run_until(lambda: loop.training == ["w0", "w1"], most_s=30)
+
+
+@pytest.mark.parametrize(
+    ("report", "keeps_its_turns"),
+    [({"idle": True, "downloading": True}, True), ({"loading": True}, True), ({"downloading": True}, False)],
+    ids=["waits for a download", "starts a loader", "hangs while its other thread downloads"],
+)
+def test_a_worker_that_waits_for_a_good_reason_is_not_hung(report, keeps_its_turns):
+    job = SlicedJob("a", "b", least=BATCH, accumulation=1)
+    job.speeds = {"a": 640.0, "b": 640.0}
+    job.run(1, "a", "b")
+    job.report("b", **report)
+    job.run(0.4, "a")
+    job.bench.elapse(40)
+    job.report("b", **dict.fromkeys(report, False))
+    assert ("b" in job.slices) == keeps_its_turns
+    job.report("b", **report)
+    job.bench.elapse(180)
+    assert job.slices.keys() == {"a"}
