@@ -115,12 +115,17 @@ def _take_steps(state: State, member: Member, message: Progress, before: float, 
             if began < member.marked_at:
                 member.mark += gained * (member.marked_at - began) / (now - began)
         member.stepped_at = now
-    elif (member.evaluating or (member.idle and state.is_spare(member))) and member.stepped_at is not None:
+    elif (member.evaluating or _waits_for_others(state, member)) and member.stepped_at is not None:
         member.stepped_at = now  # Such a pause is neither a long step nor a sign of being stuck.
     if member.observed_s is None:
         member.step_s = message.step_s
     else:
         member.step_s = _credible(message.step_s, member.observed_s)
+
+
+def _waits_for_others(state: State, member: Member) -> bool:
+    is_in_loop = state.revision >= 14 and state.job is not None and state.job.recipe.sliced
+    return member.idle and (is_in_loop or state.is_spare(member))
 
 
 def _credible(claimed: float, observed: float) -> float:
