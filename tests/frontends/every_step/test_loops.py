@@ -1,5 +1,7 @@
 """Two workers train unchanged loops with a real host, and are compared with the script alone."""
 
+import signal
+
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -104,6 +106,27 @@ def test_a_large_model_is_evaluated_with_its_exact_weights_and_keeps_its_large_b
     assert machines.error_ratio() < 1.2
     assert machines.notes("a", "weights")[0] == machines.notes("a", "saved")[0]
     assert machines.notes("a", "is_rounded") == [False]
+    assert machines.notes("a", "own") != machines.notes("a", "weights")
+
+
+def test_a_single_worker_evaluates_its_own_weights_instead_of_waiting_for_a_slow_link(machines):
+    machines.start("alone", "large_regression")
+    machines.start("a", "large_regression", loss="", has_slow_link=True)
+    machines.all_succeed()
+    assert machines.error_ratio() < 1.2
+    assert machines.notes("a", "own") == machines.notes("a", "weights")
+
+
+def test_the_workers_hold_one_float32_base_that_survives_the_host_and_keeps_unchanged_weights(machines):
+    machines.together("partly_frozen", loss="", a={"at": 25, "does": "hang"}, b={"at": 25, "does": "hang"})
+    machines.until(lambda: min(len(machines.sizes(name)) for name in "ab") >= 20, "both have trained")
+    machines.restart_host(signal.SIGKILL)
+    (machines.folder / "wake").touch()
+    machines.all_succeed()
+    assert machines.notes("a", "is_unchanged") == machines.notes("b", "is_unchanged") == [True]
+    assert machines.notes("a", "weights")[-1] == machines.notes("b", "weights")[-1]
+    assert "digest mismatch" not in machines.logs()
+    assert replay_merges(machines.host.directory).difference is None
 
 
 def test_an_average_that_the_script_swaps_in_is_neither_replaced_nor_merged(machines):

@@ -21,6 +21,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
+from anabranch.frontends.every_step.membership import link
 from anabranch.job import step_clock
 
 BATCH = 32
@@ -311,9 +312,23 @@ def large_regression():
             optimizer.zero_grad()
             nn.functional.mse_loss(model(inputs), targets).backward()
             optimizer.step()
+    machine.note(own=size_of(model.parameters()))
     evaluate(model, DataLoader(rows, 500))
     machine.note(is_rounded=torch.equal(model.weight, model.weight.bfloat16().float()))
     machine.note(saved=size_of(model.state_dict().values()))
+
+
+def partly_frozen():
+    """Its wide matrix is quantized on the wire. The inputs that are always zero leave their columns as they are."""
+    model = nn.Sequential(nn.ZeroPad1d((0, 16)), nn.Linear(32, 4096), nn.Tanh(), nn.Linear(4096, 4))
+    optimizer = torch.optim.Adam(model.parameters(), 1e-3)
+    first = model[1].weight[:, 16:].detach().clone()
+    loader = DataLoader(Rows(960), BATCH, True)
+    for _ in range(4):
+        for batch in loader:
+            step(model, optimizer, batch)
+        evaluate(model)
+    machine.note(is_unchanged=torch.equal(model[1].weight[:, 16:], first))
 
 
 def cycled():
@@ -515,6 +530,8 @@ def own_optimizer():
 
 def main():
     step_clock.time = SimpleNamespace(monotonic=lambda: machine.trained_s)
+    if machine.quirks.get("has_slow_link"):
+        link.SLOW_PAUSE_S = 0.0
     torch.manual_seed(0)
     try:
         globals()[sys.argv[1]]()
