@@ -8,7 +8,7 @@ import torch
 from anabranch.orchestrator.core.job.earned_stride import EarnedStride
 from benchmarks.quality.loops.__main__ import PAGE, RESULTS, table
 from benchmarks.quality.loops.fleet import alone, in_turn
-from benchmarks.quality.loops.scripts import DeepRegression
+from benchmarks.quality.loops.scripts import DeepRegression, NormalizedRegression
 
 
 class StiffRegression(DeepRegression):
@@ -37,6 +37,12 @@ def test_sgd_near_its_highest_rate_ends_as_alone_only_with_an_earned_stride(monk
     monkeypatch.setattr(EarnedStride, "advance", lambda *_: 4.0)
     monkeypatch.setattr("anabranch.orchestrator.core.job.turns.passes", lambda *_: 1.0)
     assert not in_turn(script, 0, [1] * 4).loss < limit
+
+
+@pytest.mark.slow
+def test_sgd_trains_few_further_batches_only_in_a_normalized_model():
+    assert in_turn(NormalizedRegression(), 0, [1, 1]).share < 0.58
+    assert in_turn(DeepRegression(), 0, [1, 1]).share > 0.68
 
 
 def test_the_page_shows_the_recorded_runs():

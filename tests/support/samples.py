@@ -96,6 +96,7 @@ capacity = st.builds(
     items_per_s=seconds,
     alone_per_s=seconds,
     pace=st.none() | pace,
+    scale_invariant=st.booleans(),
 )
 JOB_STATUS = {
     "tuned_rates": st.lists(st.floats(0, 1), max_size=2), "setbacks": count,

@@ -216,6 +216,7 @@ class Capacity(_Extended):
     noise: Later[Rate] = 0.0  # from schema 9: the items whose mean gradient is half noise; 0 if unknown
     pace: Later[ScriptPace | None] = None  # from schema 11: in a sliced job
     tuned_rates: Later[TunedRates] = []  # from schema 14
+    scale_invariant: Later[bool] = False  # from schema 14: normalizations keep the steps of its SGD stable
 
 
 Leased = Annotated[list[Lease], Field(max_length=64)]

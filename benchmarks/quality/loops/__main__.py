@@ -26,6 +26,8 @@ WORKERS = (2, 4, 8)
 JOBS = {
     "sgd": ("CNN, SGD", scripts.PlainCNN()),
     "regression": ("regression, SGD", scripts.DeepRegression()),
+    "normalized-cnn": ("CNN with BatchNorm, SGD", scripts.NormalizedCNN()),
+    "normalized-regression": ("regression with BatchNorm, SGD", scripts.NormalizedRegression()),
     "adamw": ("next character, AdamW", scripts.NextCharacter()),
     "lora": ("diffusion LoRA, AdamW", scripts.DiffusionLoRA()),
     "prodigy": ("diffusion LoRA, Prodigy", scripts.ProdigyLoRA()),

@@ -70,6 +70,7 @@ class Worker(Copy):
         self.response = response_of(self.optimizer)
         self.steps = 0
         self.merged_steps: dict[int, int] = {}  # by fragment
+        self._arrays = {name: tensor.numpy() for name, tensor in self.model.state_dict().items()}
         self._strides = Strides([self.response])
         self._dealer = Dealer()
         self._step = OptimizerStep([self.optimizer])
@@ -90,11 +91,11 @@ class Worker(Copy):
         return self._strides.exchange(status, capacity)
 
     def read(self, fragment: Fragment) -> np.ndarray:
-        return flatten([self.trained[tensor.name].detach().numpy() for tensor in fragment.tensors])
+        return flatten([self._arrays[tensor.name] for tensor in fragment.tensors])
 
     def write(self, fragment: Fragment, values: np.ndarray) -> None:
         for tensor, start, stop in fragment.segments:
-            self.trained[tensor.name].detach().numpy()[...] = values[start:stop].reshape(tensor.shape)
+            self._arrays[tensor.name][...] = values[start:stop].reshape(tensor.shape)
 
 
 class Fleet:
@@ -138,7 +139,8 @@ class Fleet:
         status = JobStatus(recipe=job.recipe, done=job.done, tuned_rates=self._stability.stride.tuned_rates)
         reports = {number: worker.report(status) for number, worker in enumerate(self._workers)}
         noise = division.noise(job.recipe.batch, reports)
-        job.discount = 1 / turns.passes(self._dealt, 1, noise, self._inner_steps, job.recipe.response)
+        response = turns.response_in_turns(job.recipe.response, reports)
+        job.discount = 1 / turns.passes(self._dealt, 1, noise, self._inner_steps, response)
         strides.limit_turns(job, self._dealt, reports, exact=False)
 
     def _merge(self, fragment: Fragment) -> None:
@@ -146,7 +148,7 @@ class Fleet:
         updates = [theta - worker.read(fragment) for worker in self._workers]
         has_exploded = False
         for worker, update in zip(self._workers, updates, strict=True):
-            if not self._accepts(worker, fragment.index, update):
+            if not self._accepts(worker, fragment.index, update[: fragment.weights]):
                 has_exploded = True
                 update.fill(0)
         theta, _ = self._merger.advance(fragment, theta.copy(), None, updates, list(self._dealt.values()))

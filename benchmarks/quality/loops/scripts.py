@@ -216,6 +216,31 @@ class DeepRegression(Script):
         return functional.mse_loss(model(inputs), targets)
 
 
+def _normalized(layer: nn.Linear | nn.Conv2d) -> nn.Sequential:
+    norm = nn.BatchNorm1d if isinstance(layer, nn.Linear) else nn.BatchNorm2d
+    return nn.Sequential(layer, norm(len(layer.weight)), nn.ReLU())
+
+
+class NormalizedRegression(DeepRegression):
+    """Has BatchNorm after each hidden layer, and four times the rate."""
+
+    rate = 0.4
+
+    def model(self) -> nn.Module:
+        hidden = [_normalized(nn.Linear(inputs, 48, bias=False)) for inputs in (16, 48, 48)]
+        return nn.Sequential(*hidden, nn.Linear(48, 10))
+
+
+class NormalizedCNN(PlainCNN):
+    """Has BatchNorm after each hidden layer, and a rate at which the plain CNN diverges."""
+
+    rate = 0.5
+
+    def model(self) -> nn.Module:
+        features = [_normalized(nn.Conv2d(*channels, 3, 2, bias=False)) for channels in ((1, 8), (8, 16))]
+        return nn.Sequential(*features, nn.Flatten(), _normalized(nn.Linear(64, 64, bias=False)), nn.Linear(64, 10))
+
+
 class Autoencoder(DeepRegression):
     """Removes the noise from mixtures of ten patterns."""
 

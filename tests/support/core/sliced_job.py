@@ -28,6 +28,7 @@ class SlicedJob:
         self.positions = {}
         self.speeds = {}
         self.missed = {}
+        self.scale_invariant = set()
         for name in names:
             self.join(name, recipe)
 
@@ -50,7 +51,8 @@ class SlicedJob:
             repeat_s=self.repeat_s.get(name, 0.0),
         )
         speed = self.speeds.get(name, 0.0)
-        return Capacity(least=self.least, most=BATCH, grain=2, alone_per_s=speed, noise=self.noise * BATCH, pace=pace)
+        gradients = {"noise": self.noise * BATCH, "scale_invariant": name in self.scale_invariant}
+        return Capacity(least=self.least, most=BATCH, grain=2, alone_per_s=speed, pace=pace, **gradients)
 
     def report(self, name, **fields):
         puppet = self.bench.puppets[name]

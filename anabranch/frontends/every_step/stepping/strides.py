@@ -16,6 +16,7 @@ import torch
 
 from anabranch.frontends.every_step.tracking.registry import parameters_of
 from anabranch.job.optimizer.response import OptimizerResponse
+from anabranch.job.optimizer.scale_invariance import ScaleInvariance
 from anabranch.job.optimizer.scaling import Factors, Scaling, exchange_tuned_rates
 from anabranch.job.optimizer.step import WHOLE, BatchPart
 from anabranch.job.optimizer.transient_signal import TransientSignal
@@ -39,6 +40,7 @@ class Strides:
         for noise in self.noises:
             noise.rest_steps = NOISE_REST_STEPS
             noise.transient = TransientSignal()
+        self._invariances: dict[int, ScaleInvariance] = {}  # by the optimizer's id
         self._part = WHOLE
         self._accumulations: deque[int] = deque(maxlen=REMEMBERED_STEPS)  # the batches of the last steps
 
@@ -53,6 +55,10 @@ class Strides:
         transients = [scaling.noise.transient for scaling in self._scalings]
         share = max((transient.share for transient in transients if transient is not None), default=1.0)
         return (1 / share - 1) * self._part.items / self._part.batch
+
+    @property
+    def _is_scale_invariant(self) -> bool:
+        return sum(invariance.holds for invariance in self._invariances.values()) == max(1, len(self._scalings))
 
     @property
     def _expected_batches(self) -> int:
@@ -81,11 +87,14 @@ class Strides:
         if gradients and gradient_factor != self.gradient_factor(share):
             with torch.no_grad():
                 torch._foreach_mul_(gradients, gradient_factor / self.gradient_factor(share))
+        self._invariances.setdefault(id(optimizer), ScaleInvariance()).observe(optimizer)
         stride = 1 / share / gradient_factor
         return [replace(one, rate=stride * one.rate, stride=stride) for one in self._part.factors]
 
     def exchange(self, job: JobStatus | None, capacity: Capacity) -> Capacity:
-        """Follow the job's tuned rates, and return the report with this worker's own."""
+        """Follow the job's tuned rates, and add to the report what this worker knows about its optimizers."""
+        if self._is_scale_invariant and job is not None and job.recipe.response:  # An earlier host lacks the field.
+            capacity = capacity.model_copy(update={"scale_invariant": True})
         return exchange_tuned_rates(self._scalings, job, capacity)
 
     def end(self, batches: int) -> None:

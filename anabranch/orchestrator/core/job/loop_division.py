@@ -140,6 +140,7 @@ class LoopCosts:
         """Return the batches that the workers train for each of the script's, if they take these turns."""
         if not dealt or self._state.spec.job.exact_epochs:
             return 1.0
-        noise = division.noise(self._job.recipe.batch, {number: self._workers[number] for number in dealt})
-        inner_steps = self._state.real_inner_steps
-        return turns.passes(dealt, self._accumulation, noise, inner_steps, self._job.recipe.response)
+        training = {number: self._workers[number] for number in dealt}
+        noise = division.noise(self._job.recipe.batch, training)
+        response = turns.response_in_turns(self._job.recipe.response, training)
+        return turns.passes(dealt, self._accumulation, noise, self._state.real_inner_steps, response)

@@ -73,6 +73,14 @@ def longest_stride(turns: Mapping[int, int], accumulation: int) -> float:
     return max((_stride(turns, number, accumulation) for number in turns), default=1.0)
 
 
+def response_in_turns(response: Response, workers: Mapping[int, Capacity]) -> Response:
+    """In a scale-invariant model, the weights limit the steps of SGD as Adam limits its own."""
+    # A worker that has just joined has no evidence yet, and must not cancel that of the others.
+    if response == "linear" and any(worker.scale_invariant for worker in workers.values()):
+        return "normalized"
+    return response
+
+
 def passes(
     turns: Mapping[int, int], accumulation: int, noise: float | None, inner_steps: int, response: Response = ""
 ) -> float:

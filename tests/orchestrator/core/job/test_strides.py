@@ -69,6 +69,19 @@ def test_eight_workers_lengthen_the_stride_of_sgd_no_more_than_four():
     assert turns.passes(dict.fromkeys(range(8), 1), 1, 50, 8, "linear") == 4
 
 
+def test_sgd_earns_a_longer_stride_only_while_a_worker_shows_that_the_model_is_scale_invariant():
+    job = SlicedJob("a", "b", least=BATCH, accumulation=1, recipe=RECIPE.model_copy(update={"response": "linear"}))
+    job.noise = 20.0
+    job.run(6, "a", "b")
+    assert stride(job) == pytest.approx(1.42, abs=0.05)
+    job.scale_invariant = {"a"}
+    job.run(4, "a", "b")
+    assert stride(job) == pytest.approx(1.9, abs=0.05)
+    job.scale_invariant = set()
+    job.run(1, "a", "b")
+    assert stride(job) == pytest.approx(1.42, abs=0.05)
+
+
 def test_an_exploded_update_is_refused_and_the_stride_stays_short_under_a_new_leader_too():
     job = robust_job("a", "b")
     job.run(5, "a", "b")
