@@ -139,7 +139,7 @@ class Fleet:
         status = JobStatus(recipe=job.recipe, done=job.done, tuned_rates=self._stability.stride.tuned_rates)
         reports = {number: worker.report(status) for number, worker in enumerate(self._workers)}
         noise = division.noise(job.recipe.batch, reports)
-        response = turns.response_in_turns(job.recipe.response, reports)
+        response = turns.response_in_turns(job.recipe.response, reports, self._inner_steps)
         job.discount = 1 / turns.passes(self._dealt, 1, noise, self._inner_steps, response)
         strides.limit_turns(job, self._dealt, reports, exact=False)
 
@@ -165,7 +165,7 @@ class Fleet:
         loss = worker.loss if math.isfinite(worker.loss) else None
         if not math.isfinite(norm):
             self._reset(worker)
-        elif not self._stability.explosion(fragment, norm, steps, loss):
+        elif not self._stability.explosion(fragment, norm, steps, loss, worker.optimizer.param_groups[0]["lr"]):
             self._stability.accepted_tokens += steps
             return True
         self._stability.refused_tokens += steps

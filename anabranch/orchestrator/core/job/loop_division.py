@@ -142,5 +142,6 @@ class LoopCosts:
             return 1.0
         training = {number: self._workers[number] for number in dealt}
         noise = division.noise(self._job.recipe.batch, training)
-        response = turns.response_in_turns(self._job.recipe.response, training)
+        inner_steps = self._state.real_inner_steps
+        response = turns.response_in_turns(self._job.recipe.response, training, inner_steps)
         return turns.passes(dealt, self._accumulation, noise, self._state.real_inner_steps, response)

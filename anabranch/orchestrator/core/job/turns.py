@@ -73,8 +73,10 @@ def longest_stride(turns: Mapping[int, int], accumulation: int) -> float:
     return max((_stride(turns, number, accumulation) for number in turns), default=1.0)
 
 
-def response_in_turns(response: Response, workers: Mapping[int, Capacity]) -> Response:
+def response_in_turns(response: Response, workers: Mapping[int, Capacity], inner_steps: int) -> Response:
     """In a scale-invariant model, the weights limit the steps of SGD as Adam limits its own."""
+    if inner_steps > tuning.SCALE_INVARIANT_MAX_H:
+        return response
     # A worker that has just joined has no evidence yet, and must not cancel that of the others.
     if response == "linear" and any(worker.scale_invariant for worker in workers.values()):
         return "normalized"

@@ -7,7 +7,7 @@ import pytest
 from anabranch.orchestrator.core.instructions import Merge
 from anabranch.orchestrator.core.job import progress, turns
 from anabranch.orchestrator.core.job.earned_stride import LOSS_WINDOW, EarnedStride, LossWatch, Stability
-from anabranch.queue.protocol.messages import JobReport, Stop
+from anabranch.queue.protocol.messages import Capacity, JobReport, Stop
 from tests.support.core.bench import only, told
 from tests.support.core.job_fleet import Fleet
 from tests.support.core.sliced_job import BATCH, RECIPE, SlicedJob
@@ -80,6 +80,12 @@ def test_sgd_earns_a_longer_stride_only_while_a_worker_shows_that_the_model_is_s
     job.scale_invariant = set()
     job.run(1, "a", "b")
     assert stride(job) == pytest.approx(1.42, abs=0.05)
+
+
+def test_a_scale_invariant_model_earns_no_longer_stride_with_rare_merges():
+    workers = {1: Capacity(least=BATCH, most=BATCH, grain=BATCH, scale_invariant=True)}
+    assert turns.response_in_turns("linear", workers, 8) == "normalized"
+    assert turns.response_in_turns("linear", workers, 16) == "linear"
 
 
 def test_an_exploded_update_is_refused_and_the_stride_stays_short_under_a_new_leader_too():
