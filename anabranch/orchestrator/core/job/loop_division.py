@@ -144,4 +144,4 @@ class LoopCosts:
         noise = division.noise(self._job.recipe.batch, training)
         inner_steps = self._state.real_inner_steps
         response = turns.response_in_turns(self._job.recipe.response, training, inner_steps)
-        return turns.passes(dealt, self._accumulation, noise, self._state.real_inner_steps, response)
+        return turns.passes(dealt, self._accumulation, noise, inner_steps, response)
