@@ -78,11 +78,11 @@ def test_an_unchanged_loop_that_is_not_divided_is_a_fault(kind, words):
     assert words in fault
 
 
-@pytest.mark.parametrize(("peaks", "count"), [((139, 139, 139), 0), ((141, 100, 100), 1), ((100, 100, 141), 1)])
+@pytest.mark.parametrize(("peaks", "count"), [((157, 157, 157), 0), ((159, 100, 100), 1), ((100, 100, 159), 1)])
 def test_an_unchanged_loop_may_add_only_the_documented_memory(peaks, count):
     alone = RIGHT | {"peak_mb": 100, "parameters": 10_000_000, "exact_parameters": 1_000_000}
     one, *two = (alone | {"peak_mb": peak, "batches": 50} for peak in peaks)
-    assert ["limit of 140.00 MB" in fault for fault in faults(alone, one, two, "turns")] == [True] * count
+    assert ["limit of 158.00 MB" in fault for fault in faults(alone, one, two, "turns")] == [True] * count
 
 
 @pytest.mark.processes

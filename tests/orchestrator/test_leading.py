@@ -400,7 +400,7 @@ async def test_a_copy_takes_the_place_of_what_the_server_holds():
     bench.worker("a")
     history = RunHistory()
     held = pack_stored(bench.state, 12, bench.now, history)
-    layout = SimpleNamespace(fragments=[SimpleNamespace(exact=0), SimpleNamespace(exact=2)])
+    layout = SimpleNamespace(fragments=[SimpleNamespace(exact=0, base="bf16"), SimpleNamespace(exact=2)])
     copy = Restored("there", {}, layout, ["t0", "t1"], ["m0", "m1"], held, [None, "g1"], [{}, {"theta": "c"}])
     made, later = [], State(bench.state.spec, "other", timeline="7-x", next_round=99, next_incarnation=88)
 

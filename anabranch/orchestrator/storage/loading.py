@@ -255,7 +255,7 @@ async def put_back(
     tensors = zip(copy.thetas, momenta, claims, copy.layout.fragments, worker_weights, strict=True)
     versions = []
     for theta, momentum, of, planned, held in tensors:
-        if held is None and theta.size:  # Otherwise a merger has the tensors.
+        if held is None and not of:  # A version with claims is on a merger, which has its tensors.
             held = first_copy(planned, theta)
         versions.append(Version(theta, momentum, of, planned.exact, held))
     global_model.versions = await global_model.upload_all(versions, upload)

@@ -273,7 +273,7 @@ async def test_a_model_is_loaded_if_all_of_it_is_named(
 
     redis: Any = SimpleNamespace(hmget=hmget)
     model: Any = SimpleNamespace(spec=make_spec("r"), load=load)
-    layout: Any = object()
+    layout: Any = SimpleNamespace(base="bf16")
     state: Any = SimpleNamespace(fragments=[known])
     if wrong is not None:
         with pytest.raises(MalformedMessage, match=wrong):

@@ -82,7 +82,7 @@ def test_a_heartbeat_has_all_that_was_measured() -> None:
         "leased": 2, "leases": [RangeProgress(number=2, delivered=10, settled=5)],
     }  # fmt: skip
     learner: Any = SimpleNamespace(timeline="0-a", ledger=SimpleNamespace(report=lambda: books))
-    process = {"bytes_sent": 800, "memory_bytes": 900, "transfer_s": 0.25}
+    process = {"bytes_sent": 800, "memory_bytes": 900, "transfer_s": 0.25, "uploading": True, "downloading": True}
     measured = {name: value for name, value in vars(vitals).items() if name not in ("waiting_for_data", "yielded_s")}
     everything = {**measured, **books, **process, "incarnation": 7, "timeline": "0-a", "diverged": False}
     assert everything.keys() == Progress.model_fields.keys()
@@ -126,12 +126,13 @@ def test_a_members_heartbeat_says_what_its_process_measures(nobody: str, monkeyp
     }  # fmt: skip
     learner = SimpleNamespace(timeline="0-a", ledger=SimpleNamespace(report=lambda: books))
     life: Any = SimpleNamespace(
-        number=7, learner=learner, transfers=SimpleNamespace(transfer_s=0.25), record=SimpleNamespace(schema=2)
-    )
+        number=7, learner=learner, transfers=SimpleNamespace(transfer_s=0.25), record=SimpleNamespace(schema=14),
+        outbox=SimpleNamespace(is_uploading=True), is_downloading=True,
+    )  # fmt: skip
     client.current, client._lasting.bytes_sent = life, 800
     assert client._progress() is None, "before it has joined"
     client.joined.set()
     said = client._progress()
     assert said is not None
     expected = {"incarnation": 7, "timeline": "0-a", "bytes_sent": 800, "memory_bytes": 900, "transfer_s": 0.25}
-    assert decode(said, "r") == Progress(**books, **expected, step_s=0.0)
+    assert decode(said, "r") == Progress(**books, **expected, step_s=0.0, uploading=True, downloading=True)
