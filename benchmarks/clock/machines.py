@@ -76,16 +76,16 @@ def network(count: int, rate: str = SLOW_LINK, round_trip_ms: int = ROUND_TRIP_M
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         hub, laptop, *machines = stack.enter_context(linked_hosts(FAST_LINK, count + 1))
         started: list[subprocess.Popen[bytes]] = []
-        stack.callback(_end_processes, [hub, laptop, *machines], started)
+        stack.callback(end_processes, [hub, laptop, *machines], started)
         limit([hub, laptop], rate)
         started += _delay(hub, folder, round_trip_ms)
         made = Network(folder, laptop, {f"m{number}": one for number, one in enumerate(machines, start=1)})
-        _set_up_laptop(made)
-        started += [_boot(made, name) for name in made.machines]
+        set_up_laptop(made)
+        started += [boot(made, name) for name in made.machines]
         yield made
 
 
-def _end_processes(hosts: Sequence[Host], started: Sequence[subprocess.Popen[bytes]]) -> None:
+def end_processes(hosts: Sequence[Host], started: Sequence[subprocess.Popen[bytes]]) -> None:
     for host in hosts:
         for pid in _run("ip", "netns", "pids", host.namespace).split():
             with suppress(ProcessLookupError):
@@ -114,7 +114,7 @@ def _start(host: Host, *command: object) -> subprocess.Popen[bytes]:
     return subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, cwd="/")
 
 
-def _set_up_laptop(net: Network) -> None:
+def set_up_laptop(net: Network) -> None:
     folder = net.folder
     for key in ("key", "host-key"):
         _run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / key)
@@ -129,7 +129,7 @@ def _set_up_laptop(net: Network) -> None:
     (packages / "benchmark.pth").write_text(sysconfig.get_path("purelib"))
 
 
-def _boot(net: Network, name: str) -> subprocess.Popen[bytes]:
+def boot(net: Network, name: str) -> subprocess.Popen[bytes]:
     place = net.folder / name
     (place / "home").mkdir(parents=True)
     cache = os.environ.get("HF_HOME", Path.home() / ".cache/huggingface")

@@ -65,11 +65,11 @@ def fleet_for(case: Case, folder: Path) -> Iterator[Fleet]:
         hub, laptop, *others = stack.enter_context(linked_hosts(f"{case.mbit}mbit", case.workers + 1))
         stack.enter_context(delayed([hub, laptop, *others], ROUND_TRIP_S * case.stretch))
         servers: list[subprocess.Popen[bytes]] = []
-        stack.callback(machines._end_processes, [laptop, *others], servers)
+        stack.callback(machines.end_processes, [laptop, *others], servers)
         network = machines.Network(folder, laptop, {f"m{number}": one for number, one in enumerate(others, start=1)})
-        machines._set_up_laptop(network)
+        machines.set_up_laptop(network)
         for name in network.machines:
-            servers.append(machines._boot(network, name))
+            servers.append(machines.boot(network, name))
         fleet = Fleet(case, hub, network)
         fleet.use_real_rates()
         yield fleet
