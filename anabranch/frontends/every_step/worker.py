@@ -431,7 +431,9 @@ class LoopWorker:
         self._report()
         self._compare_rates(position)
         with self._rehearsal.keeping_copy():
-            self._pacing.await_others(position, rehearses=self._evidence.obstacle is not None)
+            self._pacing.await_others(
+                position, self._course.awaits_our_end, rehearses=self._evidence.obstacle is not None
+            )
         self._rehearsal.after_step()
         self._arrivals.note_workers()
         status = self._link.status

@@ -80,6 +80,10 @@ class Course:
         others = self._link.status.others
         return {number: at for number, at in others.items() if not self._facts.known(_missed_fact(number))}
 
+    def awaits_our_end(self, incarnation: int) -> bool:
+        """Whether that worker's script has ended, and this one may only have skipped more batches on the same way."""
+        return bool(self._facts.known(_SKIPS_FACT)) and self._facts.known(_end_fact(incarnation)) is not None
+
     def is_outlasted(self) -> bool:
         """Whether a script that counts has trained on from where this one has ended."""
         if self._facts.known(_SKIPS_FACT) and time.monotonic() - self._ended_at < SKIPPING_S:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import torch
 
@@ -109,7 +109,7 @@ class Pacing:
         )
         self._link.report(self._steps.strides.exchange(self._link.job, capacity))
 
-    def await_others(self, position: int, *, rehearses: bool) -> None:
+    def await_others(self, position: int, awaits_our_end: Callable[[int], bool], *, rehearses: bool) -> None:
         """The run stops waiting for a worker that hangs or has died, which ends this wait too."""
         link = self._link
 
@@ -118,7 +118,9 @@ class Pacing:
             if status.stage != "training" or (status.part and not status.others):
                 return True
             lead = self._allowed_lead(status, rehearses=rehearses)
-            return min(status.others.values(), default=status.position) >= position - lead
+            if not status.others:
+                return status.position >= position - lead
+            return all(at >= position - lead or awaits_our_end(number) for number, at in status.others.items())
 
         if not may_continue():
             link.wait(may_continue)
