@@ -444,7 +444,9 @@ class LoopWorker:
             self._is_lead = status.is_lead
             note_lead(is_lead=status.is_lead)
         self._guards.after_step(status)
-        if self._sync_predictor.expects_pause(position) and not self.ending.signal_name:
+        # After skipped batches, the predicted position may lie beyond the end of another worker's script.
+        expects_pause = self._sync_predictor.expects_pause(position) and not self._course.has_skipped_batches
+        if expects_pause and not self.ending.signal_name:
             # The script may still update its moving average before it pauses, and then evaluates and saves that.
             self._await_spares(position)
             self._pauses.begin(position, exact=False)

@@ -80,13 +80,18 @@ class Course:
         others = self._link.status.others
         return {number: at for number, at in others.items() if not self._facts.known(_missed_fact(number))}
 
+    @property
+    def has_skipped_batches(self) -> bool:
+        """Whether any worker's script has. Their steps then end at different positions."""
+        return bool(self._facts.known(_SKIPS_FACT))
+
     def awaits_our_end(self, incarnation: int) -> bool:
         """Whether that worker's script has ended, and this one may only have skipped more batches on the same way."""
-        return bool(self._facts.known(_SKIPS_FACT)) and self._facts.known(_end_fact(incarnation)) is not None
+        return self.has_skipped_batches and self._facts.known(_end_fact(incarnation)) is not None
 
     def is_outlasted(self) -> bool:
         """Whether a script that counts has trained on from where this one has ended."""
-        if self._facts.known(_SKIPS_FACT) and time.monotonic() - self._ended_at < SKIPPING_S:
+        if self.has_skipped_batches and time.monotonic() - self._ended_at < SKIPPING_S:
             return False
         status = self._link.status
         reached = [(at, self._facts.known(_end_fact(number)) or 0) for number, at in self._peers().items()]
