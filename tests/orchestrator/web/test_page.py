@@ -629,6 +629,23 @@ async def test_a_finished_job_stays_a_success_after_the_host_has_exited(browser,
 # --- a host with several jobs -----------------------------------------------------------------------------
 
 
+async def test_an_unchanged_loop_shows_its_measured_speed_up_and_shares(browser, run_url, run_name, monkeypatch):
+    job = {
+        "stage": "training", "step": 700, "steps": None, "batch": 64, "batches": {}, "spares": [], "discount": 0.72,
+        "speedup": 1.43, "is_measured": True, "shares": {"gpu1": 0.69, EVIL: 0.7},
+    }  # fmt: skip
+    status = answers.current_status
+    monkeypatch.setattr(answers, "current_status", lambda *arguments: status(*arguments) | {"job": job})
+    async with (
+        bench(run_url, small(run_name)) as run,
+        serve_page(run.synchronizer, PageOptions()) as address,
+        opened(browser, address, DESK) as shown,
+    ):
+        await shown.until("#job", "1.4×measured, over the fastest worker alone")
+        await shown.until("#job", f"{EVIL} 70 %, gpu1 69 %")
+        assert shown.complaints == []
+
+
 @pytest.fixture
 def host(monkeypatch) -> dict[str, Any]:
     """The `host` field of every snapshot, for the test to change."""

@@ -4,6 +4,7 @@ import pytest
 
 from anabranch.orchestrator.core import stored_state
 from anabranch.orchestrator.core.job import division
+from anabranch.orchestrator.core.status.view import view
 from tests.support.core.sliced_job import BATCH, RECIPE, SlicedJob
 
 
@@ -70,6 +71,14 @@ def test_the_workers_train_further_batches_where_their_stride_would_be_too_long(
 @pytest.mark.parametrize(("noise", "inner_steps", "gain"), [(1, 1, 1.6), (10, 1, 2.0), (300, 1, 3.9), (300, 8, 2.6)])
 def test_the_gain_of_four_workers_is_as_documented(noise, inner_steps, gain):
     assert 4 * division.discount(4, noise, inner_steps) == pytest.approx(gain, abs=0.06)
+
+
+def test_each_workers_share_counts_the_scripts_examples_and_not_the_further_ones():
+    job = whole_batches("a", "b")
+    job.run(10, "a", "b")
+    for name in "ab":
+        job.report(name, processed=69 * BATCH)
+    assert view(job.bench.state, job.bench.now)["job"]["shares"] == {"a": 0.69, "b": 0.69}
 
 
 def test_an_old_journal_keeps_its_short_stride():
