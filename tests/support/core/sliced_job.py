@@ -32,14 +32,14 @@ class SlicedJob:
         for name in names:
             self.join(name, recipe)
 
-    def join(self, name, recipe=RECIPE):
+    def join(self, name, recipe=RECIPE, **reported):
         puppet = self.bench.worker(name)
         self.positions[name] = 0
         fields = {"items": 1000, "fingerprint": ANY_DATASET, "wanted": 2, "after": 0, "recipe": recipe}
         said = self.bench.say(
             name, RangeRequest(incarnation=puppet.incarnation, capacity=self.capacity(name), **fields)
         )
-        self.report(name)
+        self.report(name, **reported)
         return said
 
     def capacity(self, name):

@@ -25,6 +25,7 @@ from anabranch.orchestrator.core.status.findings import several
 from anabranch.queue.protocol.messages import Capacity, Positions, ScriptPace
 
 ADMITTED_LAG = 8  # batches by which a worker may trail the job when it gets a slice
+ADMITTED_VERSIONS = 4  # A worker that still downloads more of a fragment's versions would hold up every pause.
 HANG_S = 3.0  # for which the others wait for one step,
 HANG_STEPS = 4  # or for the time of so many steps.
 FIRST_TURNS_S = 60.0  # They wait so long for a worker that takes turns, until its speed is known.
@@ -145,7 +146,14 @@ def _pause_s(state: State, number: int, own_pause_s: float) -> float:
 def _is_ready(state: State, job: JobState, number: int, pace: ScriptPace) -> bool:
     if state.slicing.stalls[number].is_overdue:
         return False
-    return number in job.batches or pace.position + ADMITTED_LAG >= job.done / job.recipe.batch
+    if number in job.batches:
+        return True
+    member = state.members[number]
+    versions = zip(state.fragments, member.adopted, strict=False)
+    is_far_behind = member.downloading and any(f.version - held > ADMITTED_VERSIONS for f, held in versions)
+    if is_far_behind and job.batches.keys() & state.slicing.stalls.keys():  # Otherwise nobody else is left.
+        return False
+    return pace.position + ADMITTED_LAG >= job.done / job.recipe.batch
 
 
 def _divide(state: State, job: JobState, ready: Mapping[int, Capacity], now: float) -> Iterator[Instruction]:

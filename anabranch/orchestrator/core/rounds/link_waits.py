@@ -71,12 +71,27 @@ def _is_about_to_answer(member: Member, fragment: FragmentState, state: State, n
 
 
 def awaits_spares(fragment: FragmentState, state: State, now: float) -> bool:
-    """A single worker loses nothing by rarer merges, so its rounds leave the spares the time to follow."""
+    """A single worker loses nothing by rarer merges, so its rounds leave spares and joiners the time to follow."""
     job = state.job
     if job is None or len(job.batches) != 1 or fragment.merged_at is None or not applies(state):
         return False
-    spares = (state.members[number] for number in job.spares if number in state.members)
+    spares = (m for number, m in state.members.items() if number in job.spares or is_joiner(state, m))
     return any(m.live and m.downloading and now - fragment.merged_at < patience_s(state, m) for m in spares)
+
+
+def is_joiner(state: State, member: Member) -> bool:
+    """Whether this worker has yet to enter an unchanged loop's job. It has no work, and may download for minutes."""
+    is_loop = state.revision >= 14 and state.job is not None and state.job.recipe.sliced
+    return is_loop and member.is_worker and member.capacity is None
+
+
+def holds_rounds(state: State, now: float) -> bool:
+    """Whether the next round waits for a transfer, which is no standstill."""
+    if not applies(state) or not state.fragments:
+        return False
+    fragment = state.fragments[state.next_fragment]
+    is_awaited = awaits_downloads(fragment, state, now) or awaits_spares(fragment, state, now)
+    return is_awaited or any(awaits_uploads(round_, state, now) for round_ in state.rounds.values())
 
 
 def is_remainder_needed(state: State) -> bool:

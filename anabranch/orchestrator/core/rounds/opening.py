@@ -166,7 +166,8 @@ def _open_for_what_is_left(state: State, now: float) -> Iterator[Instruction]:
     """Merge the remaining work of departed and idle workers once no worker is training."""
     longest_s = eligibility.longest_step_s(state, now)
     for member in state.members.values():
-        if member.is_worker and eligibility.condition(member, state, now, longest_s) == "joining":
+        may_have_work = member.is_worker and not link_waits.is_joiner(state, member)
+        if may_have_work and eligibility.condition(member, state, now, longest_s) == "joining":
             return  # it has not reported since this leader began, or has yet to adopt
     if not link_waits.is_remainder_needed(state):
         return

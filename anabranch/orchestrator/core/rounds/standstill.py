@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from anabranch.orchestrator.core.rounds import eligibility
+from anabranch.orchestrator.core.rounds import eligibility, link_waits
 from anabranch.orchestrator.core.rounds.grace import average
 from anabranch.orchestrator.core.state import Member, State
 
@@ -14,7 +14,7 @@ MERGE_GAP_FACTOR = 3.0  # multiple of the average time between merges, which dom
 
 def watch(state: State, now: float) -> None:
     """Track how long a merge has been possible. While none is, the timer resets and other findings explain why."""
-    if not state.may_open_rounds or not _enough(state, now):
+    if not state.may_open_rounds or not _enough(state, now) or link_waits.holds_rounds(state, now):
         state.unmerged_since = None
         state.failure = ""
     elif state.unmerged_since is None:

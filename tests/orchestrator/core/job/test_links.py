@@ -2,6 +2,7 @@
 
 import pytest
 
+from anabranch.orchestrator.core.rounds import standstill
 from anabranch.orchestrator.core.status.view import view
 from tests.support.core.bench import notes
 from tests.support.core.linked_loop import BATCH_S, FRAGMENTS, LinkedLoop
@@ -71,6 +72,30 @@ def test_a_worker_whose_link_is_far_slower_than_the_others_becomes_a_spare():
     loop = LinkedLoop(3, 0.4)
     loop.workers["w2"].fragment_s = 16 / FRAGMENTS
     loop.run_until(lambda: loop.training == ["w0", "w1"], most_s=30)
+
+
+def test_a_joiners_long_download_holds_up_no_pause_and_is_not_outrun_by_the_merges():
+    loop = LinkedLoop(1, 23.0)
+    loop.run_until(lambda: len(loop.merges) > FRAGMENTS, most_s=10)
+    loop.bench.join("late")
+    loop.bench.puppets["late"].extra["downloading"] = True
+    merges = len(loop.merges)
+    loop.run_until(lambda: loop.workers["w0"].position > 150, most_s=40)
+    assert len(loop.merges) - merges < FRAGMENTS
+    assert standstill.reason(loop.bench.state, loop.bench.now) is None
+    assert loop.run(epochs=1) > 0.97
+
+
+def test_a_worker_gets_turns_only_once_it_has_nearly_the_current_versions():
+    job = SlicedJob("a", least=BATCH, accumulation=1)
+    job.bench.state.fragments[0].version = 9
+    job.bench.puppets["a"].adopted[0] = 9
+    job.join("b", downloading=True)
+    job.run(2, "a", "b")
+    assert job.slices.keys() == {"a"}
+    job.bench.puppets["b"].adopted[0] = 8
+    job.run(1, "a", "b")
+    assert job.slices.keys() == {"a", "b"}
 
 
 @pytest.mark.parametrize(
