@@ -187,7 +187,7 @@ class RedisBlobs:
             await self._redis.set(keys[number], parts[number], px=ttl_ms)
 
         async with self._keeping(lambda: keys, ttl_s):
-            await self._carry(parts, job, plainly)
+            await self._carry(parts, job, plainly, is_upload=True)
 
     async def get(self, claim: Claim, limit_bytes: int, keep_s: float = _KEEP_S) -> memoryview:
         """Fetch and verify a blob, raising `BlobCorrupt` or `BlobMissing`. `keep_s` is its shortest possible TTL."""
@@ -226,16 +226,21 @@ class RedisBlobs:
                 raise BlobCorrupt(f"{key}: BLAKE3 differs from the blob reference")
 
         async with self._keeping(lambda: list(keys), keep_s):
-            await self._carry(list(parts), job, plainly)
+            await self._carry(list(parts), job, plainly, is_upload=False)
 
     async def _carry(
-        self, parts: list[memoryview], job: Callable[[int], wire.Job], plainly: Callable[[int], Awaitable[None]]
+        self,
+        parts: list[memoryview],
+        job: Callable[[int], wire.Job],
+        plainly: Callable[[int], Awaitable[None]],
+        *,
+        is_upload: bool,
     ) -> None:
         """Transfer chunks on the fast path, and repeat failures through redis-py (`plainly`) for proper errors."""
         left = list(range(len(parts)))
         wires = self._wires
         if wires is not None and (wires.limited or sum(part.nbytes for part in parts) > INLINE_BYTES):
-            left = await wires.carry([job(number) for number in left], _CHUNK_S)
+            left = await wires.carry([job(number) for number in left], _CHUNK_S, is_upload=is_upload)
         slots = asyncio.Semaphore(_CONCURRENT)
 
         async def one(number: int) -> None:

@@ -26,7 +26,7 @@ from anabranch._util.loops import in_daemon_thread
 from anabranch.queue.client.internals import socket_of, without_library_name
 from anabranch.queue.client.url import Address, RunUrl, bytes_per_s
 
-WIRES = 2  # connections per client: one chunk is hashed while another is transferred
+WIRES = 2  # connections per client and direction: one chunk is hashed while another is transferred
 _PART_S = 0.05  # burst length under a rate limit
 _NOTHING_BYTES = 5  # length of the shortest GET reply, "$-1\r\n"
 
@@ -82,7 +82,7 @@ class Throttle:
 
 
 class Wires:
-    """At most `WIRES` connections, opened when they are needed."""
+    """Opens at most `WIRES` connections for each direction, so that no download waits for an upload."""
 
     def __init__(
         self, url: RunUrl, name: str, greet: Callable[[Any], None], connect_s: float, tls: dict[str, Any]
@@ -94,7 +94,7 @@ class Wires:
         self._pool = redis.ConnectionPool.from_url(
             url.server,
             client_name=name,
-            max_connections=2**31,  # the pool also counts broken connections; `_slots` is the real limit
+            max_connections=2**31,  # the pool also counts broken connections; the slots are the real limit
             protocol=2,
             socket_timeout=connect_s,  # for the TLS handshake only
             socket_connect_timeout=connect_s,
@@ -104,7 +104,8 @@ class Wires:
         )
         self._free: list[Wire] = []
         self._wires: list[Wire] = []  # all wires that may be connected
-        self._slots = asyncio.Semaphore(WIRES)
+        self._upload_slots = asyncio.Semaphore(WIRES)
+        self._download_slots = asyncio.Semaphore(WIRES)
         self._closed = False
 
     def derive(self, subclass: Callable[[type[Any]], type[Any]]) -> None:
@@ -121,10 +122,11 @@ class Wires:
             if wire.node not in (None, node):
                 wire.give_up()
 
-    async def carry(self, jobs: Sequence[Job], job_s: float) -> list[int]:
+    async def carry(self, jobs: Sequence[Job], job_s: float, *, is_upload: bool = False) -> list[int]:
         """Do all jobs. Returns those that did not work or were not tried. TimeoutError if none ends for `job_s`."""
         left = deque(enumerate(jobs))
         failed = list[int]()
+        slots = self._upload_slots if is_upload else self._download_slots
         loop = asyncio.get_running_loop()
         try:
             async with compat.timeout(None) as patience, compat.TaskGroup() as group:
@@ -135,15 +137,17 @@ class Wires:
                         patience.reschedule(loop.time() + job_s)
 
                 for _ in range(min(WIRES, len(jobs))):
-                    group.create_task(self._work(left, failed, progress), name="payload")
+                    group.create_task(self._work(slots, left, failed, progress), name="payload")
         finally:
             rest = [number for number, _ in left]
             left.clear()
         return failed + rest
 
-    async def _work(self, left: deque[tuple[int, Job]], failed: list[int], progress: Callable[[], None]) -> None:
+    async def _work(
+        self, slots: asyncio.Semaphore, left: deque[tuple[int, Job]], failed: list[int], progress: Callable[[], None]
+    ) -> None:
         loop = asyncio.get_running_loop()
-        async with self._slots:
+        async with slots:
             progress()
             wire = self._take()
             sound = False

@@ -120,7 +120,9 @@ class Client:
         self.facts = self._lasting.facts
         self.fact_pages = self._lasting.fact_pages
         self._new_incarnation = partial(Incarnation, self.connection, self._lasting)
-        self._heartbeats = Heartbeats(self.connection, self._progress, lambda: self.paused, self._round_spacing_s)
+        self._heartbeats = Heartbeats(
+            self.connection, self._progress, lambda: self.paused, self._round_spacing_s, self._awaited_transfer_s
+        )
 
     @property
     def incarnation(self) -> int:
@@ -375,6 +377,11 @@ class Client:
         if self.current is not None:
             return self.current.learner.round_spacing_s
         return math.inf
+
+    def _awaited_transfer_s(self) -> float:
+        if self.current is not None and self.vitals.idle:
+            return self.current.transfers.transfer_s
+        return 0.0
 
     async def _send_heartbeats(self, heartbeat_s: float) -> None:
         await self.joined.wait()

@@ -27,6 +27,7 @@ USUAL_INTERVAL_S = 0.1  # Reports are usually coalesced to ten per second.
 CALM_INTERVAL_S = 1.0  # This applies if no round needs them, since each is written to the append-only file.
 REPORTS_PER_ROUND = 2  # Only a report opens a round, so frequent rounds get more reports,
 MIN_INTERVAL_S = 0.025  # but never more than one in this time.
+IDLE_REPORTS_PER_TRANSFER = 8  # An idle worker has news only when a transfer ends, and more would slow that down.
 HEARTBEAT_SHARE = 0.9  # fraction of the heartbeat interval after which the next one is sent
 _KEPT = 16  # entries of the stream
 _TTL_S = 3600  # expires abandoned streams
@@ -80,12 +81,13 @@ def resident_bytes() -> int:
     return int(pages) * os.sysconf("SC_PAGE_SIZE")
 
 
-def pause_s(heartbeat_s: float, *, calm: bool, spacing_s: float = math.inf) -> float:
+def pause_s(heartbeat_s: float, *, calm: bool, spacing_s: float = math.inf, awaited_s: float = 0.0) -> float:
     """The shortest time between two reports. It follows the time between rounds, `spacing_s`, instead of H, so
-    that a synchronizer that cannot keep up gets no more reports."""
+    that a synchronizer that cannot keep up gets no more reports. An idle worker's transfers take `awaited_s`."""
     if calm:
         return min(CALM_INTERVAL_S, heartbeat_s * HEARTBEAT_SHARE)
-    return min(USUAL_INTERVAL_S, heartbeat_s / 2, max(MIN_INTERVAL_S, spacing_s / REPORTS_PER_ROUND))
+    for_rounds_s = min(USUAL_INTERVAL_S, max(MIN_INTERVAL_S, spacing_s / REPORTS_PER_ROUND))
+    return min(heartbeat_s / 2, max(for_rounds_s, awaited_s / IDLE_REPORTS_PER_TRANSFER))
 
 
 class Heartbeats:
@@ -97,9 +99,10 @@ class Heartbeats:
         message: Callable[[], bytes | None],
         calm: Callable[[], bool] = lambda: False,
         spacing_s: Callable[[], float] = lambda: math.inf,
+        awaited_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
         """`message` returns the encoded heartbeat or None. `calm` is true while no round can open, and `spacing_s`
-        is the time between rounds."""
+        is the time between rounds. `awaited_s` is that of a transfer while the worker is idle, and otherwise 0."""
         self.beats = 0
         self.due = asyncio.Event()  # asks for a report before the next heartbeat
         self._connection = connection
@@ -107,13 +110,16 @@ class Heartbeats:
         self._message = message
         self._calm = calm
         self._spacing_s = spacing_s
+        self._awaited_s = awaited_s
         self._gone = False
 
     async def beat(self, heartbeat_s: float) -> None:
         """Report at least once per heartbeat, and sooner when it is `due`."""
         while True:
             started = time.monotonic()
-            least_s = pause_s(heartbeat_s, calm=self._calm(), spacing_s=self._spacing_s())
+            least_s = pause_s(
+                heartbeat_s, calm=self._calm(), spacing_s=self._spacing_s(), awaited_s=self._awaited_s()
+            )
             # Cap the backoff: the run drops a member three heartbeats after an outage ends.
             await self._connection.persist(lambda: self.report(), "send a heartbeat", longest_s=heartbeat_s)
             await asyncio.sleep(max(0.0, least_s - (time.monotonic() - started)))

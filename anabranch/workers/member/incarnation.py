@@ -117,6 +117,7 @@ class Incarnation:
             packed=self.learner.packed is not None,
             prepare=self.learner.expect,
             own=store.initial if lasting.has_own_weights else None,
+            held_versions=lasting.held_versions,
         )
         lasting.has_own_weights = False  # A later incarnation would read them during a training step.
         upload = InitialUpload(connection, self.record, layout, store, lasting.weights)

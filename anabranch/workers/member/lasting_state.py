@@ -11,6 +11,7 @@ from typing import Any
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.workers.member.steps.data_ranges import RangeRequests
+from anabranch.workers.member.versions.differences import HeldVersion
 from anabranch.workers.member.versions.initial_model import OwnWeights
 
 log = logging.getLogger("anabranch.worker")
@@ -45,6 +46,7 @@ class LastingState:
     has_own_weights: bool = False  # whether the store still holds the script's weights, which may be version 0
     may_start_ahead: bool = False  # whether it may train while the initial model is uploaded
     weights: OwnWeights = field(default_factory=OwnWeights)
+    held_versions: dict[int, HeldVersion] = field(default_factory=dict)  # by fragment; they spare a rejoin's download
 
     def stop(self, reason: str) -> None:
         self.stopped = reason

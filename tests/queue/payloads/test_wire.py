@@ -358,3 +358,20 @@ def test_a_limited_line_passes_a_little_at_a_time(monkeypatch: pytest.MonkeyPatc
     assert slept[-1] == 0.01
     assert wire.Throttle(1000).part == 1500, "a packet"
     assert [piece.nbytes for piece in wire._pieces(memoryview(bytes(12_000)), None)] == [12_000]
+
+
+async def test_a_download_does_not_wait_for_a_long_upload(redis, keys, payload):
+    blobs = RedisBlobs(redis, keys)
+    claim = await blobs.put("w", payload, "fp32", TTL_S)
+    has_downloaded = threading.Event()
+    uploading = []
+
+    def slow_chunk(line):
+        uploading.append(line)
+        return has_downloaded.wait(PATIENCE_S)
+
+    upload = asyncio.create_task(wires_of(redis).carry([slow_chunk] * wire.WIRES, 2 * PATIENCE_S, is_upload=True))
+    await wait_until(lambda: len(uploading) == wire.WIRES, "the upload has all its connections")
+    assert await blobs.get(claim, SIZE) == payload
+    has_downloaded.set()
+    assert await upload == []

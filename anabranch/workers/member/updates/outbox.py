@@ -39,9 +39,10 @@ class _Sent(NamedTuple):
 class Outbox:
     """Sends one item at a time, in order. On a slow link, only each fragment's newest contribution stays queued.
 
-    Only the I/O thread uses it, while `run` is running. `submit` queues a contribution. `_contribute` uploads its
-    payload and posts the message that refers to it. `settle` records the run's verdict, and `discard` then deletes
-    the payload. Until that verdict, `send_again` can repeat the message and, if necessary, the upload.
+    Only the I/O thread uses it, while `run` is running. `submit` queues a contribution. `_upload` stores its
+    payload, and `_announce` posts the message that refers to it, during the next upload. `settle` records the run's
+    verdict, and `discard` then deletes the payload. Until that verdict, `send_again` can repeat the message and, if
+    necessary, the upload.
     """
 
     connection: RunConnection
@@ -57,6 +58,8 @@ class Outbox:
     _queue: asyncio.Queue[int | DeclinedCall] = field(default_factory=asyncio.Queue, init=False)
     _waiting: dict[int, Outgoing] = field(default_factory=dict, init=False)  # by fragment
     _under_way: tuple[int, int] | None = field(default=None, init=False)  # fragment and base of the current upload
+    _posts: asyncio.Queue[Callable[[], Awaitable[None]]] = field(default_factory=asyncio.Queue, init=False)
+    _unannounced: int = field(default=0, init=False)  # uploads whose message is not posted yet
     _unsettled: dict[tuple[int, int, int], _Sent] = field(default_factory=dict, init=False)  # by contribution key
 
     def submit(self, item: Outgoing | DeclinedCall) -> None:
@@ -77,23 +80,32 @@ class Outbox:
         """Send and refresh until cancelled."""
         async with compat.TaskGroup() as tasks:
             tasks.create_task(self._refresh(), name="outbox: refresh payloads")
+            tasks.create_task(self._post_in_order(), name="outbox: post messages")
             while True:
                 item = await self._queue.get()
                 if isinstance(item, DeclinedCall):
-                    await self.post(item.message(self.incarnation))
+                    self._posts.put_nowait(partial(self.post, item.message(self.incarnation)))
                 else:
                     outgoing = self._waiting.pop(item)
                     self._under_way = (item, outgoing.snapshot.base)
-                    await self._contribute(outgoing)
+                    await self._upload(outgoing)
                     del outgoing  # it may be large
                     self._under_way = None
                 self._queue.task_done()
                 if self._queue.empty():
                     self.on_free()
 
+    async def _post_in_order(self) -> None:
+        """A post takes a round trip, in which the link would otherwise be idle."""
+        while True:
+            post = await self._posts.get()
+            await post()
+            del post  # It may hold a large update.
+            self._posts.task_done()
+
     @property
     def is_uploading(self) -> bool:
-        return self._under_way is not None or bool(self._waiting)
+        return self._under_way is not None or bool(self._waiting) or self._unannounced > 0
 
     def _was_sent(self, fragment: int, base: int) -> bool:
         """Whether a contribution on this base is in flight. Its outcome then covers all of that base's tokens."""
@@ -102,8 +114,9 @@ class Outbox:
     async def flush(self) -> None:
         """Return once everything that was submitted is sent."""
         await self._queue.join()
+        await self._posts.join()
 
-    async def _contribute(self, item: Outgoing) -> None:
+    async def _upload(self, item: Outgoing) -> None:
         snapshot = item.snapshot
         fail_at("worker before upload")
         encoded = item.encoded
@@ -115,6 +128,7 @@ class Outbox:
         with self.transfers.measured("up", encoded.size):
             claim = await self.connection.persist(put, "upload a contribution", bounded=False)
         fail_at("worker after upload")
+        await self._posts.join()  # Otherwise the updates would pile up behind a post that stalls.
         # An earlier answer on the same base may have been merged during the upload.
         if self.ledger.has_outcome(item.fragment, snapshot.base, snapshot.push):
             await self._discard(claim)
@@ -122,8 +136,14 @@ class Outbox:
         message = item.message(self.incarnation, claim)
         earlier = self._unsettled.get(message.key)
         self._unsettled[message.key] = _Sent(message, data if item.kept else None)
+        self._unannounced += 1
+        self._posts.put_nowait(partial(self._announce, item, message, earlier))
+
+    async def _announce(self, item: Outgoing, message: messages.Contribution, earlier: _Sent | None) -> None:
+        encoded = item.encoded
         await self.post(message)
-        self.on_sent(claim.bytes)
+        self._unannounced -= 1
+        self.on_sent(message.claim.bytes)
         if earlier is not None:
             await self._discard(earlier.message.claim)
         if item.needed_again and not encoded.packed:

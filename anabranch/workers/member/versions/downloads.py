@@ -2,6 +2,7 @@
 
 A worker that holds an earlier version fetches the differences, unless one is missing or the full version is smaller.
 A joiner that has the run's pretrained weights fetches only the chunks of version 0 that differ from its own.
+A worker that joins again after a short outage still holds its versions.
 """
 
 from __future__ import annotations
@@ -55,10 +56,10 @@ class Fetcher:
     packed: bool = False  # leaves the versions undecoded
     prepare: Callable[[NewVersion], None] = lambda version: None  # runs in another thread, before delivery
     own: Callable[[int], Float32] | None = None  # reads a fragment of the joiner's model, in another thread
+    held_versions: dict[int, HeldVersion] = field(default_factory=dict)  # They may come from an earlier incarnation.
     deferred: bool = False
     downloading: int | None = None  # the fragment that is fetched now
     _wanted: dict[int, FragmentRecord] = field(default_factory=dict, init=False)
-    _held: dict[int, HeldVersion] = field(default_factory=dict, init=False)
     # The recent versions that have a difference, oldest first.
     _with_difference: dict[int, list[FragmentRecord]] = field(default_factory=dict, init=False)
     _running: dict[int, asyncio.Task[None]] = field(default_factory=dict, init=False)
@@ -78,7 +79,7 @@ class Fetcher:
         """Note a version that the learner holds without a download."""
         self._fetched_once.add(fragment)
         if self.differences:
-            self._held[fragment] = HeldVersion(record, data)
+            self.held_versions[fragment] = HeldVersion(record, data)
 
     def defer(self, deferred: bool) -> None:
         """Suspend or resume downloads. On resuming, only the newest version of each fragment is fetched."""
@@ -94,7 +95,7 @@ class Fetcher:
 
     def held(self, fragment: int) -> tuple[HeldVersion | None, Sequence[FragmentRecord]]:
         """Return the version that was fetched last, and the recent ones with a difference. Thread-safe."""
-        return self._held.get(fragment), self._with_difference.get(fragment, ())
+        return self.held_versions.get(fragment), self._with_difference.get(fragment, ())
 
     def is_fetching(self, fragment: int) -> bool:
         """Thread-safe."""
@@ -112,17 +113,26 @@ class Fetcher:
             turn = self._one_at_a_time if fragment in self._fetched_once else nullcontext()
             async with turn:
                 record = self._wanted.pop(fragment, None)
-                if record is not None:
-                    self.downloading = fragment
-                    await self._fetch(fragment, record)
-                    self.downloading = None
-                    self._fetched_once.add(fragment)
+                if record is None:
+                    continue
+                self.downloading = fragment
+                fetched = await self._fetch(fragment, record)
+                self.downloading = None
+            if fetched is not None:  # The next download has the link meanwhile.
+                await self._decode_and_hand_over(fragment, *fetched)
+            del fetched  # It may be large.
+            self._fetched_once.add(fragment)
 
-    async def _fetch(self, fragment: int, record: FragmentRecord) -> None:
+    async def _fetch(self, fragment: int, record: FragmentRecord) -> tuple[FragmentRecord, PackedVersion] | None:
         size = self.fragments[fragment].size
         exact = self.fragments[fragment].exact
         while True:
             record = self._wanted.pop(fragment, record)
+            held = self.held_versions.get(fragment)
+            if held is not None and held.record.theta.digest == record.theta.digest:
+                self.held_versions[fragment] = HeldVersion(record, held.data)
+                return record, PackedVersion(held.data, record.theta.digest)
+            del held  # A whole download may need its memory.
             try:
                 codec = codec_named(record.theta.codec)
                 own = await self._own_version(fragment, record, codec)
@@ -146,10 +156,13 @@ class Fetcher:
                 record = newest or record
             except PayloadError as error:
                 log.error("fragment %d, version %d: %s", fragment, record.version, error)
-                return
+                return None
         if self.differences:
-            self._held[fragment] = HeldVersion(record, data, followed.differences[-1] if followed else None)
-        theta = await self.decoded(fragment, codec, followed or PackedVersion(data, record.theta.digest))
+            self.held_versions[fragment] = HeldVersion(record, data, followed.differences[-1] if followed else None)
+        return record, followed or PackedVersion(data, record.theta.digest)
+
+    async def _decode_and_hand_over(self, fragment: int, record: FragmentRecord, version: PackedVersion) -> None:
+        theta = await self.decoded(fragment, codec_named(record.theta.codec), version)
         await self.hand_over(NewVersion(fragment, record.version, record.theta.digest, theta, record.timeline))
 
     async def decoded(self, fragment: int, codec: Codec, version: PackedVersion) -> Float32 | PackedVersion:
@@ -195,5 +208,5 @@ class Fetcher:
             get = partial(self._get, codec="int4", size=shape.size, exact=shape.exact)
             followed = await held.advance(shape, record, path, get)
         if followed is None:  # Not earlier: if the run stops meanwhile, the final model can start from it.
-            self._held.pop(fragment, None)
+            self.held_versions.pop(fragment, None)
         return followed

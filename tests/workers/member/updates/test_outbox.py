@@ -256,3 +256,23 @@ async def test_refusals_are_told_once_and_lateness_is_none(caplog: pytest.LogCap
         (level, f"fragment 0 rejected: {reason}")
         for level, reason in zip(("DEBUG", "DEBUG", "WARNING"), reasons, strict=True)
     ]
+
+
+async def test_the_next_upload_does_not_wait_for_the_last_message():
+    may_post = asyncio.Event()
+    async with desk(600.0) as it:
+
+        async def slow_post(message):
+            await may_post.wait()
+            await it.post(message)
+
+        it.outbox.post = slow_post
+        it.contribute()
+        await wait_until(lambda: it.free == 1, "the first is uploaded")
+        assert it.outbox.is_uploading
+        it.contribute()
+        await wait_until(lambda: len(it.blobs.held) == 2, "the second is uploaded")
+        may_post.set()
+        await it.outbox.flush()
+        assert [message.tokens for message in it.posted] == [10, 20]
+        assert not it.outbox.is_uploading

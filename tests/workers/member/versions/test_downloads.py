@@ -147,3 +147,16 @@ async def test_who_was_deferred_fetches_only_the_newest_afterwards():
 
     assert await versions_of(server, miss) == []
     assert await versions_of(server, miss, lambda fetcher: fetcher.defer(False)) == [5]
+
+
+async def test_a_worker_that_joins_again_downloads_only_what_has_changed():
+    server = Server()
+    held = {}
+    for number in (0, 0, 1):
+        came = []
+        async with compat.TaskGroup() as tasks:
+            options = {"differences": True, "held_versions": held}
+            fetcher = Fetcher(server, [FRAGMENT], None, came.append, tasks, KEPT_S, Transfers([SIZE]), **options)
+            fetcher.want(0, server.records[number])
+        assert came[0].theta.tobytes() == decode("bf16", server.given[number], SIZE, EXACT).tobytes()
+    assert server.fetched == ["bf16", "int4"]

@@ -79,7 +79,7 @@ async def test_damaged_leftovers_cost_only_a_download(run_url, run_name, downloa
     async with bench(run_url, spec_of(run_name)) as run, joined(run, "w", model) as session:
         fetcher = session._client.current._fetcher
         fetcher.want = lambda fragment, record: None  # or it might replace them in time
-        for held in fetcher._held.values():
+        for held in fetcher.held_versions.values():
             held.data[1] ^= 0x80  # the first weight's sign
         for _ in range(steps):
             train_step(session, model)
