@@ -12,6 +12,7 @@ from anabranch.launch.ssh.remote import host_files
 
 MBIT = 1e6 / 8
 SLOW = Link(20 * MBIT, 20 * MBIT, 0.04)
+FAIR = Link(80 * MBIT, 80 * MBIT, 0.02)
 FAST = Link(900 * MBIT, 900 * MBIT, 0.001)
 
 
@@ -38,7 +39,9 @@ def test_a_slow_laptop_gives_the_host_to_a_machine_and_names_the_figures():
         pytest.param({"a": SLOW, "b": SLOW}, [], "", id="none is ready"),
         pytest.param({"a": SLOW, "b": SLOW}, [well_linked("a"), well_linked("b")], "", id="no direct route"),
         pytest.param({"a": SLOW, "b": SLOW}, [well_linked("a"), well_linked("b", "a")], "b", id="one behind NAT"),
-        pytest.param({"a": SLOW, "b": SLOW}, [Candidate("a", {"b": 25 * MBIT})], "", id="hardly better"),
+        pytest.param({"a": SLOW, "b": SLOW}, [Candidate("a", {"b": 18 * MBIT})], "a", id="all equally slow"),
+        pytest.param({"a": SLOW, "b": SLOW}, [Candidate("a", {"b": 3 * MBIT})], "", id="far slower"),
+        pytest.param({"a": FAIR, "b": FAIR}, [Candidate("a", {"b": 90 * MBIT})], "", id="hardly better"),
         pytest.param({"a": SLOW}, [well_linked("a", forwards_ports=False)], "", id="no forwarded ports"),
         pytest.param(dict.fromkeys("abc", SLOW), [well_linked("a", "b")], "", id="a third would be relayed"),
     ],

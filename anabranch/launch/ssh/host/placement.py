@@ -2,6 +2,7 @@
 
 A machine is judged by the time in which it can send one update to every machine. These transfers share its link, so
 their times add up. The host stays on the launching machine unless that is slow and another one is clearly faster.
+If even one transfer is slow, an equal machine is better too, since its worker uploads the initial model for free.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from anabranch._util.values import duration_text, rate_text
 UPDATE_BYTES = 11e6  # The model is not known yet. This is an update of 21M parameters.
 ENOUGH_BYTES_PER_S = 50e6 / 8  # for each machine. A job then loses about a tenth of its speed to the link.
 MIN_SPEEDUP = 3.0  # that justifies another machine. A short measurement may be wrong by a factor of two.
+MIN_SPEEDUP_ON_SLOW_LINKS = 0.5  # An equal machine must pass despite that error.
 
 
 @dataclass(frozen=True)
@@ -62,9 +64,16 @@ def decide(
     if not usable:
         return HostPlacement("", "no machine that is ready forwards ports")
     best = min(usable, key=lambda candidate: _seconds_on(candidate, links, trains_here))
-    if MIN_SPEEDUP * _seconds_on(best, links, trains_here) > _seconds_here(links):
+    needed_speedup = MIN_SPEEDUP
+    if not trains_here and _has_only_slow_links(links) and links.keys() <= {best.name, *best.rates}:
+        needed_speedup = MIN_SPEEDUP_ON_SLOW_LINKS
+    if needed_speedup * _seconds_on(best, links, trains_here) > _seconds_here(links):
         return HostPlacement("", "no machine has clearly better links to the others")
     return HostPlacement(best.name, _describe_rates(best, links[best.name]))
+
+
+def _has_only_slow_links(links: Mapping[str, Link]) -> bool:
+    return not any(is_fast({name: link}) for name, link in links.items())
 
 
 def _seconds_here(links: Mapping[str, Link]) -> float:
