@@ -14,7 +14,7 @@ from anabranch._version import VERSION
 from anabranch.errors import UsageError
 
 PRIVATE_NAMES = {
-    "torch": "_C _GLOBAL_DEVICE_CONTEXT _compile _foreach_mul_ _foreach_norm",
+    "torch": "_C _GLOBAL_DEVICE_CONTEXT _compile _foreach_mul _foreach_mul_ _foreach_norm _foreach_zero_",
     "torch._C": """
         _are_functorch_transforms_active _autograd _current_graph_task_id _len_torch_function_stack
         _pop_torch_function_stack _push_on_torch_function_stack

@@ -20,7 +20,7 @@ class StandInGradients:
     def __init__(self, parameters: Iterable[torch.Tensor]) -> None:
         self._parameters = list(parameters)
         self._reached: dict[int, torch.Tensor] = {}  # The others must keep None, as they do alone.
-        self._norms: dict[int, tuple[torch.Tensor, int]] = {}  # a vector, and the parameter's place in it
+        self._norms: dict[int, torch.Tensor] = {}
         self._filled: dict[int, tuple[torch.Tensor, bool]] = {}  # a parameter, and whether it had a gradient before
 
     @torch.no_grad()
@@ -35,7 +35,7 @@ class StandInGradients:
         for gradients in groups.values():
             norms = torch.stack(torch._foreach_norm(list(gradients.values())))
             norms = norms.nan_to_num(0, 0, 0)  # A repeated overflow would lower the scale twice.
-            self._norms.update({key: (norms, place) for place, key in enumerate(gradients)})
+            self._norms.update(zip(gradients, norms.unbind(), strict=True))
 
     def vacancies(self, *, are_cleared: bool) -> list[tuple[torch.Tensor, bool]]:
         """Return the parameters without a real gradient, and whether each has a tensor of zeros instead."""
@@ -48,13 +48,21 @@ class StandInGradients:
     @torch.no_grad()
     def fill(self, vacancies: list[tuple[torch.Tensor, bool]], *, is_beside_real: bool) -> None:
         """Beside real gradients the stand-ins are zeros, which do not change how those are clipped."""
+        if not vacancies:
+            return
+        gradients = []
         for parameter, had_gradient in vacancies:
             self._filled[id(parameter)] = (parameter, had_gradient)
-            norms, place = self._norms[id(parameter)]
-            factor = 0.0 if is_beside_real else 1 / math.sqrt(max(1, parameter.numel()))
             if parameter.grad is None:
                 parameter.grad = torch.empty_like(parameter)
-            torch.mul(norms[place].to(parameter.device).expand(parameter.shape), factor, out=parameter.grad)
+            gradients.append(parameter.grad)
+        if is_beside_real:
+            torch._foreach_zero_(gradients)
+            return
+        norms = [self._norms[id(parameter)] for parameter, _ in vacancies]
+        factors = [1 / math.sqrt(max(1, gradient.numel())) for gradient in gradients]
+        for gradient, value in zip(gradients, torch._foreach_mul(norms, factors), strict=True):
+            gradient.copy_(value)
 
     @torch.no_grad()
     def remove(self) -> None:
