@@ -13,6 +13,7 @@ from anabranch.errors import AnabranchError, ServerError, UsageError
 from anabranch.job.optimizer.scaling import Factors, Scaling, exchange_tuned_rates, noise_of
 from anabranch.job.spares import SpareNotice
 from anabranch.job.step_clock import StepClock
+from anabranch.launch.hook.options import launched
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.messages import JobRecipe, JobStatus
 from anabranch.workers.member.steps.data_ranges import DataFeed, Items, JobRequest
@@ -22,6 +23,7 @@ from anabranch.workers.member.versions.final_model import publish_fragments
 from anabranch.workers.session.controls import Controls
 
 SCHEMA = 5  # the first message schema with jobs
+ARRIVALS_SCHEMA = 15  # the first whose workers say how many their launcher has started
 NOISE_SCHEMA = 9  # the first message schema with `Capacity.noise`
 POLL_S = 0.02
 MERGE_TIMEOUT_S = 10.0  # to wait for the merge of this worker's work before an evaluation
@@ -63,6 +65,8 @@ class HostClient:
         self._controls = controls
         self._vitals = client.vitals
         self._reports_noise = incarnation.record.schema >= NOISE_SCHEMA
+        options = launched()
+        self._expected_workers = options.starting if options and incarnation.record.schema >= ARRIVALS_SCHEMA else 0
         wake = partial(client.range_requests.wake_through, background.call_soon)
         request = JobRequest(recipe, sizes.capacity, own_data)
         feed = DataFeed(items, fingerprint, incarnation.record.spec.seed, incarnation.ledger, wake, request)
@@ -148,9 +152,8 @@ class HostClient:
                 self.planner.sizes.record(size, seconds)
             self.planner.end(self._current, None)
             self.planner.sizes.noise = noise_of(self.scalings) if self._reports_noise else 0.0
-            self._vitals.capacity = exchange_tuned_rates(
-                self.scalings, self.planner.status, self.planner.sizes.capacity
-            )
+            capacity = exchange_tuned_rates(self.scalings, self.planner.status, self.planner.sizes.capacity)
+            self._vitals.capacity = capacity.model_copy(update={"expected_workers": self._expected_workers})
             self._current = None
 
     def _wait(self, *, idle: bool) -> bool:

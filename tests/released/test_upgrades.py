@@ -47,6 +47,7 @@ RELEASES = [
     Release("eef32b59", "0.15.0", 11),
     Release("dec11e6f", "0.16.0", 12),
     Release("005c5bc5", "0.17.0", 13),
+    Release("f7ab30ee", "0.18.0", 14),
 ]
 OLDEST, *BETWEEN, ADJACENT = RELEASES
 

@@ -87,6 +87,7 @@ positions = st.builds(
     versions=st.lists(count, max_size=4),
     turns=st.lists(count, max_size=4),
     passes=seconds,
+    own_weights=st.booleans(),
 )
 capacity = st.builds(
     messages.Capacity,
@@ -97,6 +98,9 @@ capacity = st.builds(
     alone_per_s=seconds,
     pace=st.none() | pace,
     scale_invariant=st.booleans(),
+    damps_stride=st.booleans(),
+    rate_headroom=seconds,
+    expected_workers=count,
 )
 JOB_STATUS = {
     "tuned_rates": st.lists(st.floats(0, 1), max_size=2), "setbacks": count,

@@ -105,7 +105,8 @@ class LoopWorker:
         self._catch_up.begin_job()
         self._stack = ExitStack()
         self._position = loop.batches.position - len(loop.batches.step_batches)  # at the end of the last step
-        self._account = TimeAccount(self._position)
+        source = loop.batches.source
+        self._account = TimeAccount(self._position, epoch_batches=source.expected_batches if source else 0)
         self._evidence = Evidence()
         self._has_paused = False  # since the last step
         self._is_lead = False
@@ -340,6 +341,7 @@ class LoopWorker:
         return LoopEvent.SUPPRESS if is_done_by_others else LoopEvent.TRAIN
 
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
+        self.optimizers.strides.after_step(optimizer)
         self.optimizer_checks.after_step(optimizer)
         if not self._gradient_hooks.are_running:  # The rest of that pass needs the weights as they are.
             self._end_complete_step()

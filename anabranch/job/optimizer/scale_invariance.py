@@ -36,6 +36,17 @@ class ScaleInvariance:
         self._steps_to_trial = 0
         self._pending: tuple[Callable[[], torch.Tensor], list[torch.Tensor], int] | None = None
         self._orthogonal: deque[set[int]] = deque(maxlen=TRIALS)  # the ids of such parameters in each trial
+        self._invariant: set[int] = set()
+
+    def unprotected(self, optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+        """List the other parameters of a scale-invariant model, or none if any of them cannot be observed."""
+        if not self.holds:
+            return []
+        parameters = (one for group in optimizer.param_groups for one in group["params"])
+        others = [one for one in parameters if id(one) not in self._invariant and one.grad is not None]
+        if all(_has_plain_gradient(one) and one.device == others[0].device for one in others):
+            return others
+        return []
 
     @torch.no_grad()
     def observe(self, optimizer: torch.optim.Optimizer) -> None:
@@ -65,17 +76,21 @@ class ScaleInvariance:
             return
         pairs = zip(tried, cosines, strict=True)
         self._orthogonal.append({id(one) for one, cosine in pairs if abs(cosine) < MAX_COSINE / one.numel() ** 0.5})
-        always = set.intersection(*self._orthogonal)
-        invariant = sum(parameter.numel() for parameter in tried if id(parameter) in always)
+        self._invariant = set.intersection(*self._orthogonal)
+        invariant = sum(parameter.numel() for parameter in tried if id(parameter) in self._invariant)
         self.holds = len(self._orthogonal) == TRIALS and invariant >= MIN_SHARE * elements
 
 
-def _can_try(parameter: torch.Tensor) -> bool:
+def _has_plain_gradient(parameter: torch.Tensor) -> bool:
     """The products of a sharded tensor would need the other ranks."""
     gradient = parameter.grad
     if type(gradient) is not torch.Tensor or gradient.layout != torch.strided or gradient.dtype != parameter.dtype:
         return False
-    return parameter.ndim > 1 and parameter.is_floating_point() and 0 < parameter.numel() < MAX_ELEMENTS
+    return parameter.is_floating_point()
+
+
+def _can_try(parameter: torch.Tensor) -> bool:
+    return _has_plain_gradient(parameter) and parameter.ndim > 1 and 0 < parameter.numel() < MAX_ELEMENTS
 
 
 def _cosine(parameter: torch.Tensor) -> torch.Tensor:

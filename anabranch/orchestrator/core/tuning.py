@@ -77,8 +77,13 @@ STRIDE_RISK = 20.0
 NORMALIZED_STRIDE_RISK = 0.7
 #: With such an optimizer, an H below this earns no longer stride. The risk above was fitted at this H.
 NORMALIZED_STRIDE_H = 8
-#: SGD in a scale-invariant model gets that risk up to this real H. It was harmless at 8, and harmed a job at 16.
+#: SGD in a scale-invariant model gets that risk up to this real H, unless the workers damp its other tensors.
+#: Without that, it was harmless at 8, and harmed a job at 16.
 SCALE_INVARIANT_MAX_H = 10
+#: With the damping, H · (workers − 1) may reach this. It was harmless at 24, and harmed that job at 48.
+DAMPED_MAX_DRIFT = 30
+#: A falling learning rate lengthens the stride by at most this factor, which gives four workers their full one.
+MAX_RATE_HEADROOM = 2.0
 #: SGD and Prodigy gain more than this only if their gradients are nearly all noise.
 FRAGILE_GAIN = 2.0
 #: The least work that a trained item counts as, in items. It keeps a job finite, whatever its workers report.

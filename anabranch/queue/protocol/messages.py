@@ -26,7 +26,7 @@ from anabranch.errors import MalformedMessage, OversizedMessage, SchemaMismatch
 from anabranch.queue.protocol.actions import Action
 from anabranch.spec import ID_PATTERN, PROMPT_LIMIT
 
-SCHEMA = 14
+SCHEMA = 15
 OLDEST_SCHEMA = 1
 ENVELOPE_LIMIT = 64 * 1024  # bytes per message from a member
 STATE_LIMIT = 64 * 1024 * 1024  # bytes per state record that members read
@@ -217,6 +217,9 @@ class Capacity(_Extended):
     pace: Later[ScriptPace | None] = None  # from schema 11: in a sliced job
     tuned_rates: Later[TunedRates] = []  # from schema 14
     scale_invariant: Later[bool] = False  # from schema 14: normalizations keep the steps of its SGD stable
+    damps_stride: Later[bool] = False  # from schema 15: it also protects that model's other tensors
+    rate_headroom: Later[Rate] = 0.0  # from schema 15: its highest learning rate, divided by the present one
+    expected_workers: Later[Count] = 0  # from schema 15: those that its launcher has started
 
 
 Leased = Annotated[list[Lease], Field(max_length=64)]
@@ -628,6 +631,7 @@ class Positions(_Extended):
     versions: list[Count]  # of the fragments
     turns: Later[list[Count]] = []  # from schema 12: each one's batches of a cycle, if they take whole ones in turn
     passes: Later[Rate] = 0.0  # from schema 12: the batches that they then train for each of the script's
+    own_weights: Later[bool] = False  # from schema 15: the only worker that trains pauses without a merge
 
 
 class JobStatus(Message, _Extended):

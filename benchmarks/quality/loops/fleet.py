@@ -22,7 +22,7 @@ from anabranch.job.optimizer.response import RESPONSE_SCHEMA, response_of, summa
 from anabranch.job.optimizer.step import OptimizerStep
 from anabranch.merge.fragments import Fragment
 from anabranch.model import flatten, merger_for
-from anabranch.orchestrator.core.job import division, strides, turns
+from anabranch.orchestrator.core.job import strides, turns
 from anabranch.orchestrator.core.job.earned_stride import Stability
 from anabranch.orchestrator.core.state import JobState
 from anabranch.queue.protocol.messages import Capacity, JobRecipe, JobStatus
@@ -84,11 +84,12 @@ class Worker(Copy):
             self.compute_gradients(step)
             self._step.set_factors(self._strides.before_step(self.optimizer, share, 1))
             self.optimizer.step()
+            self._strides.after_step(self.optimizer)
 
     def report(self, status: JobStatus) -> Capacity:
         batch = self.script.batch
         capacity = Capacity(least=batch, most=batch, grain=batch, noise=self._strides.noise * batch)
-        return self._strides.exchange(status, capacity)
+        return self._strides.exchange(status, self._strides.with_safeguards(capacity))
 
     def read(self, fragment: Fragment) -> np.ndarray:
         return flatten([self._arrays[tensor.name] for tensor in fragment.tensors])
@@ -138,9 +139,7 @@ class Fleet:
         job.done = step * job.recipe.batch
         status = JobStatus(recipe=job.recipe, done=job.done, tuned_rates=self._stability.stride.tuned_rates)
         reports = {number: worker.report(status) for number, worker in enumerate(self._workers)}
-        noise = division.noise(job.recipe.batch, reports)
-        response = turns.response_in_turns(job.recipe.response, reports, self._inner_steps)
-        job.discount = 1 / turns.passes(self._dealt, 1, noise, self._inner_steps, response)
+        job.discount = 1 / turns.passes_of_fleet(job.recipe, self._dealt, reports, 1, self._inner_steps)
         strides.limit_turns(job, self._dealt, reports, exact=False)
 
     def _merge(self, fragment: Fragment) -> None:

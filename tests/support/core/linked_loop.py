@@ -37,6 +37,8 @@ class Worker:
     fragment_s: float
     account: TimeAccount
     stage: str = "training"  # or "merging", "downloading", "evaluating", "hung"
+    speed: float = 1.0  # as it reports it
+    missed: int = 0
     position: float = 0.0
     own_steps: float = 0.0
     epochs: int = 0
@@ -50,19 +52,21 @@ class Worker:
 class LinkedLoop:
     """`update_s` is the time in which one update of the whole model crosses an idle link."""
 
-    def __init__(self, workers, update_s, revision=None):
-        self.bench = Bench(parse_spec({"job": {"exact_epochs": True}}), sizes=[1000] * FRAGMENTS)
+    def __init__(self, workers, update_s, revision=None, *, expected_workers=0):
+        self.bench = Bench(parse_spec({"job": {"exact_epochs": True}}), sizes=[100_000] * FRAGMENTS)
         self.bench.state.revision = revision or self.bench.state.revision
         self.workers = {}
         self.merges = []  # the number of updates in each
+        self.batch_s = {}  # the real time of a batch, by the number of workers that train. They report BATCH_S.
+        self._expected_workers = expected_workers
         self._seen = 0
         for number in range(workers):
-            self._join(f"w{number}", update_s / FRAGMENTS if number else 0.0)
+            self.join(f"w{number}", update_s / FRAGMENTS if number else 0.0)
         self._began_at = self.bench.now
 
-    def _join(self, name, fragment_s):
+    def join(self, name, fragment_s):
         puppet = self.bench.worker(name, step_s=BATCH_S)
-        worker = Worker(puppet, fragment_s, TimeAccount(0, lambda: self.bench.now))
+        worker = Worker(puppet, fragment_s, TimeAccount(0, lambda: self.bench.now, epoch_batches=EPOCH_BATCHES))
         self.workers[name] = worker
         fields = {"items": 1000, "fingerprint": ANY_DATASET, "wanted": 2, "after": 0, "recipe": RECIPE}
         self.bench.say(name, RangeRequest(incarnation=puppet.incarnation, capacity=self._capacity(worker), **fields))
@@ -144,6 +148,10 @@ class LinkedLoop:
         is_passed = status.done > position * BATCH
         if worker.stage == "training":
             return self._train(worker, status, is_training)
+        if worker.stage == "merging" and is_training and positions and positions.own_weights:
+            worker.account.end_wait(position, 0.0, is_training=False)
+            worker.stage = "evaluating"
+            worker.since = now
         is_merged = positions and (positions.merged >= position or is_passed) and not any(puppet.held)
         if worker.stage == "merging" and is_merged:
             worker.stage = "downloading"
@@ -167,8 +175,9 @@ class LinkedLoop:
             share = turns[worker.puppet.incarnation] / sum(turns.values()) if turns else 1.0
             if worker.position > slowest + LEAD_BATCHES:
                 return True
-            reached = worker.position + TICK_S / BATCH_S / share
-            worker.own_steps += TICK_S / BATCH_S
+            steps = TICK_S / self.batch_s.get(len(self.training), BATCH_S)
+            reached = worker.position + steps / share
+            worker.own_steps += steps
             worker.puppet.train(int(worker.own_steps))
             worker.own_steps %= 1
         else:
@@ -182,9 +191,14 @@ class LinkedLoop:
 
     def _capacity(self, worker):
         position = int(worker.position)
-        pace = ScriptPace(position=position, accumulation=1, times=worker.account.times(position))
-        speed = BATCH / BATCH_S
-        return Capacity(least=BATCH, most=BATCH, grain=BATCH, items_per_s=speed, alone_per_s=speed, pace=pace)
+        pace = ScriptPace(
+            position=position, missed=worker.missed, accumulation=1, times=worker.account.times(position)
+        )
+        speed = worker.speed * BATCH / BATCH_S
+        fields = {"items_per_s": speed, "alone_per_s": speed, "pace": pace}
+        if self.bench.state.revision >= 15:
+            fields |= {"rate_headroom": 1.0, "expected_workers": self._expected_workers}
+        return Capacity(least=BATCH, most=BATCH, grain=BATCH, **fields)
 
     def _report(self, worker, *, is_waiting):
         worker.puppet.extra |= {

@@ -25,6 +25,7 @@ SCHEMA = 11  # the first message schema with sliced jobs
 SCHEMA_WITH_TURNS = 12
 SCHEMA_WITH_ENDS = 14
 SCHEMA_WITH_TIMES = 14
+SCHEMA_WITH_SAFEGUARDS = 15
 POLL_S = 0.005
 
 
@@ -39,6 +40,7 @@ class LoopStatus(NamedTuple):
         spares: The position of each other worker that does not.
         position: The batches that the slowest training worker has completed.
         lead_position: The position of the lead worker, or None if there is none.
+        own_weights: Whether a worker that trains alone is asked to pause without a merge.
     """
 
     stage: JobStage = "training"
@@ -53,6 +55,7 @@ class LoopStatus(NamedTuple):
     lead_position: int | None = None
     merged: int = -1
     versions: tuple[int, ...] = ()
+    own_weights: bool = False
 
 
 def status_of(job: JobStatus, incarnation: int) -> LoopStatus:
@@ -89,6 +92,7 @@ def status_of(job: JobStatus, incarnation: int) -> LoopStatus:
         lead_position=training.get(positions.decider),
         merged=positions.merged,
         versions=tuple(positions.versions),
+        own_weights=positions.own_weights,
     )
 
 
@@ -132,6 +136,10 @@ class RunLink:
     def reports_times(self) -> bool:
         return self._has_schema(SCHEMA_WITH_TIMES)
 
+    @property
+    def reports_safeguards(self) -> bool:
+        return self._has_schema(SCHEMA_WITH_SAFEGUARDS)
+
     def _has_schema(self, schema: int) -> bool:
         incarnation = self._client.current
         return incarnation is not None and incarnation.record.schema >= schema
@@ -152,12 +160,13 @@ class RunLink:
         return incarnation is not None and incarnation.ledger.max_tokens_since_base() > 0
 
     @property
-    def trains_alone_on_a_slow_link(self) -> bool:
+    def pauses_without_merge(self) -> bool:
+        """Whether this worker trains alone, and a merge would be slow."""
         incarnation = self._client.current
         status = self.status
         if incarnation is None or not status.part or status.others:
             return False
-        return len(incarnation.ledger) * incarnation.transfers.transfer_s >= SLOW_PAUSE_S
+        return status.own_weights or len(incarnation.ledger) * incarnation.transfers.transfer_s >= SLOW_PAUSE_S
 
     def has_versions(self, versions: tuple[int, ...]) -> bool:
         incarnation = self._client.current

@@ -107,6 +107,9 @@ class Pacing:
             noise=self._steps.strides.noise * limits.batch,
             pace=pace,
         )
+        if self._link.reports_safeguards:
+            capacity = self._steps.strides.with_safeguards(capacity)
+            capacity = capacity.model_copy(update={"expected_workers": self._catch_up.expected_workers})
         self._link.report(self._steps.strides.exchange(self._link.job, capacity))
 
     def await_others(self, position: int, awaits_our_end: Callable[[int], bool], *, rehearses: bool) -> None:

@@ -4,7 +4,7 @@ The worker waits until all others have reached the same position and their work 
 exchange, because its base is as precise as its parameters. Only a model that mixes bfloat16 with other types, or the
 run of an earlier release, trains on rounded weights. Its worker then downloads the rest of their bits.
 
-A worker that trains alone has the script's weights already. It waits for a slow link only at the job's end.
+A worker that trains alone has the script's weights already. It waits for a slow merge only at the job's end.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class Pauses:
         self.is_paused = True
         self._account.begin_wait()
         with writing_weights(self._store.parameters):
-            keeps_own = not is_last and self._has_precise_base and self._link.trains_alone_on_a_slow_link
+            keeps_own = not is_last and self._has_precise_base and self._link.pauses_without_merge
             if not (self.is_merged or keeps_own or self._controls.weight_checks.script_has_replaced_weights()):
                 self._link.set_evaluating(is_evaluating=False)
                 self._merge(position)

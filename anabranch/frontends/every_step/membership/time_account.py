@@ -14,14 +14,15 @@ class TimeAccount:
     Positions count the script's batches.
     """
 
-    def __init__(self, position: int, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, position: int, clock: Callable[[], float] = time.monotonic, *, epoch_batches: int = 0) -> None:
+        """Until the first pause, one is expected after `epoch_batches`."""
         self._clock = clock
         self._began_at = clock()
         self._first_position = position
         self._script_s = 0.0  # of the evaluations and saves that have ended
         self._script_since: float | None = None  # when the script began its current one
         self._pause_position = position  # of the last pause
-        self._pause_batches = 0  # between the last two
+        self._pause_batches = epoch_batches  # between the last two
         self._wait_s = 0.0
 
     def begin_wait(self) -> None:

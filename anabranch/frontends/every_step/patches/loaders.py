@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 import weakref
 from collections import deque
+from collections.abc import Sized
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import wraps
 from typing import Any, Protocol
@@ -72,6 +73,13 @@ class LoaderPass:
         self.read_ahead: int | None = None
         self.thread = 0
         self.is_exhausted = False
+
+    @property
+    def expected_batches(self) -> int:
+        """An estimate, or 0. Asking the loader would run the script's sampler, which may draw random numbers."""
+        if self.is_stream or not isinstance(self.dataset, Sized):
+            return 0
+        return len(self.dataset) // (self.batch_size or 1)
 
 
 def _plain_batch_sampler(batches: Any) -> Any:

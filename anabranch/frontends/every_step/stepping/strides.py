@@ -8,22 +8,33 @@ multiplies the gradient by 4. Without one, it multiplies the rate by 4, which is
 
 from __future__ import annotations
 
-from collections import deque
-from dataclasses import replace
+from collections import defaultdict, deque
+from dataclasses import dataclass, field, replace
 from statistics import fmean
 
 import torch
 
 from anabranch.frontends.every_step.tracking.registry import parameters_of
+from anabranch.job.optimizer.rate_decay import RateDecay
 from anabranch.job.optimizer.response import OptimizerResponse
 from anabranch.job.optimizer.scale_invariance import ScaleInvariance
 from anabranch.job.optimizer.scaling import Factors, Scaling, exchange_tuned_rates
 from anabranch.job.optimizer.step import WHOLE, BatchPart
+from anabranch.job.optimizer.stride_damping import StrideDamping
 from anabranch.job.optimizer.transient_signal import TransientSignal
 from anabranch.queue.protocol.messages import Capacity, JobStatus
 
 NOISE_REST_STEPS = 32  # These loops have many short steps, for which sampling the gradients is a noticeable cost.
 REMEMBERED_STEPS = 4  # The accumulation of the next step is estimated from so many.
+
+
+@dataclass
+class _Observers:
+    """These watch the real steps of one optimizer."""
+
+    invariance: ScaleInvariance = field(default_factory=ScaleInvariance)
+    damping: StrideDamping = field(default_factory=StrideDamping)
+    decay: RateDecay = field(default_factory=RateDecay)
 
 
 class Strides:
@@ -40,7 +51,7 @@ class Strides:
         for noise in self.noises:
             noise.rest_steps = NOISE_REST_STEPS
             noise.transient = TransientSignal()
-        self._invariances: dict[int, ScaleInvariance] = {}  # by the optimizer's id
+        self._observers: dict[int, _Observers] = defaultdict(_Observers)  # by the optimizer's id
         self._part = WHOLE
         self._accumulations: deque[int] = deque(maxlen=REMEMBERED_STEPS)  # the batches of the last steps
 
@@ -58,7 +69,16 @@ class Strides:
 
     @property
     def _is_scale_invariant(self) -> bool:
-        return sum(invariance.holds for invariance in self._invariances.values()) == max(1, len(self._scalings))
+        return sum(one.invariance.holds for one in self._observers.values()) == max(1, len(self._scalings))
+
+    def with_safeguards(self, capacity: Capacity) -> Capacity:
+        """Add to the report what allows this worker a longer stride. Only a host with schema 15 reads it."""
+        observers = self._observers.values()
+        safeguards = {
+            "damps_stride": self._is_scale_invariant and all(one.damping.is_measured for one in observers),
+            "rate_headroom": min((one.decay.headroom for one in observers), default=1.0),
+        }
+        return capacity.model_copy(update=safeguards)
 
     @property
     def _expected_batches(self) -> int:
@@ -87,9 +107,17 @@ class Strides:
         if gradients and gradient_factor != self.gradient_factor(share):
             with torch.no_grad():
                 torch._foreach_mul_(gradients, gradient_factor / self.gradient_factor(share))
-        self._invariances.setdefault(id(optimizer), ScaleInvariance()).observe(optimizer)
         stride = 1 / share / gradient_factor
+        observers = self._observers[id(optimizer)]
+        observers.decay.observe(optimizer)
+        observers.invariance.observe(optimizer)
+        if self._part.factors:  # Fixed factors do not follow a stride.
+            observers.damping.before_step(observers.invariance.unprotected(optimizer), stride)
         return [replace(one, rate=stride * one.rate, stride=stride) for one in self._part.factors]
+
+    def after_step(self, optimizer: torch.optim.Optimizer) -> None:
+        if id(optimizer) in self._observers:
+            self._observers[id(optimizer)].damping.after_step()
 
     def exchange(self, job: JobStatus | None, capacity: Capacity) -> Capacity:
         """Follow the job's tuned rates, and add to the report what this worker knows about its optimizers."""
@@ -100,3 +128,5 @@ class Strides:
     def end(self, batches: int) -> None:
         """End a step of so many batches, whether it was real or not."""
         self._accumulations.append(batches)
+        for observers in self._observers.values():
+            observers.damping.forget_step()

@@ -10,13 +10,14 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from anabranch.orchestrator.core import tuning
-from anabranch.orchestrator.core.job import division, links, slice_sizes, turns
+from anabranch.orchestrator.core.job import links, slice_sizes, turns
 from anabranch.orchestrator.core.state import JobState, State
 from anabranch.queue.protocol.messages import SLOW_PAUSE_S, Capacity
 
 MIN_GAIN_OF_TURNS = 1.25  # Slices keep the script's steps, so turns with a longer stride must be so much faster.
 MAX_PAUSE_UPDATES = 2.0  # A link explains a wait of at most so many transfers of an update.
 NOTABLE_WAIT_SHARE = 0.03  # of the time, from which a link is a reason to do without its worker
+COSTLY_TRIAL_S = 10.0  # If an update takes so long, the first pause is predicted instead of tried.
 RETURN_HEADROOM = 1.25  # A spare returns only if it would help even with pauses that are longer by this factor.
 
 
@@ -56,6 +57,8 @@ class LoopCosts:
         groups = [[number for number in called if waits_s[number] <= limit_s] for limit_s in limits_s]
         if called:
             groups.append([min(called, key=lambda number: (self._alone_s(number), waits_s[number]))])
+            if self._state.slicing.pace_check.wants_one_worker:
+                return self._best_of(groups[-1])
         best = self._best_of(called)
         smaller = (self._best_of(group) for group in groups)
         helpful = [one for one in smaller if self.has_slow_links(best.sizes.keys() - one.sizes.keys(), one)]
@@ -73,20 +76,34 @@ class LoopCosts:
     def wait_s(self, number: int) -> float:
         """Return the time for which the pauses wait for this worker's link, for each of the script's batches."""
         pace = self._workers[number].pace
-        update_s = links.update_s(self._state, [number])
+        update_s = self._update_s(number)
         if pace is None or pace.times is None or update_s < SLOW_PAUSE_S:
             return 0.0
         # The measured wait also has the time for slower workers and for the merge, which this worker does not cause.
         wait_s = min(pace.times.wait_s, MAX_PAUSE_UPDATES * update_s)
+        if self._state.revision >= 15 and not pace.times.wait_s and update_s >= COSTLY_TRIAL_S:
+            wait_s = update_s  # It has yet to pause, but that cannot take less.
         if number not in self._job.batches:
             wait_s *= RETURN_HEADROOM
         return wait_s / max(1, pace.times.pause_batches)
 
+    def _update_s(self, number: int) -> float:
+        """A very slow link takes long to measure. Until then, it counts like the others, which share the host's."""
+        state = self._state
+        update_s = links.update_s(state, [number])
+        if update_s or state.revision < 15:
+            return update_s
+        slowest_s = links.update_s(state, state.slicing.stalls)
+        return slowest_s if slowest_s >= COSTLY_TRIAL_S else 0.0
+
     def _pauses_s(self, chosen: LoopDivision) -> float:
-        """A worker that trains alone evaluates its own weights if its link is slow."""
-        if len(chosen.sizes) < 2:
+        """A worker that trains alone evaluates its own weights, and waits for a slow link only at the job's end."""
+        if len(chosen.sizes) > 1:
+            return max(self.wait_s(number) for number in chosen.sizes)
+        update_s = max(map(self._update_s, chosen.sizes), default=0.0)
+        if self._state.revision < 15 or update_s < SLOW_PAUSE_S:
             return 0.0
-        return max(self.wait_s(number) for number in chosen.sizes)
+        return tuning.FINAL_TRANSFERS * update_s / self._job.expected_steps
 
     def has_slow_links(self, others: Iterable[int], kept: LoopDivision) -> bool:
         """Whether these workers' links are a reason to train only on those that are `kept`."""
@@ -141,7 +158,5 @@ class LoopCosts:
         if not dealt or self._state.spec.job.exact_epochs:
             return 1.0
         training = {number: self._workers[number] for number in dealt}
-        noise = division.noise(self._job.recipe.batch, training)
         inner_steps = self._state.real_inner_steps
-        response = turns.response_in_turns(self._job.recipe.response, training, inner_steps)
-        return turns.passes(dealt, self._accumulation, noise, inner_steps, response)
+        return turns.passes_of_fleet(self._job.recipe, dealt, training, self._accumulation, inner_steps)

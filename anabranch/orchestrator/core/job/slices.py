@@ -2,7 +2,7 @@
 
 That share is a slice of each batch, or some of the whole batches (`loop_division.py`).
 
-Nothing is leased. The workers report their positions, and this module announces who trains which share:
+Nothing is leased. The workers report their positions, and this module decides who trains which share:
 
 - A worker *trains* if it keeps up with the job and its share makes the steps shorter. The others wait for it.
 - Any other is a *spare*. It passes through the steps without training them, and nobody waits for it.
@@ -16,13 +16,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from anabranch._util.values import brief
-from anabranch.orchestrator.core.instructions import Instruction, Note, Send
-from anabranch.orchestrator.core.job import links, progress, strides
+from anabranch.orchestrator.core import tuning
+from anabranch.orchestrator.core.instructions import Instruction, Note
+from anabranch.orchestrator.core.job import links, positions, progress, strides
 from anabranch.orchestrator.core.job.loop_division import LoopCosts, LoopDivision
+from anabranch.orchestrator.core.job.pace_check import PaceCheck
 from anabranch.orchestrator.core.rounds import link_waits
 from anabranch.orchestrator.core.state import JobState, Member, Stall, State
 from anabranch.orchestrator.core.status.findings import several
-from anabranch.queue.protocol.messages import Capacity, Positions, ScriptPace
+from anabranch.queue.protocol.messages import Capacity, ScriptPace
 
 ADMITTED_LAG = 8  # batches by which a worker may trail the job when it gets a slice
 ADMITTED_VERSIONS = 4  # A worker that still downloads more of a fragment's versions would hold up every pause.
@@ -33,7 +35,7 @@ LOADING_S = 60.0  # They wait so long for the processes of a loader to start.
 PAUSE_S = 10.0  # They wait so long for the end of an evaluation,
 PAUSE_FACTOR = 2  # or this many times as long as their own has taken.
 DECIDER_PAUSE_S = 60.0
-ANNOUNCE_S = 0.15  # between two announcements that only report positions
+SLOW_LAG_S = 2.0  # A spare on a slow link may trail the job by the batches of this time.
 REBALANCE_FACTOR = 1.08  # by which a new division must shorten the steps, because each size may compile the model
 REBALANCE_S = 0.5  # It must do so for this time, which doubles with each new division,
 MAX_REBALANCE_S = 30.0  # up to this.
@@ -57,6 +59,7 @@ def review(state: State, now: float, *, rebalances: bool = False) -> Iterator[In
         ready = {number: fleet[number] for number, pace in paces.items() if _is_ready(state, job, number, pace)}
         has_changed = not job.batches.keys() <= ready.keys() or not paces.keys() <= {*job.batches, *job.spares}
         if rebalances or has_changed:
+            _check_pace(state, job, fleet)
             yield from _divide(state, job, ready, now)
             strides.limit_turns(job, slicing.turns, ready, exact=state.spec.job.exact_epochs)
     elif not state.rounds:
@@ -68,7 +71,7 @@ def review(state: State, now: float, *, rebalances: bool = False) -> Iterator[In
     slowest = min((paces[number].position for number in job.batches), default=0)
     job.done = max(job.done, float(slowest * job.recipe.batch))
     after = (job.batches, slicing.turns, job.spares, job.stage)
-    yield from _announce(state, job, paces, now, always=before != after)
+    yield from positions.announce(state, job, paces, now, always=before != after)
 
 
 def end(state: State, job: JobState, member: Member) -> None:
@@ -151,9 +154,35 @@ def _is_ready(state: State, job: JobState, number: int, pace: ScriptPace) -> boo
     member = state.members[number]
     versions = zip(state.fragments, member.adopted, strict=False)
     is_far_behind = member.downloading and any(f.version - held > ADMITTED_VERSIONS for f, held in versions)
-    if is_far_behind and job.batches.keys() & state.slicing.stalls.keys():  # Otherwise nobody else is left.
+    has_no_model = state.revision >= 15 and min(member.adopted, default=0) < 0  # The run had lost this worker.
+    are_others_left = job.batches.keys() & state.slicing.stalls.keys()
+    if (is_far_behind or has_no_model) and are_others_left:
         return False
-    return pace.position + ADMITTED_LAG >= job.done / job.recipe.batch
+    return pace.position + _admitted_lag(state, job) >= job.done / job.recipe.batch
+
+
+def _admitted_lag(state: State, job: JobState) -> float:
+    """A spare trails the job by the time of one announcement and one report, which are rare on slow links."""
+    if not links.has_slow_spares(state, job):
+        return ADMITTED_LAG
+    speeds = (worker.alone_per_s for number, worker in progress.workers(state).items() if number in job.batches)
+    return ADMITTED_LAG + SLOW_LAG_S * max(speeds, default=0.0) / job.recipe.batch
+
+
+def _check_pace(state: State, job: JobState, fleet: Mapping[int, Capacity]) -> None:
+    if state.revision < 15:
+        return
+    if not state.spec.job.spares:
+        state.slicing.pace_check = PaceCheck()
+        return
+    training = sorted(job.batches.keys() & fleet.keys())
+    alone_per_s = max((fleet[number].alone_per_s for number in training), default=0.0)
+    if alone_per_s <= tuning.MIN_ITEMS_PER_S:
+        return
+    pace = fleet[training[0]].pace
+    if pace is not None and pace.times is not None:
+        batch_s = job.recipe.batch / alone_per_s
+        state.slicing.pace_check.observe(training, pace.times, batch_s, max(1, pace.accumulation))
 
 
 def _divide(state: State, job: JobState, ready: Mapping[int, Capacity], now: float) -> Iterator[Instruction]:
@@ -190,6 +219,8 @@ def _is_urgent(state: State, costs: LoopCosts, old: LoopDivision, new: LoopDivis
     retired = old.sizes.keys() - new.sizes.keys()
     if state.revision >= 14 and any(state.members[number].distant for number in retired):
         return True  # Its pushed updates would be too stale to count.
+    if state.slicing.pace_check.wants_one_worker and len(old.sizes) > 1:
+        return True
     # A worker that its link has made a spare returns only for a lasting gain, since each trial costs a slow pause.
     is_doubtful = bool(old.sizes) and costs.has_slow_links(new.sizes.keys() - old.sizes.keys(), old)
     return len(new.sizes) > len(old.sizes) and not is_doubtful
@@ -206,7 +237,10 @@ def _explain(
     if slow:
         names = several(sorted(state.members[number].name for number in slow))
         cause = ""
-        if costs.has_slow_links(slow, new):
+        slow_pace = state.slicing.pace_check.slow_pace
+        if slow_pace is not None:
+            cause = f". Together, they have advanced at {slow_pace:.2f} times the fastest worker's own pace"
+        elif costs.has_slow_links(slow, new):
             cause = (
                 f". An update of the model takes {brief(links.update_s(state, slow))} s on its link, and every "
                 "evaluation or save waits for that"
@@ -243,46 +277,3 @@ def _is_worth_rebalancing(state: State, costs: LoopCosts, old: LoopDivision, new
         return False
     slicing.rebalances += 1
     return True
-
-
-# --- announcements ----------------------------------------------------------------------------------------
-
-
-def _announce(
-    state: State, job: JobState, paces: Mapping[int, ScriptPace], now: float, *, always: bool
-) -> Iterator[Instruction]:
-    slicing = state.slicing
-    workers = [*job.batches, *job.spares]
-    positions = Positions(
-        workers=[paces[number].position for number in workers],
-        decider=min(job.batches, key=lambda number: (paces[number].missed, number), default=0),
-        merged=_merged_position(state, job, paces),
-        versions=[fragment.version for fragment in state.fragments],
-        turns=[slicing.turns.get(number, 0) for number in workers] if slicing.turns else [],
-        passes=1 / job.discount if slicing.turns else 0.0,
-    )
-    last = slicing.announced
-    if last is not None and not always and positions.decider == last.decider:
-        waiting = (pace.position for number, pace in paces.items() if state.members[number].idle)
-        ends_a_wait = any(last.merged < position <= positions.merged for position in waiting)
-        has_moved = (positions.workers, positions.merged) != (last.workers, last.merged)
-        if not ends_a_wait and not (has_moved and now - slicing.announced_at >= ANNOUNCE_S):
-            return
-    slicing.announced = positions
-    slicing.announced_at = now
-    yield Send(f"the job is at batch {job.done / job.recipe.batch:,.0f}", progress.status(state, job))
-
-
-def _merged_position(state: State, job: JobState, paces: Mapping[int, ScriptPace]) -> int:
-    """A worker that has just become a spare may still hold work, which counts unless it hangs."""
-    workers = list(job.batches)
-    if state.revision >= 14 and workers:
-        hung = {number for number, stall in state.slicing.stalls.items() if stall.is_overdue}
-        workers += [number for number in job.spares.keys() - hung if any(state.members[number].held)]
-    return min((_merged_up_to(state.members[number], paces[number]) for number in workers), default=-1)
-
-
-def _merged_up_to(member: Member, pace: ScriptPace) -> int:
-    if any(member.held):
-        return pace.position - 1
-    return pace.position

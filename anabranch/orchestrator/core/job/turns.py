@@ -14,7 +14,7 @@ from typing import NamedTuple
 from anabranch.orchestrator.core import tuning
 from anabranch.orchestrator.core.job import division, equal_loss
 from anabranch.orchestrator.core.job.slice_sizes import HARMFUL_FACTOR
-from anabranch.queue.protocol.messages import Capacity, Response
+from anabranch.queue.protocol.messages import Capacity, JobRecipe, Response
 
 MOST_TURNS = 12  # The fastest worker has at most so many turns in a cycle.
 EQUAL_SPEED = 0.9  # A worker with this share of the highest speed counts as equally fast.
@@ -75,12 +75,35 @@ def longest_stride(turns: Mapping[int, int], accumulation: int) -> float:
 
 def response_in_turns(response: Response, workers: Mapping[int, Capacity], inner_steps: int) -> Response:
     """In a scale-invariant model, the weights limit the steps of SGD as Adam limits its own."""
-    if inner_steps > tuning.SCALE_INVARIANT_MAX_H:
+    if inner_steps > tuning.SCALE_INVARIANT_MAX_H and not _is_damped(workers, inner_steps):
         return response
     # A worker that has just joined has no evidence yet, and must not cancel that of the others.
     if response == "linear" and any(worker.scale_invariant for worker in workers.values()):
         return "normalized"
     return response
+
+
+def _is_damped(workers: Mapping[int, Capacity], inner_steps: int) -> bool:
+    """Whether the workers protect all tensors of such a model, and merge often enough for that to suffice."""
+    drift = inner_steps * (len(workers) - 1)
+    return drift <= tuning.DAMPED_MAX_DRIFT and all(worker.damps_stride for worker in workers.values())
+
+
+def passes_of_fleet(
+    recipe: JobRecipe, turns: Mapping[int, int], workers: Mapping[int, Capacity], accumulation: int, inner_steps: int
+) -> float:
+    """Apply `passes` to the workers' reports.
+
+    Once the script has halved its rate, twice the stride makes no longer a step than the job has made before. That
+    has harmed SGD, unless all of its tensors are protected.
+    """
+    noise = division.noise(recipe.batch, workers)
+    response = response_in_turns(recipe.response, workers, inner_steps)
+    needed = passes(turns, accumulation, noise, inner_steps, response)
+    if recipe.response != "normalized" and not _is_damped(workers, inner_steps):
+        return needed
+    headroom = max(1.0, *(worker.rate_headroom for worker in workers.values()))  # A joiner has missed the peak.
+    return max(1.0, needed / min(headroom, tuning.MAX_RATE_HEADROOM))
 
 
 def passes(

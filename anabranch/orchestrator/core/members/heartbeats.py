@@ -125,7 +125,8 @@ def _take_steps(state: State, member: Member, message: Progress, before: float, 
 
 def _waits_for_others(state: State, member: Member) -> bool:
     is_in_loop = state.revision >= 14 and state.job is not None and state.job.recipe.sliced
-    return member.idle and (is_in_loop or state.is_spare(member))
+    is_in_job = state.revision >= 15 and state.job is not None and state.job.recipe.is_of_a_script
+    return member.idle and (is_in_loop or is_in_job or state.is_spare(member))
 
 
 def _credible(claimed: float, observed: float) -> float:

@@ -13,6 +13,7 @@ from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.state import FragmentState, Member, Round, State
 
 EXPIRY_HEARTBEATS = 2.5  # a sweep every half heartbeat then finds it within 3
+BUSY_SPARE_HEARTBEATS = 10.0  # A full link delays heartbeats, and nobody needs to take over from a spare.
 STUCK_MINIMUM_HEARTBEATS = 3.0  # Progress is coalesced, so a shorter gap proves nothing.
 
 MAX_HELD = 256  # leases per worker: as many as a heartbeat may list (`messages.Holding`)
@@ -55,7 +56,10 @@ def condition(member: Member, state: State, now: float, longest_s: float) -> Con
 
 
 def is_expired(member: Member, state: State, now: float) -> bool:
-    return now - member.seen_at > EXPIRY_HEARTBEATS * state.spec.workers.heartbeat_s
+    heartbeats = EXPIRY_HEARTBEATS
+    if state.revision >= 15 and state.is_spare(member) and (member.downloading or member.uploading):
+        heartbeats = BUSY_SPARE_HEARTBEATS
+    return now - member.seen_at > heartbeats * state.spec.workers.heartbeat_s
 
 
 def advances(member: Member, state: State, now: float) -> bool:

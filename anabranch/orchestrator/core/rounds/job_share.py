@@ -23,7 +23,7 @@ def weight(state: State, offer: Offer) -> float:
     job = state.job
     if job is None or not job.recipe.sliced or _has_new_workers(state, job, state.fragments[offer.message.fragment]):
         return float(offer.tokens)
-    if state.slicing.turns:
+    if state.slicing.turns or _has_one_worker(state, job):
         return _part(state, job, offer.message.incarnation)
     return offer.tokens / max(1, offer.message.steps)  # An update with more steps is longer already.
 
@@ -61,7 +61,14 @@ def _part(state: State, job: JobState, incarnation: int) -> float:
     """Return a worker's slice or its turns. One without either hardly counts, since the others have taken over."""
     if state.slicing.turns:
         return state.slicing.turns.get(incarnation, TURNS_OF_A_SPARE)
+    if _has_one_worker(state, job):
+        return job.batches.get(incarnation, min(1, TURNS_OF_A_SPARE * job.recipe.batch))
     return job.batches.get(incarnation, 1)
+
+
+def _has_one_worker(state: State, job: JobState) -> bool:
+    """Its update has the job's whole progress, which the few last steps of a new spare must not halve."""
+    return state.revision >= 15 and len(job.batches) == 1
 
 
 def _of_slices(state: State, job: JobState, parts: Parts) -> float:

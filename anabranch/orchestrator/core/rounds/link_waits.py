@@ -19,6 +19,9 @@ from anabranch.orchestrator.core.state import FragmentState, Member, Round, Stat
 RECHECK_S = 0.25  # A round that waits for an upload beyond its window looks again after this time.
 MIN_PATIENCE_S = 60.0  # A transfer counts as progress for so long,
 PATIENCE_UPDATES = 4  # or for as long as so many updates of the whole model usually take.
+ARRIVAL_S = 60.0  # A job's first merge waits so long for the other workers of its launch,
+ARRIVAL_DRIFT_STEPS = 32  # or until those that have joined the first one have made so many steps together.
+LARGE_MODEL_PARAMETERS = 1 << 19  # A smaller model is soon downloaded.
 
 
 def applies(state: State) -> bool:
@@ -75,8 +78,22 @@ def awaits_spares(fragment: FragmentState, state: State, now: float) -> bool:
     job = state.job
     if job is None or len(job.batches) != 1 or fragment.merged_at is None or not applies(state):
         return False
-    spares = (m for number, m in state.members.items() if number in job.spares or is_joiner(state, m))
+    spares = [m for number, m in state.members.items() if number in job.spares or is_joiner(state, m)]
+    if state.revision >= 15 and any(m.live and eligibility.has_work_for(m, fragment) for m in spares):
+        return False  # That spare cannot pass a pause before its last steps are merged.
     return any(m.live and m.downloading and now - fragment.merged_at < patience_s(state, m) for m in spares)
+
+
+def awaits_arrivals(state: State, now: float) -> bool:
+    """Until the first merge, a joiner has the model already. Its download then takes as long as eight updates."""
+    if state.merges or sum(state.sizes) < LARGE_MODEL_PARAMETERS or not applies(state):
+        return False
+    workers = [member for member in state.members.values() if member.capacity is not None]
+    expected = max((member.capacity.expected_workers for member in workers if member.capacity), default=0)
+    if len(workers) >= expected:
+        return False
+    first, *others = sorted(workers, key=lambda member: member.joined_at)
+    return now - first.joined_at < ARRIVAL_S and sum(member.steps for member in others) < ARRIVAL_DRIFT_STEPS
 
 
 def is_joiner(state: State, member: Member) -> bool:
@@ -86,9 +103,11 @@ def is_joiner(state: State, member: Member) -> bool:
 
 
 def holds_rounds(state: State, now: float) -> bool:
-    """Whether the next round waits for a transfer, which is no standstill."""
+    """Whether the next round waits for a transfer or a joiner, which is no standstill."""
     if not applies(state) or not state.fragments:
         return False
+    if awaits_arrivals(state, now):
+        return True
     fragment = state.fragments[state.next_fragment]
     is_awaited = awaits_downloads(fragment, state, now) or awaits_spares(fragment, state, now)
     return is_awaited or any(awaits_uploads(round_, state, now) for round_ in state.rounds.values())

@@ -114,6 +114,8 @@ def _restart_interval(state: State, pacer: Member, now: float) -> None:
 
 def _next_fragment(state: State, now: float) -> tuple[FragmentState, list[Member]] | None:
     """The next fragment of the cycle that is not in flight and that enough workers can answer for."""
+    if link_waits.awaits_arrivals(state, now):
+        return None
     in_flight = {r.fragment for r in state.rounds.values()}
     count = len(state.fragments)
     wanted = eligibility.workers_needed(state, now)

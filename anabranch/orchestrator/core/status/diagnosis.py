@@ -9,7 +9,7 @@ from anabranch._util.values import brief
 from anabranch.merge.names import COARSE
 from anabranch.orchestrator.core import evaluations
 from anabranch.orchestrator.core.ledger import weighted
-from anabranch.orchestrator.core.rounds import eligibility, short_interval, standstill
+from anabranch.orchestrator.core.rounds import eligibility, link_waits, short_interval, standstill
 from anabranch.orchestrator.core.state import Departed, Member, State
 from anabranch.orchestrator.core.status import data_findings, goodput, job_findings
 from anabranch.orchestrator.core.status.findings import FINISHED, JOIN_WITH_SCRIPT, KINDS, Finding, plural, several
@@ -217,6 +217,8 @@ def _waits_to_open(state: State, now: float) -> Finding | None:
         return None
     if any(short_interval.awaits_workers(fragment, state, now) for fragment in state.fragments):
         return None  # A worker applies the last version when its step ends. This wait is usual, and bounded.
+    if state.revision >= 15 and link_waits.holds_rounds(state, now):
+        return None
     longest_s = eligibility.longest_step_s(state, now)
     wanted = eligibility.workers_needed(state, now)
     able = max(len(eligibility.able_for(fragment, state, now)) for fragment in state.fragments)
