@@ -122,6 +122,8 @@ HARMFUL_DRIFT = DriftThreshold(workers=1.5, inner_steps=4, drift=32, waste=0.2)
 LINK_HEADROOM_TO_SHRINK = 1.5
 #: Links are slow if an update of the whole model takes so many seconds. A busy machine alone can cause shorter times.
 SLOW_LINK_S = 3.0
+#: From so many seconds, an unchanged loop predicts what its first pause would cost, instead of trying it.
+VERY_SLOW_LINK_S = 10.0
 
 # --- spares (`job/spares.py`) -------------------------------------------------------------------------------
 

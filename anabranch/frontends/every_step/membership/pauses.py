@@ -77,10 +77,11 @@ class Pauses:
         self.is_paused = True
         self._account.begin_wait()
         with writing_weights(self._store.parameters):
-            keeps_own = not is_last and self._has_precise_base and self._link.pauses_without_merge
+            may_keep_own = not is_last and self._has_precise_base
+            keeps_own = may_keep_own and self._link.pauses_without_merge
             if not (self.is_merged or keeps_own or self._controls.weight_checks.script_has_replaced_weights()):
                 self._link.set_evaluating(is_evaluating=False)
-                self._merge(position)
+                self._merge(position, may_keep_own=may_keep_own)
             self.is_missed = self.is_missed or (not self._is_exact and self._link.status.position > position)
             if self.is_merged:
                 self._show_merged(exact=exact and not self.is_missed)
@@ -125,7 +126,7 @@ class Pauses:
             self._store.reset(fragment)
         self._controls.weight_checks.after_adoption()
 
-    def _merge(self, position: int) -> None:
+    def _merge(self, position: int, *, may_keep_own: bool) -> None:
         link = self._link
         latest = link.status
         heard_at = time.monotonic()
@@ -148,8 +149,13 @@ class Pauses:
             """A spare on a slow link would fall further behind if it waited for weights that no longer count."""
             return not link.status.part and link.status.position > position
 
+        def is_left_alone() -> bool:
+            return may_keep_own and link.status.own_weights and link.pauses_without_merge
+
         self._unmerged = self.checksum()
-        link.wait(is_merged_or_futile)
+        link.wait(lambda: is_merged_or_futile() or is_left_alone())
+        if is_left_alone():
+            return
         if link.has_unmerged_work or not link.has_weights:
             log.warning("the run has not merged the last steps, so the script continues with its own weights")
             return

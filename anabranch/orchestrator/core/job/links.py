@@ -14,6 +14,32 @@ def update_s(state: State, workers: Iterable[int]) -> float:
     return len(state.fragments) * max((state.members[number].transfer_s for number in workers), default=0.0)
 
 
+def least_update_s(state: State, number: int) -> float:
+    """Bound `update_s` for a worker without a measurement, which has therefore not ended its second transfer."""
+    member = state.members[number]
+    waiting_since = []
+    if member.uploading:
+        waiting_since += [one.opened_at for one in state.rounds.values() if number in one.called]
+    if member.downloading:
+        versions = zip(state.fragments, member.adopted, strict=False)
+        waiting_since += [one.merged_at for one, held in versions if 0 <= held < one.version and one.merged_at]
+    if not waiting_since:
+        return 0.0
+    waited_s = member.seen_at - max(member.joined_at, min(waiting_since)) - member.step_s
+    return max(0.0, waited_s) * sum(state.sizes) / sum(sorted(state.sizes)[-2:])
+
+
+def known_update_s(state: State, number: int) -> float:
+    """Return the measured time or, since a very slow link takes long to measure, the least that it can be."""
+    measured_s = update_s(state, [number])
+    if measured_s or state.revision < 15:
+        return measured_s
+    # The workers share the host's link, so it counts like the slowest of them.
+    present = state.slicing.stalls.keys() & state.members.keys()
+    least_s = max((update_s(state, [other]) or least_update_s(state, other) for other in present), default=0.0)
+    return least_s if least_s >= tuning.VERY_SLOW_LINK_S else 0.0
+
+
 def period_s(state: State, workers: Iterable[int]) -> float:
     """Return their shortest sync period."""
     fragment_s = update_s(state, workers) / len(state.fragments)
@@ -24,4 +50,5 @@ def has_slow_spares(state: State, job: JobState) -> bool:
     """Whether one worker trains, and a spare needs seconds to download an update."""
     if state.revision < 15 or len(job.batches) != 1:
         return False
-    return update_s(state, job.spares.keys() & state.members.keys()) >= tuning.SLOW_LINK_S
+    spares = job.spares.keys() & state.members.keys()
+    return any(known_update_s(state, number) >= tuning.SLOW_LINK_S for number in spares)

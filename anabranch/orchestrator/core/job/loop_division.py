@@ -17,7 +17,6 @@ from anabranch.queue.protocol.messages import SLOW_PAUSE_S, Capacity
 MIN_GAIN_OF_TURNS = 1.25  # Slices keep the script's steps, so turns with a longer stride must be so much faster.
 MAX_PAUSE_UPDATES = 2.0  # A link explains a wait of at most so many transfers of an update.
 NOTABLE_WAIT_SHARE = 0.03  # of the time, from which a link is a reason to do without its worker
-COSTLY_TRIAL_S = 10.0  # If an update takes so long, the first pause is predicted instead of tried.
 RETURN_HEADROOM = 1.25  # A spare returns only if it would help even with pauses that are longer by this factor.
 
 
@@ -76,31 +75,22 @@ class LoopCosts:
     def wait_s(self, number: int) -> float:
         """Return the time for which the pauses wait for this worker's link, for each of the script's batches."""
         pace = self._workers[number].pace
-        update_s = self._update_s(number)
+        update_s = links.known_update_s(self._state, number)
         if pace is None or pace.times is None or update_s < SLOW_PAUSE_S:
             return 0.0
         # The measured wait also has the time for slower workers and for the merge, which this worker does not cause.
         wait_s = min(pace.times.wait_s, MAX_PAUSE_UPDATES * update_s)
-        if self._state.revision >= 15 and not pace.times.wait_s and update_s >= COSTLY_TRIAL_S:
+        if self._state.revision >= 15 and not pace.times.wait_s and update_s >= tuning.VERY_SLOW_LINK_S:
             wait_s = update_s  # It has yet to pause, but that cannot take less.
         if number not in self._job.batches:
             wait_s *= RETURN_HEADROOM
         return wait_s / max(1, pace.times.pause_batches)
 
-    def _update_s(self, number: int) -> float:
-        """A very slow link takes long to measure. Until then, it counts like the others, which share the host's."""
-        state = self._state
-        update_s = links.update_s(state, [number])
-        if update_s or state.revision < 15:
-            return update_s
-        slowest_s = links.update_s(state, state.slicing.stalls)
-        return slowest_s if slowest_s >= COSTLY_TRIAL_S else 0.0
-
     def _pauses_s(self, chosen: LoopDivision) -> float:
         """A worker that trains alone evaluates its own weights, and waits for a slow link only at the job's end."""
         if len(chosen.sizes) > 1:
             return max(self.wait_s(number) for number in chosen.sizes)
-        update_s = max(map(self._update_s, chosen.sizes), default=0.0)
+        update_s = max((links.known_update_s(self._state, number) for number in chosen.sizes), default=0.0)
         if self._state.revision < 15 or update_s < SLOW_PAUSE_S:
             return 0.0
         return tuning.FINAL_TRANSFERS * update_s / self._job.expected_steps

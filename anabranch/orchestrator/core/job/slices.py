@@ -241,8 +241,9 @@ def _explain(
         if slow_pace is not None:
             cause = f". Together, they have advanced at {slow_pace:.2f} times the fastest worker's own pace"
         elif costs.has_slow_links(slow, new):
+            update_s = max(links.known_update_s(state, number) for number in slow)
             cause = (
-                f". An update of the model takes {brief(links.update_s(state, slow))} s on its link, and every "
+                f". An update of the model takes {brief(update_s)} s on its link, and every "
                 "evaluation or save waits for that"
             )
         yield Note(

@@ -57,7 +57,9 @@ def condition(member: Member, state: State, now: float, longest_s: float) -> Con
 
 def is_expired(member: Member, state: State, now: float) -> bool:
     heartbeats = EXPIRY_HEARTBEATS
-    if state.revision >= 15 and state.is_spare(member) and (member.downloading or member.uploading):
+    is_busy_spare = state.is_spare(member) and (member.downloading or member.uploading)
+    joins_spares = member.is_worker and member.capacity is None and state.job is not None and bool(state.job.spares)
+    if state.revision >= 15 and (is_busy_spare or joins_spares):
         heartbeats = BUSY_SPARE_HEARTBEATS
     return now - member.seen_at > heartbeats * state.spec.workers.heartbeat_s
 

@@ -18,6 +18,11 @@ def test_a_very_slow_link_costs_not_even_one_pause(workers):
     assert loop.training == ["w0"]
 
 
+def test_a_link_that_is_too_slow_to_measure_before_the_first_pause_is_noticed():
+    loop = LinkedLoop(2, 200.0)
+    loop.run_until(lambda: loop.training == ["w0"], most_s=15)
+
+
 def test_the_worker_beside_the_host_stays_although_the_other_seems_a_little_faster():
     loop = LinkedLoop(2, 40.0)
     loop.workers["w1"].speed = 1.15
