@@ -52,8 +52,8 @@ class Worker:
 class LinkedLoop:
     """`update_s` is the time in which one update of the whole model crosses an idle link."""
 
-    def __init__(self, workers, update_s, revision=None, *, expected_workers=0):
-        self.bench = Bench(parse_spec({"job": {"exact_epochs": True}}), sizes=[100_000] * FRAGMENTS)
+    def __init__(self, workers, update_s, revision=None, *, expected_workers=0, exact_epochs=True):
+        self.bench = Bench(parse_spec({"job": {"exact_epochs": exact_epochs}}), sizes=[100_000] * FRAGMENTS)
         self.bench.state.revision = revision or self.bench.state.revision
         self.workers = {}
         self.merges = []  # the number of updates in each
@@ -195,7 +195,7 @@ class LinkedLoop:
             position=position, missed=worker.missed, accumulation=1, times=worker.account.times(position)
         )
         speed = worker.speed * BATCH / BATCH_S
-        fields = {"items_per_s": speed, "alone_per_s": speed, "pace": pace}
+        fields = {"items_per_s": speed, "alone_per_s": speed, "pace": pace, "noise": 0.1}
         if self.bench.state.revision >= 15:
             fields |= {"rate_headroom": 1.0, "expected_workers": self._expected_workers}
         return Capacity(least=BATCH, most=BATCH, grain=BATCH, **fields)

@@ -17,6 +17,7 @@ from anabranch.queue.protocol.messages import SLOW_PAUSE_S, Capacity
 MIN_GAIN_OF_TURNS = 1.25  # Slices keep the script's steps, so turns with a longer stride must be so much faster.
 MAX_PAUSE_UPDATES = 2.0  # A link explains a wait of at most so many transfers of an update.
 NOTABLE_WAIT_SHARE = 0.03  # of the time, from which a link is a reason to do without its worker
+MEASURING_STEPS = 128  # of the script, in which the workers measure their gradients' noise
 RETURN_HEADROOM = 1.25  # A spare returns only if it would help even with pauses that are longer by this factor.
 
 
@@ -132,9 +133,18 @@ class LoopCosts:
         """Return the time in which the job would advance by one batch, with its part of the pauses."""
         wait_s = self._pauses_s(chosen)
         if chosen.turns:
-            passes = max(self.passes(chosen.turns), self._passes_after_setback(chosen.turns))
+            passes = self.passes(chosen.turns)
+            if wait_s and self._has_unmeasured_gradients(chosen):
+                passes = min(passes, turns.passes(chosen.turns, self._accumulation, None, 1))
+            passes = max(passes, self._passes_after_setback(chosen.turns))
             return wait_s + turns.batch_s(self._turn_costs, chosen.turns, passes)
         return wait_s + slice_sizes.step_s(self._slice_costs, chosen.sizes)
+
+    def _has_unmeasured_gradients(self, chosen: LoopDivision) -> bool:
+        """Such workers allow no stride yet, so that any pause would seem to cost more than they save."""
+        job = self._job
+        is_young = job.done / job.recipe.batch < MEASURING_STEPS * self._accumulation
+        return self._state.revision >= 15 and (is_young or not chosen.turns.keys() <= job.batches.keys())
 
     def _passes_after_setback(self, dealt: Mapping[int, int]) -> float:
         """A new job's short stride soon grows, but that after an explosion lasts."""

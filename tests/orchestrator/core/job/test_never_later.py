@@ -23,6 +23,12 @@ def test_a_link_that_is_too_slow_to_measure_before_the_first_pause_is_noticed():
     loop.run_until(lambda: loop.training == ["w0"], most_s=15)
 
 
+def test_workers_are_not_judged_by_the_stride_of_their_first_steps():
+    loop = LinkedLoop(4, 4.7, exact_epochs=False)
+    loop.run_until(lambda: loop.workers["w0"].position > 120, most_s=30)
+    assert len(loop.training) == 4
+
+
 def test_the_worker_beside_the_host_stays_although_the_other_seems_a_little_faster():
     loop = LinkedLoop(2, 40.0)
     loop.workers["w1"].speed = 1.15
