@@ -26,6 +26,7 @@ from anabranch.frontends.every_step.membership.rehearsal import Rehearsal
 from anabranch.frontends.every_step.membership.sync_triggers import (
     EVALUATING,
     OUTSIDE_STEPS,
+    EvaluationPass,
     SyncPredictor,
     TriggerFilter,
 )
@@ -170,6 +171,7 @@ class LoopWorker:
         self._course = Course(admitted.link, admitted.facts, loop.batches, is_first_job=loop.is_first_job)
         self._arrivals = Arrivals(admitted.link, loop.catch_up.expected_workers)
         self._trigger_filter = TriggerFilter()
+        self._evaluation = EvaluationPass()
         self._sync_predictor = SyncPredictor(self._position)
         self._rate_check = LeadRateComparison(admitted.facts)
         watch_triggers(set(map(id, loop.trained.holders)), set(map(id, loop.trained.parts)), self, self._stack)
@@ -206,6 +208,7 @@ class LoopWorker:
     def before_batch(self, source: LoaderPass) -> None:
         self.optimizers.end_failed_step()
         if not self._batches.is_for_training(source) or not self.mode.may_train_now():
+            self._evaluation.before_batch(source)
             self.on_trigger(SyncTrigger.OTHER_LOADER)
             return
         if self.mode.is_undecided(source):
@@ -491,7 +494,11 @@ class LoopWorker:
         if self._trigger_filter.counts(trigger, self.steps) and not self.ending.signal_name:
             if not self._pauses.is_paused:
                 self._await_spares(self._batches.position)
-            self._pause(exact=True)
+            if self._evaluation.is_continued_by(trigger) and self._pauses.is_merged:
+                self.mode.note_pause()
+                self._turns.pause()
+            else:
+                self._pause(exact=True)
             if trigger is SyncTrigger.STATE_DICT:
                 self._saves.note_save()
             elif trigger in EVALUATING:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from anabranch.frontends.every_step.patches.loaders import LoaderPass
 from anabranch.frontends.every_step.patches.triggers import SyncTrigger
 
 #: A trigger that recurs within so many steps belongs to the steps, as `state_dict` does for a moving average.
 RECURRENCE_STEPS = dict.fromkeys(SyncTrigger, 1) | {SyncTrigger.STATE_DICT: 16, SyncTrigger.SAVE: 0}
 EVALUATING = frozenset({SyncTrigger.OTHER_LOADER, SyncTrigger.EVAL_MODE, SyncTrigger.NO_GRAD, SyncTrigger.INFERENCE})
+OF_EVERY_BATCH = EVALUATING - {SyncTrigger.EVAL_MODE}
 #: No optimizer does any of these within its step.
 OUTSIDE_STEPS = frozenset({SyncTrigger.EVAL_MODE, SyncTrigger.STATE_DICT, SyncTrigger.SAVE})
 
@@ -31,6 +33,27 @@ class TriggerFilter:
         counted = step - (earlier or 0) > recurrence_steps
         self._last[trigger] = (step, counted)
         return counted
+
+
+class EvaluationPass:
+    """Knows the triggers that only continue a pass over an evaluation's loader.
+
+    A pause compares all weights at each trigger, and waits for the device. Those of every batch need not do that.
+    """
+
+    def __init__(self) -> None:
+        self._source: LoaderPass | None = None
+        self._has_begun = False
+
+    def before_batch(self, source: LoaderPass) -> None:
+        self._has_begun = source is self._source
+        self._source = source
+
+    def is_continued_by(self, trigger: SyncTrigger) -> bool:
+        """After any other trigger, the pass counts as a new one."""
+        if trigger not in OF_EVERY_BATCH:
+            self._source = None
+        return self._has_begun and self._source is not None and not self._source.is_exhausted
 
 
 class SyncPredictor:
