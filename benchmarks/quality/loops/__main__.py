@@ -31,8 +31,8 @@ JOBS = {
     "adamw": ("next character, AdamW", scripts.NextCharacter()),
     "lora": ("diffusion LoRA, AdamW", scripts.DiffusionLoRA()),
     "prodigy": ("diffusion LoRA, Prodigy", scripts.ProdigyLoRA()),
-    "transformer": ("transformer, AdamW (not fitted)", scripts.CausalTransformer()),
-    "autoencoder": ("autoencoder, SGD (not fitted)", scripts.Autoencoder()),
+    "transformer": ("transformer, AdamW", scripts.CausalTransformer()),
+    "autoencoder": ("autoencoder, SGD", scripts.Autoencoder()),
 }
 
 
