@@ -45,6 +45,8 @@ class LoopCosts:
         accumulations = [worker.pace.accumulation if worker.pace else 0 for worker in workers.values()]
         self.can_take_turns = len(workers) > 1 and all(accumulations)
         self._accumulation = max([1, *accumulations])
+        # If one link counts, all do. Otherwise one just above the threshold would seem far worse than one just below.
+        self._slowest_update_s = links.update_s(state, workers) if state.revision >= 15 else 0.0
 
     def best(self) -> LoopDivision:
         """Compare all workers with the groups that have the shortest pauses."""
@@ -77,7 +79,7 @@ class LoopCosts:
         """Return the time for which the pauses wait for this worker's link, for each of the script's batches."""
         pace = self._workers[number].pace
         update_s = links.known_update_s(self._state, number)
-        if pace is None or pace.times is None or update_s < SLOW_PAUSE_S:
+        if pace is None or pace.times is None or max(update_s, self._slowest_update_s) < SLOW_PAUSE_S:
             return 0.0
         # The measured wait also has the time for slower workers and for the merge, which this worker does not cause.
         wait_s = min(pace.times.wait_s, MAX_PAUSE_UPDATES * update_s)

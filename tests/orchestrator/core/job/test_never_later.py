@@ -2,12 +2,13 @@
 
 import pytest
 
-from anabranch.orchestrator.core.job import pace_check
+from anabranch.orchestrator.core.job import pace_check, progress
+from anabranch.orchestrator.core.job.loop_division import LoopCosts
 from anabranch.orchestrator.core.job.pace_check import PaceCheck
 from anabranch.orchestrator.core.rounds import link_waits, standstill
-from anabranch.queue.protocol.messages import LoopTimes
+from anabranch.queue.protocol.messages import SLOW_PAUSE_S, LoopTimes
 from tests.support.core.bench import notes
-from tests.support.core.linked_loop import BATCH_S, LinkedLoop
+from tests.support.core.linked_loop import BATCH_S, FRAGMENTS, LinkedLoop
 from tests.support.core.sliced_job import BATCH, SlicedJob
 
 
@@ -127,3 +128,16 @@ def test_a_worker_that_never_comes_delays_the_first_merge_only_briefly(workers, 
     loop.batch_s = {1: 2 * BATCH_S}  # No pause comes first.
     loop.run_until(lambda: loop.merges, most_s)
     assert loop.merges[0] == workers
+
+
+def test_nearly_equal_links_on_both_sides_of_the_threshold_have_nearly_equal_costs():
+    loop = LinkedLoop(3, 1.0)
+    loop.run(epochs=1)
+    state = loop.bench.state
+    for name, update_s in (("w1", 0.95 * SLOW_PAUSE_S), ("w2", 1.05 * SLOW_PAUSE_S)):
+        puppet = loop.workers[name].puppet
+        puppet.extra["transfer_s"] = update_s / FRAGMENTS
+        loop.bench.send(puppet.heartbeat())
+    costs = LoopCosts(state, state.job, progress.workers(state))
+    faster, slower = (costs.wait_s(loop.workers[name].puppet.incarnation) for name in ("w1", "w2"))
+    assert 0.9 * slower < faster <= slower
