@@ -230,8 +230,8 @@ def slow_network(redis: Redis, keys: Keys, blobs: RedisBlobs, monkeypatch: pytes
     monkeypatch.setattr(module, "_REFRESHES", 1000)
     carry, refreshed = blobs._carry, list[str]()
 
-    async def slowly(*arguments: Any) -> None:
-        await carry(*arguments)
+    async def slowly(*arguments: Any, **named: Any) -> None:
+        await carry(*arguments, **named)
         async for key in redis.scan_iter(match=keys.prefix + "blob:home:*", count=1000):
             await redis.pexpire(key, 5_000)
             await wait_until(partial(_lives_longer, redis, key), f"{key} is refreshed")
