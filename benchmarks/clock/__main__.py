@@ -50,7 +50,6 @@ def publish() -> None:
     from_laptop = json.loads(LAPTOP_RESULTS.read_text())["rows"]
     rewrite(ROOT / "docs" / "speed.md", tables.complete(rows), "clock")
     rewrite(NOTES, tables.account(rows), "account")
-    rewrite(ROOT / "README.md", tables.from_laptop(from_laptop), "laptop")
     rewrite(ROOT / "docs" / "speed.md", tables.from_laptop(from_laptop), "laptop")
 
 

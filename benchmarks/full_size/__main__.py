@@ -23,11 +23,13 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from benchmarks.clock.releases import ROOT, warm_up
+from benchmarks.common.tables import rewrite
 from benchmarks.full_size import baselines, fleet, launched, report, results
 from benchmarks.full_size.cases import LAPTOP_MBIT, SEEDS, STRETCHES, Case, Folders, whole_plan
 from benchmarks.full_size.script.jobs import JOBS
 
 RESULTS = ROOT / "docs/results/full_size.jsonl"
+PAGES = (ROOT / "README.md", ROOT / "docs/speed.md")
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 _METHODS = {"launch": launched.measure, "alone": baselines.alone, "unpadded": baselines.alone, "ddp": baselines.ddp}
 
@@ -156,6 +158,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if options.command == "launch":
             rows = [row for row in rows if row["case"]["method"] != "launch" or results.case_of(row) in cases]
         sys.stdout.write(report.tables(rows) + "\n")
+    if options.command in ("all", "report") and options.results == RESULTS:
+        for page in PAGES:
+            rewrite(page, report.headline(results.read(RESULTS)), "full size")
     return status
 
 

@@ -15,6 +15,7 @@ NOTHING = "–"
 MAX_BUSY = 0.7  # Busier cores slow the job down.
 
 _SPEED = ["job", "Mbit/s", "workers", "sooner by", "target", "DDP", "accuracy, %", "five seeds alone"]
+_HEADLINE = ["job", "Mbit/s", "workers", "training", "whole command", "DDP", "accuracy, %", "five seeds alone"]
 _DETAILS = [
     "job", "Mbit/s", "workers", "commit", "seconds", "whole command", "shares, %", "host on", "its link, MB out / in",
     "its CPU, s", "its memory, MB", "the run's cores", "all cores busy, %", "incidents",
@@ -119,6 +120,32 @@ def _detail_cells(row: Row) -> list[str]:
 
 def _order(case: Case) -> tuple[object, ...]:
     return list(JOBS).index(case.job), replace(case, stretch=1.0).variation, -case.mbit, case.workers
+
+
+def _whole_command(case: Case, row: Row, finished: Mapping[Case, Row]) -> str:
+    """A scale model's files come back over an unscaled link, so its whole command would look too fast."""
+    runs = [
+        one for alone, one in finished.items() if (alone.method, alone.job, alone.stretch) == ("alone", case.job, 1)
+    ]
+    if case.definition.learns or case.stretch != 1 or not runs:
+        return NOTHING
+    alone_s, _ = _seconds_alone(case, finished)
+    start_and_end_s = runs[-1]["command_s"] - runs[-1]["seconds"]
+    return f"{(alone_s + start_and_end_s) / row['command_s']:.2f}×"
+
+
+def headline(rows: Iterable[Row]) -> str:
+    """Make the manual's table, which has the whole jobs of equal workers with default settings."""
+    finished = {case: row for case, row in results.latest(rows).items() if "seconds" in row}
+    lines = [_HEADLINE]
+    for case in sorted(finished, key=_order):
+        if case.method != "launch" or replace(case, stretch=1.0).variation:
+            continue
+        row = finished[case]
+        sooner, _, ddp = _speed_cells(case, row, finished)
+        speeds = [sooner.strip("*"), _whole_command(case, row, finished), ddp]
+        lines.append([*_label(case), *speeds, *_accuracy_cells(case, row, finished)])
+    return markdown(lines)
 
 
 def tables(rows: Iterable[Row]) -> str:

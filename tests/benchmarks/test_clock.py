@@ -70,7 +70,6 @@ def test_the_manual_shows_a_whole_recorded_benchmark():
     rows = json.loads(clock.RESULTS.read_text())["rows"]
     assert tables.complete(rows) in (clock.ROOT / "docs/speed.md").read_text()
     from_laptop = json.loads(clock.LAPTOP_RESULTS.read_text())["rows"]
-    assert tables.from_laptop(from_laptop) in (clock.ROOT / "README.md").read_text()
     assert tables.from_laptop(from_laptop) in (clock.ROOT / "docs/speed.md").read_text()
     assert tables.account(rows) in clock.NOTES.read_text()
     (earlier,) = {one["release"] for one in rows} - {""}

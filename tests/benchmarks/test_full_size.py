@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from benchmarks.full_size import report, results
+from benchmarks.full_size.__main__ import PAGES, RESULTS
 from benchmarks.full_size.cases import SEEDS, Case, whole_plan
 from benchmarks.full_size.script import recipe, reports
 from benchmarks.full_size.script.jobs import JOBS
@@ -77,6 +78,11 @@ def test_the_report_compares_the_latest_launch_with_the_script_alone():
 def test_the_report_marks_a_calculated_time_alone_and_a_failed_launch():
     assert first_line([row(replace(RESNET, epochs=2), seconds=32.5, **HEALTHY)])[3] == "≈2.00×"
     assert first_line([row(RESNET, error="the launcher has ended")])[3] == "**failed**"
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_the_manual_shows_the_recorded_jobs(page):
+    assert report.headline(results.read(RESULTS)) in page.read_text()
 
 
 def test_only_a_healthy_workers_trouble_is_an_incident():
