@@ -1,7 +1,7 @@
-"""Shows the saved options that decide what runs or what leaves, and keeps the user's approval of them.
+"""Asks for the user's approval of the saved options and the proposed paths, and keeps it.
 
-A project's file may have come with a clone, so the approval lies outside the project. It holds for one folder, and
-only for the values that the user has seen together.
+A project's file may have come with a clone, so the approval lies outside the project. It holds for one folder. That
+of the options holds only for the values that the user has seen together, and that of a path for the same machines.
 """
 
 from __future__ import annotations
@@ -11,15 +11,19 @@ import json
 import os
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import typer
 
 from anabranch.errors import UsageError
 from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.ssh import user_state
+
+if TYPE_CHECKING:
+    from anabranch.launch.ssh.inputs.named_paths import Inputs
 
 #: A password with any other character could be a command for the shell, and must stay visible.
 _PLAIN_PASSWORD = re.compile(r"(://[\w.%+-]*:)[\w.%+~-]+(?=@)", re.ASCII)
@@ -32,44 +36,87 @@ def visible(value: object) -> str:
     return _PADDING.sub(lambda found: f"<{len(found[0])} spaces>", text)
 
 
-def require(file: Path, values: Mapping[str, object], *, is_trusted: bool) -> None:
-    """Return once these values of the file are approved. Raises `UsageError` otherwise.
+class Approval:
+    """Collects what a launch needs approved, so that the user is asked once. `is_trusted` stands for --trust."""
 
-    The caller has shown them. `is_trusted` stands for --trust.
-    """
-    if not values:
-        return
-    approvals = RunDirectory(user_state.folder("approvals"))
-    name = f"{_digest(os.fsdecode(file.parent.resolve()))}.json"
-    digests = {key: _digest(value) for key, value in values.items()}
-    approved = _read(approvals.path / name)
-    pending = [key for key, digest in digests.items() if approved.get(key) != digest]
-    if not pending:
-        return
-    if not is_trusted:
-        _ask(file, pending)
-    # The earlier approval ends, or logins that were approved for one machine could later go to another.
-    approvals.write(name, json.dumps(digests))
+    def __init__(self, *, is_trusted: bool, is_dry_run: bool = False) -> None:
+        self._is_trusted = is_trusted
+        self.is_dry_run = is_dry_run
+        self._options_problem = ""
+        self._records: dict[str, dict[str, str]] = {}  # to be stored with the approval, by their names
 
+    def add_options(self, file: Path, values: Mapping[str, object]) -> None:
+        """Add saved options, which the caller has shown."""
+        name = f"{_digest(os.fsdecode(file.parent.resolve()))}.json"
+        digests = {key: _digest(value) for key, value in values.items()}
+        approved = _read(name) if values else {}
+        pending = [key for key, digest in digests.items() if approved.get(key) != digest]
+        if pending:
+            self._options_problem = f"you have not approved this value of {', '.join(pending)} in {file}"
+            # The earlier approval ends, or logins that were approved for one machine could later go to another.
+            self._records[name] = digests
 
-def _ask(file: Path, pending: list[str]) -> None:
-    problem = f"you have not approved this value of {', '.join(pending)} in {file}"
-    remedy = "An option on the command line replaces the saved one, also with an empty value"
-    if not _has_terminal():
-        raise UsageError(f"{problem}. Check the values above, and add --trust once to approve them. {remedy}")
-    typer.echo(f"anabranch: {problem}. Such options choose the machines, run commands and send secrets.", err=True)
-    if not typer.confirm("Use the values above, now and until they change?", default=False, err=True):
-        raise UsageError(f"the saved options are not approved, so nothing has started. {remedy}")
+    def settle(self, root: Path, machines: Collection[str], inputs: Inputs) -> None:
+        """Ask if anything is new, and leave only the approved paths and variables of `inputs` to travel.
+
+        Raises `UsageError` for saved options that are not approved. The launch can go on without a path, because the
+        machines may have it, or the script may not need it.
+        """
+        from anabranch.launch.ssh.inputs import preview
+
+        name = f"{_digest(os.fsdecode(root.resolve()))}.paths.json"
+        approved = _read(name) if inputs.pending or inputs.variables else {}
+        wanted: dict[str, str] = {}
+
+        def is_known(*subject: object) -> bool:
+            digests = [_digest([*subject, machine]) for machine in machines]
+            wanted.update(dict.fromkeys(digests, "approved"))
+            return all(digest in approved for digest in digests)
+
+        for named in inputs.pending:
+            named.is_approved = is_known(named.path, os.path.realpath(named.path), named.is_output)
+        variables = [one for one in inputs.variables if not is_known(one, os.environ[one])]
+        if inputs.pending or variables:
+            typer.echo("\n".join(preview.proposal_lines(root, machines, inputs.pending, variables)), err=True)
+            self._records[name] = approved | wanted
+        if self.is_dry_run or not self._records:
+            inputs.approve()
+        elif self._is_trusted or self._ask():
+            for record, digests in self._records.items():
+                RunDirectory(user_state.folder("approvals")).write(record, json.dumps(digests))
+            inputs.approve()
+        else:
+            inputs.variables = [one for one in inputs.variables if one not in variables]
+            typer.echo(
+                "anabranch: these stay here, and the launch stops if the script misses one. --trust approves them",
+                err=True,
+            )
+
+    def _ask(self) -> bool:
+        problem = self._options_problem
+        if not problem:
+            return _has_terminal() and typer.confirm(
+                "Allow that, now and in later launches?", default=False, err=True
+            )
+        remedy = "An option on the command line replaces the saved one, also with an empty value"
+        if not _has_terminal():
+            raise UsageError(f"{problem}. Check the values above, and add --trust once to approve them. {remedy}")
+        typer.echo(
+            f"anabranch: {problem}. Such options choose the machines, run commands and send secrets.", err=True
+        )
+        if not typer.confirm("Use the values above, now and until they change?", default=False, err=True):
+            raise UsageError(f"the saved options are not approved, so nothing has started. {remedy}")
+        return True
 
 
 def _has_terminal() -> bool:
     return sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty()
 
 
-def _read(record: Path) -> dict[str, str]:
+def _read(record: str) -> dict[str, str]:
     """A missing or damaged record approves nothing."""
-    with suppress(OSError, ValueError, TypeError):
-        return dict(json.loads(record.read_bytes()))
+    with suppress(UsageError, OSError, ValueError, TypeError):
+        return dict(json.loads((user_state.folder("approvals") / record).read_bytes()))
     return {}
 
 

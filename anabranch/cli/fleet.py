@@ -14,6 +14,7 @@ import typer
 from anabranch._util import compat
 from anabranch._util.loops import run_async
 from anabranch.cli import start_up
+from anabranch.cli.approval import Approval
 from anabranch.cli.common import running_url
 from anabranch.errors import UsageError
 
@@ -88,7 +89,9 @@ Fresh = Annotated[
 Env = Annotated[list[str] | None, _option(help="An environment variable to pass on. Repeatable.", metavar="NAME")]
 Send = Annotated[
     list[str] | None,
-    _option(help="Also send this ignored file or folder, key, or link's target. Repeatable.", metavar="PATH"),
+    _option(
+        help="Also send this path, which may be ignored, a key or outside the project. Repeatable.", metavar="PATH"
+    ),
 ]
 ThisFolderOnly = Annotated[
     bool | None,
@@ -113,7 +116,7 @@ Detach = Annotated[
     _option("--detach/--no-detach", help="Exit once the job trains, and leave it running. Needs --host-on or a run."),
 ]
 Trust = Annotated[
-    bool, _option("--trust", help="Approve the machines, commands and secrets that the project's file names.")
+    bool, _option("--trust", help="Approve the saved options, and the paths that the command and its settings name.")
 ]
 
 
@@ -175,6 +178,7 @@ def launch(
     for_one_worker: Mapping[str, object],
     for_each_worker: Mapping[str, object],
     ignore: list[str],
+    consent: Approval,
     *,
     again: bool,
 ) -> int:
@@ -186,20 +190,36 @@ def launch(
     start_up.load("anabranch.launch.ssh.controller")
     from anabranch.launch.ssh import controller, recovery
     from anabranch.launch.ssh.display.screen import Screen
-    from anabranch.launch.ssh.plan import planning
+    from anabranch.launch.ssh.inputs import preview, proposal
+    from anabranch.launch.ssh.plan import planning, variables
     from anabranch.launch.ssh.plan.packages import PackageOptions
 
+    start_up.collect_rarely()
     plan = _plan_from(options, command, has_run=bool(where))
     plan.options = _as_arguments(for_each_worker) + [f"--ignore={name}" for name in ignore]
     plan.again = again
     plan.wait_s = float(str(for_each_worker["--wait-s"]))
-    if where:
-        plan.url = _checked_url(where, plan.wait_s, several=len(plan.machines) > 1 or plan.per_gpu)
     folders = planning.locate(Path.cwd(), is_only_this_folder=options.this_folder_only)
     plan.subfolder = folders.subfolder
-    hide_outages()
     screen = Screen()
-    compat.run(recovery.before_next_launch(Path.cwd(), screen))
+    if not consent.is_dry_run:
+        if where:
+            plan.url = _checked_url(where, plan.wait_s, several=len(plan.machines) > 1 or plan.per_gpu)
+        hide_outages()
+        compat.run(recovery.before_next_launch(Path.cwd(), screen))
+    machines = list(plan.machines.values())
+    has_own_data = bool(for_each_worker["--own-data"])
+    inputs = proposal.propose(
+        folders, command, machines, sent=options.send, passed=options.env, ignored=ignore, has_own_data=has_own_data
+    )
+    consent.settle(folders.root, machines, inputs)
+    plan.variables |= variables.named(inputs.variables)
+    if consent.is_dry_run:
+        files = planning.preview(
+            folders.root, plan, sent=options.send, sends_logins=options.send_logins, inputs=inputs
+        )
+        typer.echo("\n".join(preview.lines(plan, files)))
+        return 0
     launch_folder = planning.begin(
         folders.root,
         plan,
@@ -208,6 +228,7 @@ def launch(
         package_options=PackageOptions(options.packages, options.extra, options.dependency_group),
         ignored=ignore,
         sends_logins=options.send_logins,
+        inputs=inputs,
     )
     return compat.run(controller.run(launch_folder, screen))
 

@@ -13,6 +13,7 @@ import typer
 
 from anabranch._util.loops import run_async
 from anabranch.cli import fleet, start_up
+from anabranch.cli.approval import Approval
 from anabranch.cli.common import app, folder_of, running_url
 from anabranch.cli.help_text import GroupedCommand
 from anabranch.cli.saved_options import with_saved_options
@@ -48,7 +49,8 @@ Ignore = Annotated[
     list[str] | None,
     typer.Option(
         "--ignore",
-        help="An argument, variable, setting or module that may differ from the job's. Repeat it for several.",
+        help="An argument, variable, setting or module that may differ from the job's, or with --on a path that may "
+        "differ on the machines. Repeat it for several.",
         metavar="NAME",
     ),
 ]
@@ -62,7 +64,11 @@ Group = Annotated[
 ]
 DryRun = Annotated[
     bool,
-    typer.Option("--dry-run", help="Run the program up to its training, and print what it would send. Needs no run."),
+    typer.Option(
+        "--dry-run",
+        help="Run the program up to its training, and print what it would send. Needs no run. With --on, list the "
+        "files that would travel instead.",
+    ),
 ]
 WaitS = Annotated[
     float,
@@ -232,13 +238,14 @@ def launch(
     _check(worker)
     typed = fleet.typed_options(context.params)
     machines = fleet.MachineOptions(**typed)
-    is_single_worker = bool(own_folder or dry_run or name or group)
+    is_single_worker = bool(own_folder or name or group or (dry_run and not machines.on))
+    consent = Approval(is_trusted=trust, is_dry_run=dry_run)
     if not is_single_worker and (machines.on or machines.per_gpu or not where):
-        machines = with_saved_options(typed, Path.cwd(), has_run=bool(where), is_trusted=trust)
+        machines = with_saved_options(typed, Path.cwd(), consent, has_run=bool(where))
     if machines == fleet.MachineOptions():
         _launch_one_worker(where, command, worker)
     else:
-        raise typer.Exit(_launch_on_machines(where, command, worker, machines))
+        raise typer.Exit(_launch_on_machines(where, command, worker, machines, consent))
 
 
 def _split_run_and_command(words: list[str]) -> tuple[str, list[str]]:
@@ -278,10 +285,10 @@ def _check(worker: _WorkerOptions) -> None:
 
 
 def _launch_on_machines(
-    where: str, command: list[str], worker: _WorkerOptions, machines: fleet.MachineOptions
+    where: str, command: list[str], worker: _WorkerOptions, machines: fleet.MachineOptions, consent: Approval
 ) -> int:
     """Run `launch --on` (`launch/ssh/`), which starts `_launch_one_worker` on each machine. Return the status."""
-    for_one_worker = {"--name": worker.name, "--group": worker.group, "--dry-run": worker.dry_run}
+    for_one_worker = {"--name": worker.name, "--group": worker.group, "--dry-run": worker.dry_run and not machines.on}
     for_each_worker = {
         "--loss": worker.loss,
         "--label": worker.label,
@@ -295,7 +302,9 @@ def _launch_on_machines(
         "--max-upload": worker.max_upload,
         "--max-download": worker.max_download,
     }
-    return fleet.launch(machines, where, command, for_one_worker, for_each_worker, worker.ignore, again=worker.again)
+    return fleet.launch(
+        machines, where, command, for_one_worker, for_each_worker, worker.ignore, consent, again=worker.again
+    )
 
 
 def _launch_one_worker(where: str, command: list[str], worker: _WorkerOptions) -> None:

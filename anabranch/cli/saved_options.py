@@ -26,9 +26,9 @@ _FOR_THIS_MACHINE = {"this_folder_only", "fresh"}
 
 
 def with_saved_options(
-    typed: Mapping[str, Any], start: Path, *, has_run: bool, is_trusted: bool = False
+    typed: Mapping[str, Any], start: Path, consent: approval.Approval, *, has_run: bool
 ) -> MachineOptions:
-    """Complete the options of the command line, which always win. Raises `UsageError` without a needed approval."""
+    """Complete the options of the command line, which always win. The caller must then settle `consent`."""
     given = MachineOptions(**typed)
     folder = start if given.this_folder_only else _nearest_with_options(start)
     found = _find(folder, start)
@@ -47,7 +47,7 @@ def with_saved_options(
         lines = [f"  {_key(name)} = {_shown(name, value)}" for name, value in taken.items()]
         typer.echo("\n".join([f"anabranch: taking these options from {file.name}:", *lines]), err=True)
     guarded = {_key(name): value for name, value in taken.items() if name not in _HARMLESS}
-    approval.require(folder / Path(file.name).name, guarded, is_trusted=is_trusted)
+    consent.add_options(folder / Path(file.name).name, guarded)
     return options
 
 
@@ -93,7 +93,7 @@ def _as_seen_from(start: Path, folder: Path, taken: Mapping[str, Any]) -> dict[s
         return moved
     up = os.path.relpath(folder, start)
     if "send" in taken:
-        moved["send"] = [os.path.join(up, path) for path in taken["send"]]
+        moved["send"] = [os.path.join(up, os.path.expanduser(path)) for path in taken["send"]]
     if taken.get("packages", "installed") != "installed":
         moved["packages"] = os.path.join(up, taken["packages"])
     if "setup" in taken:

@@ -21,3 +21,8 @@ def load(*modules: str) -> None:
         if was_enabled:
             gc.enable()
     atexit.register(gc.freeze)
+
+
+def collect_rarely() -> None:
+    """The launcher has several lists for each file of a dataset, which the collector would scan again and again."""
+    gc.set_threshold(max(gc.get_threshold()[0], 200_000))

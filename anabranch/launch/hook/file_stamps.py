@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
-from stat import S_ISLNK, S_ISREG
+from stat import S_ISDIR, S_ISLNK, S_ISREG
 
 PROJECT = "project"  # the project's folder within a worker's own
 _ENVIRONMENT_MARKS = ("pyvenv.cfg", "conda-meta")
+_LARGE_FOLDER = 200
+_scandir = os.scandir  # from before `lookups.py` wraps it, since our own listings are not the script's
 
 
 def stamp(status: os.stat_result) -> list[int]:
@@ -22,13 +23,33 @@ def is_environment(folder: str | Path) -> bool:
     return any(os.path.exists(os.path.join(folder, mark)) for mark in _ENVIRONMENT_MARKS)
 
 
-def files_in(root: Path) -> Iterator[tuple[str, os.stat_result]]:
-    """Yield files and links by their relative names. Environments and compiled modules are left out."""
-    for folder, folders, files in os.walk(root):
-        folders[:] = [name for name in folders if name != "__pycache__" and not is_environment(f"{folder}/{name}")]
-        prefix = os.path.join(folder, "")[len(str(root)) + 1 :]
-        for name in (*folders, *files):
-            with suppress(FileNotFoundError):  # Another process of the script may have deleted it.
-                status = os.lstat(f"{folder}/{name}")
-                if S_ISREG(status.st_mode) or S_ISLNK(status.st_mode):
-                    yield prefix + name, status
+def is_unchanged(status: os.stat_result, earlier: list[int] | None) -> bool:
+    """Compare a worker's file with a stamp. The inode's time does not count, because each hard link changes it."""
+    return earlier is not None and earlier[0] == status.st_size and earlier[1] == status.st_mtime_ns
+
+
+def files_in(root: str | Path, project: str = "", since_ns: int = 0) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield files and links by their relative names. Compiled modules and environments are left out.
+
+    The subfolder `project` and the folders above it are listed even if they are environments too. With `since_ns`,
+    the files of a large folder that has got no new entry since that time are left out, which is much quicker.
+    """
+    prefixes = [""]
+    for prefix in prefixes:
+        try:
+            entries = list(_scandir(f"{root}/{prefix}"))
+            if len(entries) > _LARGE_FOLDER and os.lstat(f"{root}/{prefix}").st_ctime_ns < since_ns:
+                entries = [entry for entry in entries if entry.is_dir(follow_symlinks=False)]
+        except OSError:  # Another process of the script may have deleted it.
+            continue
+        if not f"{project}/".startswith(prefix) and any(entry.name in _ENVIRONMENT_MARKS for entry in entries):
+            continue
+        for entry in entries:
+            try:
+                status = entry.stat(follow_symlinks=False)
+            except OSError:
+                continue
+            if S_ISREG(status.st_mode) or S_ISLNK(status.st_mode):
+                yield prefix + entry.name, status
+            elif S_ISDIR(status.st_mode) and entry.name != "__pycache__":
+                prefixes.append(f"{prefix}{entry.name}/")

@@ -8,8 +8,10 @@ the start of Python, so it needs only the standard library.
 from __future__ import annotations
 
 import functools
+import io
 import os
 import sys
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from types import ModuleType
@@ -61,8 +63,21 @@ def check_device_map(own_folder: str, device_map: Mapping[str, object]) -> None:
 
 def check_file(own_folder: str, file: Any, mode: str) -> None:
     """End a script that opens a placeholder for reading."""
-    if "w" not in mode and isinstance(file, str | bytes | os.PathLike) and marks.is_placeholder(file):
-        _halt(own_folder, marks.NEEDS_OUTPUTS, f"the script reads {os.fsdecode(file)}, which is an earlier output")
+    if (
+        "w" in mode
+        or "x" in mode
+        or not isinstance(file, str | bytes | os.PathLike)
+        or not marks.is_placeholder(file)
+    ):
+        return
+    with io.FileIO(file) as placeholder:
+        stays_at_home = placeholder.read() == marks.NAME_ONLY
+    if stays_at_home and "a" in mode and "+" not in mode:  # The launcher keeps the earlier part of such a log.
+        os.truncate(file, 0)
+        return
+    with suppress(OSError):  # The launcher finds the file by this time, which not every file system sets itself.
+        os.utime(file, ns=(time.time_ns(), os.stat(file).st_mtime_ns))
+    _halt(own_folder, marks.NEEDS_OUTPUTS, f"the script reads {os.fsdecode(file)}, which is an earlier output")
 
 
 def watch_safetensors(own_folder: str, safetensors: ModuleType) -> None:

@@ -7,12 +7,14 @@ This module needs only the standard library.
 from __future__ import annotations
 
 import json
+import math
 import os
 import shutil
 from contextlib import suppress
 from pathlib import Path
 
-from anabranch.launch.hook.file_stamps import PROJECT, files_in, stamp
+from anabranch.launch.hook.file_layout import FileLayout
+from anabranch.launch.hook.file_stamps import stamp
 
 RUNNING = "running"  # The keeper's command has not ended.
 JOINED = "joined"  # The script has joined a job.
@@ -31,8 +33,14 @@ HALTING = frozenset({NEEDS_ALL_GPUS, NEEDS_OUTPUTS})
 FIRST_JOIN = "first-join"
 #: This file outlasts restarts too. It lists the folders in which the script has saved files.
 SAVE_FOLDERS = "save-folders.jsonl"
+#: This file outlasts restarts too. It has the notes of `lookups.py`.
+LOOKUPS = "lookups.jsonl"
 #: The content of a file that stands in for an earlier output. No format accepts it.
 PLACEHOLDER = b"\0\xffAnabranch has not uploaded this output of an earlier launch. --send PATH does.\n"
+#: This placeholder has the same length, and stands for an output that the user has not allowed to travel.
+NAME_ONLY = PLACEHOLDER.replace(b"\xff", b"\xfe")
+#: A placeholder has this access time until any program reads it.
+UNREAD_NS = 10**18
 
 _FOLDER = "marks"
 _NOTES = "notes.jsonl"
@@ -109,7 +117,22 @@ def note_join(own_folder: str) -> None:
 def note_first_join(own_folder: str) -> None:
     """Store the stamps of the project's files, unless an earlier join has done so."""
     with suppress(OSError), Path(own_folder, FIRST_JOIN).open("x") as file:
-        json.dump({name: stamp(status) for name, status in files_in(Path(own_folder, PROJECT))}, file)
+        files = FileLayout.read(own_folder).files(skips_data=True)
+        json.dump({name: stamp(status) for name, status in files.items()}, file)
+
+
+def first_joined_at(own_folder: str) -> float:
+    """Return the Unix time of `note_first_join`, which is infinite if no script has joined."""
+    with suppress(FileNotFoundError):
+        return Path(own_folder, FIRST_JOIN).stat().st_mtime
+    return math.inf
+
+
+def left_at(own_folder: str, mark: str) -> float:
+    """Return the Unix time at which a mark was last left, which is infinite if it is absent."""
+    with suppress(FileNotFoundError):
+        return Path(own_folder, _FOLDER, mark).stat().st_mtime
+    return math.inf
 
 
 def stamps_at_first_join(own_folder: str) -> dict[str, list[int]] | None:
@@ -131,10 +154,10 @@ def is_placeholder(path: str | bytes | os.PathLike[str]) -> bool:
     This avoids `open`, which a launched script has replaced by a function that calls this one.
     """
     with suppress(OSError, ValueError):
-        if os.stat(path).st_size == len(PLACEHOLDER):
+        if os.path.lexists(path) and os.stat(path).st_size == len(PLACEHOLDER):
             descriptor = os.open(path, os.O_RDONLY)
             try:
-                return os.read(descriptor, len(PLACEHOLDER)) == PLACEHOLDER
+                return os.read(descriptor, len(PLACEHOLDER)) in (PLACEHOLDER, NAME_ONLY)
             finally:
                 os.close(descriptor)
     return False

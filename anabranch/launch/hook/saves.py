@@ -8,6 +8,9 @@ from __future__ import annotations
 
 import functools
 import os
+import shutil
+import stat
+from collections.abc import Callable
 from contextlib import suppress
 from types import ModuleType
 from typing import Any
@@ -23,7 +26,7 @@ SAVERS = {
 }
 
 
-def watch(own_folder: str, module: ModuleType) -> None:
+def watch(own_folder: str, before_write: Callable[[Any], None], module: ModuleType) -> None:
     """Wrap the saving function of a module of `SAVERS`, before any other module imports it from there."""
     name, parameter = SAVERS[module.__name__]
     save = getattr(module, name, None)
@@ -33,7 +36,9 @@ def watch(own_folder: str, module: ModuleType) -> None:
 
     @functools.wraps(save)
     def noting_save(*args: Any, **named: Any) -> Any:
-        folder = _folder_of(args[1] if len(args) > 1 else named.get(parameter))
+        file = args[1] if len(args) > 1 else named.get(parameter)
+        before_write(file)
+        folder = _folder_of(file)
         # What a script saves before its training is a cache.
         if folder and folder not in noted and marks.JOINED in marks.read(own_folder):
             noted.add(folder)
@@ -41,6 +46,18 @@ def watch(own_folder: str, module: ModuleType) -> None:
         return save(*args, **named)
 
     setattr(module, name, noting_save)
+
+
+def unshare(path: str) -> None:
+    """Replace a file by a copy if it has further hard links, so that writing it changes no other worker's."""
+    try:
+        status = os.lstat(path)
+    except (OSError, ValueError):  # The script gets its own error, if any.
+        return
+    if stat.S_ISREG(status.st_mode) and status.st_nlink > 1:
+        copy = os.path.join(os.path.dirname(path), f".anabranch-copy-{os.urandom(4).hex()}")
+        shutil.copy2(path, copy)
+        os.replace(copy, path)
 
 
 def _folder_of(file: Any) -> str:

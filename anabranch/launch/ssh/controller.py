@@ -10,6 +10,7 @@ The controller only decides what comes next. These parts do the work, in tasks o
 | `Hosting` | runs the host, and finds each machine's route to it |
 | `WorkerPool` | checks the machines, and runs their workers |
 | `JobWatcher` | reads the job's progress from the host |
+| `Mirror` | brings one worker's finished files home during the job |
 | `Retrieval` | fetches whatever the record of `holdings.py` lists |
 | `ending.py` | names what is left, and runs the command of `--at-end` |
 """
@@ -37,6 +38,7 @@ from anabranch.launch.ssh.host.own_hosting import OwnHosting
 from anabranch.launch.ssh.job_watcher import JobWatcher
 from anabranch.launch.ssh.launch_folder import LaunchFolder
 from anabranch.launch.ssh.machines.machine import Machine
+from anabranch.launch.ssh.outputs.mirror import Mirror
 from anabranch.launch.ssh.outputs.retrieval import Retrieval
 from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.workers.pool import WorkerPool
@@ -101,6 +103,7 @@ class Controller:
         self._states = MachineStates()
         self._job = JobWatcher(launch, self._hosting)
         self._pool = WorkerPool(launch, self._machines, self._hosting, self._job, self._output, self._states)
+        self._mirror = Mirror(launch)
         self._background: list[asyncio.Task[Any]] = []
         self._display: asyncio.Task[None] | None = None  # runs until the end, and so shows the fetching too
         self._signal = ""  # the name of one that has come, until it is handled
@@ -184,6 +187,8 @@ class Controller:
             self._background.append(asyncio.create_task(watching, name="read the run's status"))
             announcing = announce(self._launch.folder, self._hosting.current_url, self._describe_machines)
             self._background.append(asyncio.create_task(announcing, name="announce the machines"))
+            mirroring = self._mirror.run(lambda: self._pool.workers)
+            self._background.append(asyncio.create_task(mirroring, name="mirror the script's files"))
         showing = keep_showing(self._launch.screen, self._describe_machines)
         self._display = asyncio.create_task(showing, name="show the machines")
         return _Stage.SUPERVISING
@@ -220,6 +225,9 @@ class Controller:
         for task in (*self._pool.running_tasks(), *self._background):
             if task.done():
                 task.result()
+        if self._plan.missing_inputs:
+            self._error = UsageError(self._plan.missing_inputs)
+            return
         error = self._hosting.failure()
         if error is None or self._job.is_trained:
             return
@@ -243,7 +251,8 @@ class Controller:
     def _should_detach(self) -> bool:
         if self._attaches or not self._plan.is_detached:
             return False
-        return self._plan.state == "training" and self._pool.has_started_everything()
+        is_checked = any(worker.inputs.has_joined for worker in self._pool.workers)
+        return self._plan.state == "training" and is_checked and self._pool.has_started_everything()
 
     def _announce_detaching(self) -> None:
         self._notify("the job continues. `anabranch attach` shows it and fetches its files, and --stop there ends it")
@@ -303,7 +312,9 @@ class Controller:
         failed = self._pool.in_state(WorkerState.FAILED)
         failed.sort(key=lambda worker: not worker.has_trained)
         ended = failed or self._pool.in_state(WorkerState.STOPPED)
-        if self._error is None and ended:
+        if self._plan.missing_inputs:
+            self._error = UsageError(self._plan.missing_inputs)
+        elif self._error is None and ended:
             status = ended[0].status
             self._status_without_results = status if status > 0 else 128 - status  # as a shell reports a signal
         elif self._error is None:
@@ -314,7 +325,7 @@ class Controller:
     async def _fetch(self) -> _Stage | int:
         self._fetching_at = time.monotonic()
         await end_tasks(*self._background)
-        finished = self._pool.workers_with_results()
+        finished = self._pool.workers_with_results(self._mirror.worker)
         if finished:
             self._plan.state = "collecting"
             self._plan.is_trained = True
@@ -336,6 +347,8 @@ class Controller:
         for worker in self._pool.workers:
             if worker.name == retrieval.results_from:
                 self._output.results_from(worker)
+                self._mirror.remove_deleted(worker, retrieval.result_names)
+            await worker.remove_links()
         if self._plan.state != "finished" or self._was_stopped:
             return self._status_without_results
         self._error = None

@@ -8,6 +8,7 @@ from anabranch.launch.ssh import holdings
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.outputs import at_end
+from anabranch.launch.ssh.remote.finished_files import is_weights
 
 EXIT_ERROR = 2
 EXIT_INTERRUPTED = 130
@@ -38,8 +39,9 @@ def report(launch: LaunchContext) -> None:
     if plan.holdings:
         held = holdings.summary(plan.holdings, plan.place_on_machines)
         notify(f"{held}. `anabranch attach {launch.folder.path.name}` fetches that")
-    if plan.state != "training":
+    if plan.state != "training" or plan.missing_inputs:
         return
+    _name_checkpoint(launch)
     if plan.is_sliced:
         notify("the job is over. To continue it, resume the script from a checkpoint of its own")
     elif plan.is_trained:
@@ -50,3 +52,21 @@ def report(launch: LaunchContext) -> None:
         )
     else:
         notify("the job is not finished; the same command continues it")
+
+
+def _name_checkpoint(launch: LaunchContext) -> None:
+    """Say what the user has in case the machines never come back."""
+    if not launch.held("files"):
+        return
+    delivered = launch.folder.delivered()
+    saved = launch.folder.untouched(filter(is_weights, delivered))
+    if saved:
+        newest = launch.project.as_typed(max(saved, key=lambda name: delivered[name][1]))
+        launch.screen.notify(
+            f"the newest checkpoint that has arrived here has {newest}. If the machines are gone for good, resume "
+            "the script from it on others, and add --again"
+        )
+    else:
+        launch.screen.notify(
+            "none of the script's checkpoints has arrived here. `anabranch export` writes the host's latest weights"
+        )

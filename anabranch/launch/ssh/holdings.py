@@ -40,11 +40,12 @@ class MachineHolding(BaseModel):
     address: str
     folder: str  # the name of the worker's or the host's own folder
     paths: list[str] = []  # the absolute paths of the files outside the project
+    is_in_tree: bool = False  # Some of them lie in the worker's own folder all the same (`remote/view.py`).
 
     @property
     def is_in_launch_place(self) -> bool:
         """Whether it lies in the machine's folder for the launch, which a later launch would clean."""
-        return self.kind != "outside"
+        return self.kind != "outside" or self.is_in_tree
 
     def location(self, launch_place: str) -> str:
         """Return a path on the machine that exists while the thing does. `launch_place` is the launch's folder."""

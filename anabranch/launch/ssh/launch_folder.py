@@ -4,8 +4,8 @@ It holds `launch.json` (a `LaunchPlan`), `project.json`, `logs/`, and the `host/
 the launch is finished, `snapshot/` has the code that it runs. A launcher holds the `lock`, keeps `host-url` current,
 and reads the files in `requests/` that `anabranch attach` leaves for it.
 
-Fetched files arrive in `incoming/`, and `delivered.json` lists those that have gone on into the project. The others
-stay in `results/`, `others/` or `outside/`, and `replaced/` has the local files that have made way for them.
+Fetched files arrive in `incoming/` or `mirror/`, and `delivered.json` lists those that have gone on to their places.
+The others stay in `results/`, `others/` or `outside/`, and `replaced/` has the local files that made way for them.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _DELIVERED = "delivered.json"
 class LaunchPlan(BaseModel):
     """What the user has asked for, and how far the launch has come. It is stored, so its fields keep their names."""
 
-    format: Literal[1, 2, 3] = 3
+    format: Literal[1, 2, 3, 4] = 4
     command: list[str]
     subfolder: str = ""  # of the project, in which the command starts
     options: list[str] = []  # of each worker's `anabranch launch`
@@ -49,6 +49,7 @@ class LaunchPlan(BaseModel):
     variables: dict[str, str | None] = {}  # A secret's value is not stored.
     settings: dict[str, str] = {}  # of Hugging Face and the trackers, which travel unasked
     withheld_logins: list[str] = []  # variables with which the user has logged in to those services here
+    unsent_variables: list[str] = []  # that are set here, and stop the launch if the script asks for one in vain
     python: str = ""
     conda: str = ""  # the name or path of the machines' own environment
     setup: str = ""  # a command that runs in each worker's folder before the script
@@ -74,7 +75,9 @@ class LaunchPlan(BaseModel):
     started: list[str] = []  # the machines on which a worker may run
     #: By machine, each worker's CUDA_VISIBLE_DEVICES. A launcher that attaches would find those GPUs busy.
     workers: dict[str, dict[str, str | None]] = {}
-    sends_outputs: bool = False  # The script has read a placeholder.
+    sent_outputs: list[list[str]] = []  # the earlier outputs that were added each time the script read a placeholder
+    sends_outputs: bool = False  # All of them are sent by now.
+    missing_inputs: str = ""  # the message with which `inputs/check.py` has stopped the job
     began_ns: int = 0  # by the clock of the project's file system
     state: LaunchStage = "starting"
 
@@ -102,7 +105,7 @@ class LaunchPlan(BaseModel):
     @property
     def can_continue(self) -> bool:
         """Whether the launch's own host holds a job with which the same command can go on."""
-        return self.state == "training" and not (self.url or self.is_sliced)
+        return self.state == "training" and not (self.url or self.is_sliced or self.missing_inputs)
 
     def assume_holdings(self) -> None:
         """Complete a plan of format 1 or 2, whose release kept no record. Any of its machines may hold anything."""
@@ -239,6 +242,16 @@ class LaunchFolder:
         with suppress(OSError, ValueError, TypeError):
             return dict(json.loads((self.path / _DELIVERED).read_bytes()))
         return {}
+
+    def untouched(self, names: Iterable[str]) -> set[str]:
+        """Return those of the files that are still as this launch has delivered them."""
+        delivered = self.delivered()
+        found = set()
+        for name in delivered.keys() & names:
+            with suppress(OSError):
+                if stamp((self.root / name).lstat()) == delivered[name]:
+                    found.add(name)
+        return found
 
     def add_delivered(self, names: Iterable[str]) -> None:
         """Record that these files have just arrived, so that their later versions may replace them."""

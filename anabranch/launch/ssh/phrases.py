@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import shlex
+from collections.abc import Iterable, Sequence
 
 
 def counted(number: int, noun: str) -> str:
@@ -17,3 +18,13 @@ def list_some(names: Sequence[str], limit: int = 5) -> str:
     if len(names) > limit:
         text += f" and {len(names) - limit:,} more"
     return text
+
+
+def option(flag: str, values: Iterable[str]) -> str:
+    """Return a text such as "--send a --send 'b c'", which the user can paste into a shell."""
+    return " ".join(f"{flag} {shlex.quote(value)}" for value in values)
+
+
+def printable(text: str) -> str:
+    """Escape the characters by which a file's name could hide other text in a terminal."""
+    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)

@@ -85,7 +85,7 @@ def test_it_waits_for_the_attach_that_fetches_the_results(fleet):
 
 def test_only_saves_since_the_training_are_noted(tmp_path):
     module = SimpleNamespace(__name__="torch.serialization", save=lambda obj, f: obj)
-    saves.watch(str(tmp_path), module)
+    saves.watch(str(tmp_path), lambda file: None, module)
     module.save(1, tmp_path / "cache/features.pt")
     marks.add(str(tmp_path), marks.JOINED)
     assert module.save(2, tmp_path / "by name/model.pt") == 2

@@ -20,7 +20,7 @@ class Trial:
 
     def __init__(self, tmp_path, monkeypatch, stage, fault, seed):
         self.random = random.Random(f"{stage} {fault} {seed}")
-        names = ("gpu1", "gpu2")[: self.random.choice([1, 2])]
+        names = ("gpu1", "gpu2")[: 2 if stage == "pull" else self.random.choice([1, 2])]
         self.fleet = Fleet(tmp_path, monkeypatch, names)
         self.fleet.is_sliced = self.random.random() < 0.5
         self.fleet.fails_after_training = stage == "host copy" or self.random.random() < 0.25
@@ -34,6 +34,8 @@ class Trial:
         self._fault = fault
         self._count = self.random.randint(1, EPOCHS - 1) if stage == "epoch" else 1
         self._victim = self.fleet.boxes[self.random.choice(names)]
+        if stage in ("check", "survey", "mirror") or (stage != "fetch" and seed % 2):
+            self.fleet.watch_closely()
         self.fleet.on_stage = self._strike
         self.fleet.before_deleting = self._check_deletion
 
@@ -46,6 +48,7 @@ class Trial:
         if stage != self._stage or fleet.stages[stage] < self._count:
             return
         self.has_struck = True
+        fleet.waits_for_mirror = False
         if self._fault == "killed launcher":
             fleet.kill_launcher()
         elif self._fault == "lost machine":
@@ -142,3 +145,15 @@ def test_a_lost_machine_neither_delays_the_results_nor_hides_the_other_workers_o
 @pytest.mark.parametrize("stage", STAGES)
 def test_that_holds_for_further_seeds(tmp_path, monkeypatch, stage, fault, seed):
     interrupt(tmp_path, monkeypatch, stage, fault, seed)
+
+
+def test_a_script_that_starts_just_after_its_connection_has_ended_is_started_again(tmp_path, monkeypatch):
+    fleet = Fleet(tmp_path, monkeypatch, ["gpu1"])
+
+    def end_first_connection(stage):
+        if stage == "start" and fleet.stages["start"] == 1:
+            fleet._controller._machines["gpu1"].shell.has_connected = False
+
+    fleet.on_stage = end_first_connection
+    assert fleet.launch() == 0
+    assert fleet.stages["start"] == 2

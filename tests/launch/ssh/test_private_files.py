@@ -7,7 +7,7 @@ import os
 import pytest
 
 from anabranch.errors import UsageError
-from anabranch.launch.ssh.plan import project
+from anabranch.launch.ssh.plan import file_choice
 from tests.support.planned_launch import commit, git, planned, write
 
 SECRET = "made-up-0123456789"
@@ -21,7 +21,7 @@ def root(tmp_path, monkeypatch):
 
 
 def sent(root):
-    return set(project.choose(root, ["python"]).files)
+    return set(file_choice.choose(root, ["python"]).files)
 
 
 def test_git_decides_in_a_linked_worktree(root):
@@ -32,7 +32,7 @@ def test_git_decides_in_a_linked_worktree(root):
     write(root, ".git/info/exclude", text="private/\n\\:(odd)\\[1]*\n")
     write(root.parent / "second", "private/rows", "rows.csv", ":(odd)[1]\nname", "new.py")
     assert sent(root.parent / "second") == {"train.py", "new.py"}
-    assert project.is_ignored(root.parent / "second", "new/private", is_folder=True)
+    assert file_choice.is_ignored(root.parent / "second", "new/private", is_folder=True)
 
 
 @pytest.mark.parametrize("is_within_a_repository", [False, True])

@@ -7,16 +7,15 @@ import os
 import pytest
 
 from anabranch.errors import UsageError
-from anabranch.launch.ssh.display import worker_output
 from anabranch.launch.ssh.outputs import results, returned
-from anabranch.launch.ssh.plan import project
+from anabranch.launch.ssh.plan import file_choice, project
 from tests.support.planned_launch import git, write
 
 PRIVATE_KEY = '{"private_key": "-----BEGIN PRIVATE KEY-----\\n' + "A" * 40 + '"}'
 
 
 def sent(root, *arguments, send=()):
-    return set(project.choose(root, ["python", *arguments], send).files)
+    return set(file_choice.choose(root, ["python", *arguments], send).files)
 
 
 @pytest.fixture
@@ -57,10 +56,10 @@ def test_an_ignored_file_is_sent_only_if_the_command_names_it(root, arguments, m
 
 def test_a_word_that_is_not_taken_as_a_path_is_named_and_a_file_may_look_like_a_setting(root):
     write(root, "epoch=3.log")
-    found = project.choose(root, ["python", "data", "--init", "epoch=3.log"])
+    found = file_choice.choose(root, ["python", "data", "--init", "epoch=3.log"])
     assert (found.named, found.doubtful) == (["epoch=3.log"], ["data"])
     assert "write ./data to send it" in found.summary()[-1]
-    assert project.choose(root, ["python", "./lib"]).named == ["lib/.gitignore", "lib/other.log", "lib/x.tmp"]
+    assert file_choice.choose(root, ["python", "./lib"]).named == ["lib/.gitignore", "lib/other.log", "lib/x.tmp"]
 
 
 def test_a_link_does_not_send_more_of_an_ignored_folder_than_the_command_names(root):
@@ -104,13 +103,13 @@ def test_the_rules_of_the_enclosing_repository_hold_unless_they_ignore_the_proje
 def test_a_key_stays_even_if_the_command_or_a_folder_names_it(root, name):
     write(root, name)
     assert sent(root, name, "lib", send=["."]) & {name} == set()
-    [left_out] = project.choose(root, ["python"]).keys
+    [left_out] = file_choice.choose(root, ["python"]).keys
     assert name in sent(root, send=[left_out])
 
 
 def test_a_key_is_known_by_its_content_too(root):
     write(root, "account.json", "deploy", text=PRIVATE_KEY)
-    assert project.choose(root, ["python"]).keys == ["account.json", "deploy"]
+    assert file_choice.choose(root, ["python"]).keys == ["account.json", "deploy"]
 
 
 def test_environments_and_launches_are_never_sent(root):
@@ -122,16 +121,16 @@ def test_data_outside_the_project_must_be_on_the_machines_unless_its_link_is_sen
     write(root.parent, "store/rows.csv")
     (root / "store").symlink_to(store := root.parent / "store")
     (root / "loop").symlink_to(root)
-    found = project.choose(root, ["python", "../store", str(root / "train.py"), "/no/such/output"])
+    found = file_choice.choose(root, ["python", "../store", str(root / "train.py"), "/no/such/output"])
     assert (found.required, found.linked) == (["../store"], [str(store)])
     assert found.links == {"store": str(store), "loop": "."}
-    assert project.choose(root, ["python", "store/rows.csv"]).required == [str(store)]
+    assert file_choice.choose(root, ["python", "store/rows.csv"]).required == [str(store)]
     assert sent(root, send=["store", "loop"]) == USUAL | {"store/rows.csv", "loop"}
 
 
-@pytest.mark.parametrize("path", ["missing", "..", "/etc/hosts"])
-def test_send_takes_only_the_projects_paths(root, path):
-    with pytest.raises(UsageError, match="expected a file or folder within"):
+@pytest.mark.parametrize(("path", "problem"), [("missing", "no such file"), ("..", "far more"), ("~", "far more")])
+def test_send_takes_nothing_that_is_missing_or_contains_the_project_or_the_home(root, path, problem):
+    with pytest.raises(UsageError, match=problem):
         sent(root, send=[path])
 
 
@@ -141,14 +140,12 @@ def test_a_home_folder_is_no_project(root, monkeypatch):
         sent(root)
 
 
-def test_the_snapshot_has_the_code_and_large_data_is_watched(root, tmp_path):
+def test_the_snapshot_has_the_code_but_no_large_data(root, tmp_path):
     write(root, "large.bin", text="x" * (project.MAX_COPIED_FILE_BYTES + 1))
-    found = project.choose(root, ["python"])
+    found = file_choice.choose(root, ["python"])
     found.take_snapshot(root, tmp_path / "snapshot")
     assert found.copied == USUAL
-    assert found.changed(root, ["large.bin"]) == []
     write(root, "large.bin", "train.py", text="edited")
-    assert found.changed(root, ["large.bin"]) == ["large.bin"]
     assert (tmp_path / "snapshot/train.py").read_text() == "x"
 
 
@@ -159,7 +156,7 @@ def test_the_variables_that_the_project_reads_are_found(root):
         text="os.environ['LR'], os.getenv(\"SEED\", 1), environ.get('HOME'), environ['UNSET'], 'OTHER'",
     )
     write(root, "run.sh", "c.yaml", text="${EPOCHS:-3} ${oc.env:WIDTH} $CUDA_VISIBLE_DEVICES")
-    found = project.choose(root, ["python"])
+    found = file_choice.choose(root, ["python"])
     found.copied = set(found.files)
     names = ["LR", "SEED", "HOME", "OTHER", "EPOCHS", "WIDTH", "CUDA_VISIBLE_DEVICES"]
     assert set(found.variables_read(root, dict.fromkeys(names, "1"))) == {"LR", "SEED", "EPOCHS", "WIDTH"}
@@ -172,10 +169,10 @@ def test_an_absolute_path_into_the_project_names_a_file_to_send(root):
 def test_outputs_outside_the_project_must_be_writable_but_need_not_exist(root):
     (root.parent / "runs").mkdir()
     arguments = ["--output_dir", "../runs", "--to", f"{root.parent}/new/a", "--data", "/no/such/data", "--save=~/x"]
-    found = project.choose(root, ["python", *arguments])
+    found = file_choice.choose(root, ["python", *arguments])
     assert (found.required, found.outside_outputs) == ([], ["../runs", "~/x", f"{root.parent}/new/a"])
     write(root.parent, "runs/checkpoint-5/weights")
-    assert project.choose(root, ["python", *arguments]).required == ["../runs"], "the script may resume from it"
+    assert file_choice.choose(root, ["python", *arguments]).required == ["../runs"], "the script may resume from it"
 
 
 @pytest.mark.parametrize(
@@ -192,19 +189,7 @@ def test_large_outputs_get_placeholders_unless_they_are_named_as_inputs(root, ar
     write(root, "data/checkpoint-5/weights", "model.pt", "rows.bin", "edited.pt", text=large)
     returned.add(root, ["model.pt", "edited.pt", "train.py"])
     write(root, "edited.pt", text=f"{large}x")
-    assert project.choose(root, ["python", *arguments], send).placeholders == placeholders
-
-
-@pytest.mark.parametrize(
-    ("error", "path"),
-    [
-        (["Traceback (most recent call last):", '  File "out/a.py"', "FileNotFoundError: data/rows.csv"], "data/"),
-        (["Could not find 'hydra/default'", "Set the variable for a complete stack trace."], "configs/hydra/"),
-        (["Traceback (most recent call last):", '  File "out/a.py"', "ValueError: no rows"], ""),
-    ],
-)
-def test_an_error_that_names_an_unsent_path_is_recognized(error, path):
-    assert worker_output.mentioned(["out/", "configs/hydra/", "data/"], error) == path
+    assert file_choice.choose(root, ["python", *arguments], send).placeholders == placeholders
 
 
 # --- git --------------------------------------------------------------------------------------------------
@@ -223,14 +208,14 @@ def repository(root):
 
 
 def test_tracked_files_are_sent_but_not_tracked_keys(repository):
-    found = project.choose(repository, ["python"])
+    found = file_choice.choose(repository, ["python"])
     assert set(found.files) == USUAL | {"data/a.csv"}
     assert ("data/b.csv" in found.ignored, found.keys) == (True, [".env"])
 
 
 @pytest.mark.parametrize("has_history", [False, True])
 def test_a_script_can_read_its_commit_and_gets_history_only_on_request(repository, tmp_path, has_history):
-    found = project.choose(repository, ["python"])
+    found = file_choice.choose(repository, ["python"])
     before = found.defining_files()
     found.take_snapshot(repository, copy := tmp_path / "copy")
     found.add_repository(repository, copy, has_history=has_history)
@@ -249,7 +234,7 @@ def test_a_script_can_read_its_commit_and_gets_history_only_on_request(repositor
 
 def test_results_replace_no_changed_file_and_lose_none(root, tmp_path):
     write(root, "sent.txt", "changed.txt", "history.log", "a file", text="before")
-    found, fetched = project.choose(root, ["python"]), tmp_path / "fetched"
+    found, fetched = file_choice.choose(root, ["python"]), tmp_path / "fetched"
     began_ns = max(one.lstat().st_ctime_ns for one in root.iterdir()) + 1
     while (root / "new.log").touch() or (root / "new.log").stat().st_ctime_ns < began_ns:
         pass
@@ -288,6 +273,6 @@ def test_a_large_ignored_download_stays_on_the_machine_and_no_environment_comes_
     early = {"data/images.bin": large, ".cache/a": large, "tracked/a": large, "vocabulary/a": 5, ".venv/bin/x": 5}
     early |= {"out/tokenizer.json": large, "runs/tokenizer.json": large}
     written = {name: (size, True) for name, size in early.items()} | {"runs/model": (5, False)}
-    names, downloads = results.select(written, root, project.choose(root, ["python", "--output_dir=out"]))
+    names, downloads = results.select(written, root, file_choice.choose(root, ["python", "--output_dir=out"]))
     assert downloads == {"data": large, ".cache": large}
     assert names == ["out/tokenizer.json", "runs/model", "runs/tokenizer.json", "tracked/a", "vocabulary/a"]

@@ -13,6 +13,7 @@ from anabranch.cli import app, approval
 from anabranch.cli import launch as launch_command
 from anabranch.cli.fleet import MachineOptions
 from anabranch.errors import AnabranchError, UsageError
+from anabranch.launch.ssh.inputs.named_paths import Inputs
 
 GUARDED = {
     "on": '["b"]',
@@ -44,7 +45,8 @@ class Launcher:
             raise result.exception
         return self.options
 
-    def on_machines(self, where, command, worker, machines) -> int:
+    def on_machines(self, where, command, worker, machines, consent) -> int:
+        consent.settle(Path.cwd(), machines.on, Inputs())
         self.options = machines
         return 0
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from anabranch.cli.approval import Approval
 from anabranch.cli.saved_options import with_saved_options
 from anabranch.launch.ssh.outputs import returned
 from anabranch.launch.ssh.plan import command, planning
@@ -91,7 +92,7 @@ def test_the_nearest_list_of_packages_counts(root):
 
 def test_the_nearest_saved_options_count_and_keep_their_meaning(root):
     def options(name):
-        return with_saved_options({}, root / name, has_run=False, is_trusted=True)
+        return with_saved_options({}, root / name, Approval(is_trusted=True), has_run=False)
 
     write(root, "anabranch.toml", text='on = "a"\nsend = "data"\npackages = "list.txt"\nsetup = "make"')
     found = options("trainer")

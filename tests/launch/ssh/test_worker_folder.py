@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import json
 import shutil
+from pathlib import Path
 
 import pytest
 
 from anabranch.launch.hook import marks
+from anabranch.launch.hook.file_stamps import stamp
 from anabranch.launch.ssh.outputs import returned
 from anabranch.launch.ssh.plan import project
 from anabranch.launch.ssh.remote import folder, inventory
+from tests.support.placed_worker import Worker
 
 LARGE = 2 * project.MAX_COPIED_FILE_BYTES
 
@@ -18,34 +22,6 @@ def write(root, *names, size=1):
     for name in names:
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_bytes(b"x" * size)
-
-
-class Worker:
-    def __init__(self, root, place):
-        self.root = root
-        self.place = str(place)
-        self.project = place / folder.PROJECT
-
-    def start(self, launch, *arguments, sends_outputs=False, **options):
-        """Do what the launcher does, and return the files that cross the link."""
-        files = project.choose(self.root, ["python", *arguments]).model_dump()
-        if sends_outputs:
-            files["placeholders"] = []
-        self.found = folder.prepare(self.place, launch, files, **options)
-        for name in self.found["needed"]:
-            shutil.copy(self.root / name, self.project / name)
-        if self.found["is_new"]:
-            folder.receive(self.place, files, {})
-            folder.seal(self.place, launch)
-        else:
-            folder.amend(self.place, {name: files["files"][name] for name in self.found["needed"]}, {})
-        return self.found["needed"]
-
-    def join(self):
-        marks.note_join(self.place)
-
-    def files(self):
-        return {str(path.relative_to(self.project)) for path in self.project.rglob("*") if path.is_file()}
 
 
 @pytest.fixture
@@ -67,16 +43,21 @@ def test_a_new_launch_starts_from_exactly_the_projects_files(worker):
     assert "out/model" in worker.files(), "a restarted worker keeps its checkpoints"
     shutil.rmtree(worker.root / "lib")
     write(worker.root, "edited here", size=2)
-    assert worker.start("2", "../laptop/train.py", "../store") == ["edited here", "overwritten there"]
+    assert worker.start("2", "../laptop/train.py", "../store") == ["edited here"]
+    assert (worker.project / "overwritten there").read_bytes() == b"x"
     assert {one.name for one in worker.project.iterdir()} == {"train.py", "edited here", "overwritten there"}
 
 
 def test_the_workers_of_a_machine_share_what_has_crossed_the_link(worker):
-    write(worker.root, "rows", "log")
+    write(worker.root, "log")
+    write(worker.root, "rows", size=LARGE)
     worker.start("1")
     write(worker.project, "log", size=2)
     second = Worker(worker.root, worker.project.parents[1] / "gpu1")
-    assert second.start("1") == ["log"]
+    assert second.start("1") == []
+    assert (second.project / "log").read_bytes() == b"x"
+    assert (second.project / "rows").samefile(worker.project / "rows")
+    assert inventory.written(worker.place).keys() == {"log"}
     assert second.files() == {"train.py", "rows", "log"}
 
 
@@ -120,3 +101,36 @@ def test_an_output_folder_that_cannot_be_written_is_found(worker, monkeypatch):
     monkeypatch.setattr(folder.os, "access", lambda path, _: path != worker.root.parent)
     worker.start("1", f"--output_dir={worker.root.parent}/runs/first", "--log_dir", "../logs")
     assert worker.found["unwritable"] == [f"{worker.root.parent}/runs/first"]
+
+
+def test_a_shared_file_that_compiled_code_has_changed_is_sent_again(worker):
+    write(worker.root, "rows", size=LARGE)
+    worker.start("1")
+    (worker.project / "rows").write_bytes(b"y" * LARGE)
+    assert worker.start("2") == ["rows"]
+    assert (worker.project / "rows").read_bytes() == b"x" * LARGE
+
+
+def test_only_the_new_end_of_a_file_crosses_the_link_and_the_store_drops_what_the_project_has(worker):
+    write(worker.root, "rows", "private", size=LARGE)
+    worker.start("1")
+    write(worker.root, "rows", size=LARGE + 5)
+    (worker.root / "private").unlink()
+    worker.start("2")
+    assert worker.uploaded_bytes < 1000
+    assert (worker.project / "rows").read_bytes() == (worker.root / "rows").read_bytes()
+    assert sum(path.stat().st_size >= LARGE for path in Path(worker.store).rglob("*")) == 1
+    (worker.root / "rows").write_bytes(b"y" * LARGE)
+    worker.start("3")
+    assert (worker.project / "rows").read_bytes() == b"y" * LARGE
+
+
+def test_the_folder_of_an_earlier_release_gives_its_results_and_keeps_its_data(worker):
+    write(worker.root, "rows", size=LARGE)
+    write(worker.project, "rows", "model", size=LARGE)
+    stamps = [stamp((top / "rows").stat()) for top in (worker.root, worker.project)]
+    state = {"launch": "1", "files": {"rows": stamps}, "baseline": {"rows": stamps[1]}, "sealed_ns": 1}
+    Path(worker.place, folder.SENT).write_text(json.dumps(state))
+    assert inventory.take(worker.place, "1", "", [])["files"].keys() == {"model"}
+    assert worker.start("2") == ["train.py"]
+    assert worker.files() == {"train.py", "rows"}

@@ -182,9 +182,11 @@ class Machines:
         (place / "sshd").write_text(_SSHD.format(folder=self.folder, port=port, name=name))
         setup = [self._users(name, f"me:*:{user}:{user}::{self.home(name)}:/bin/bash"), *_only_python(place)]
         setup += ["mount -t tmpfs tmpfs /run; mkdir -m 755 /run/sshd"]
-        if name == "gpu2":  # like a rented container
-            setup += [f"mount --bind /dev/null {shutil.which('rsync')}"]
-        command = self.net.within(name, "\n".join(setup), "--pid", "--fork", "--mount-proc")
+        confinement = []
+        if name == "gpu2":  # like a rented container. Below `chroot`, Linux allows no namespace of users.
+            setup += [f"mount --bind /dev/null {shutil.which('rsync')}", "mkdir /run/root; mount --rbind / /run/root"]
+            confinement = ["chroot", "/run/root"]
+        command = [*self.net.within(name, "\n".join(setup), "--pid", "--fork", "--mount-proc"), *confinement]
         with (place / "log").open("wb") as log:  # The shell is the first process, which reaps orphans.
             server = subprocess.Popen(
                 [*command, "sh", "-c", f"{sshd} -D -e -f {place}/sshd & wait"], stderr=log, cwd="/"
@@ -207,6 +209,11 @@ class Machines:
             "-c",
             script,
         )
+
+    def sent_between(self, name: str, other: str) -> int:
+        """Return the bytes that have crossed the link of two machines, in both directions."""
+        files = [f"/sys/class/net/to-{other}/statistics/{way}_bytes" for way in ("rx", "tx")]
+        return sum(map(int, _run("ip", "netns", "exec", self.net.namespace(name), "cat", *files).split()))
 
     def leftovers(self) -> list[psutil.Process]:
         """Return all processes but the machines' own."""

@@ -14,13 +14,14 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import io
 import json
 import math
 import os
 import shutil
 import time
 from collections import Counter
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -32,20 +33,35 @@ from anabranch.launch.ssh import controller, job_watcher, recovery, release
 from anabranch.launch.ssh.context import opened
 from anabranch.launch.ssh.display.activity import MachineActivity
 from anabranch.launch.ssh.host import host_backup, host_copy, host_process, own_hosting
+from anabranch.launch.ssh.inputs import distribution, proposal, transfers, watcher
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.machines import machine as machine_module
 from anabranch.launch.ssh.machines import occupation, probe
 from anabranch.launch.ssh.machines.address import LOCAL
 from anabranch.launch.ssh.machines.environment import Installation
 from anabranch.launch.ssh.machines.remote_process import ProcessExit, RemoteProcess
-from anabranch.launch.ssh.outputs import collection, results, retrieval
+from anabranch.launch.ssh.outputs import collection, mirror, results, retrieval
 from anabranch.launch.ssh.plan import local_environment, planning
-from anabranch.launch.ssh.remote import folder, host_files, inventory, keeper
+from anabranch.launch.ssh.plan.project_folders import ProjectFolders
+from anabranch.launch.ssh.remote import (
+    finished_files,
+    folder,
+    host_files,
+    inventory,
+    keeper,
+    placing,
+    sought,
+    store,
+    view,
+)
 from anabranch.launch.ssh.workers import pool, worker
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 from tests.support.local_environments import environment
 
-STAGES = ("connect", "send", "start", "epoch", "trained", "exit", "inventory", "fetch", "deliver", "host copy")
+STAGES = (
+    *("connect", "send", "pull", "place", "start", "epoch", "check", "survey", "mirror", "trained", "exit"),
+    *("inventory", "fetch", "deliver", "host copy"),
+)
 EPOCHS = 4
 AT_END = "give the machine back"
 KILLED = -9
@@ -70,6 +86,7 @@ class Box:
         self.is_up = True
         self.is_full = False
         self.has_other_launch = False
+        self.reaches_others = True
         path.mkdir(exist_ok=True)
 
     def wipe(self) -> None:
@@ -107,10 +124,14 @@ class Fleet:
         self.waits_for_machines = False  # A lost one never answers, and never refuses either.
         self.on_stage = lambda stage: None
         self.before_deleting = lambda path: None  # gets each folder of a machine that is about to lose its files
+        self.before_training = lambda place: None  # gets a worker's own folder, and may return an exit status
+        self.waits_for_mirror = False  # Each epoch lasts until its checkpoint is here.
+        self.uploaded_bytes = 0
         self.stages = Counter()
         self.ended = []  # the machines on which the command of --at-end has run
         self.first_epochs = []  # of each script that has started
 
+        self._monkeypatch = monkeypatch
         self._screen = Screen()
         self._laptop = Box(tmp_path / "laptop")
         self._is_dead = False
@@ -120,6 +141,7 @@ class Fleet:
         monkeypatch.chdir(self.project)
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
         self._replace_the_outside_world(monkeypatch)
+        self._replace_the_transfers(monkeypatch)
         self._watch_this_disk(monkeypatch)
         self._hurry(monkeypatch)
 
@@ -130,7 +152,7 @@ class Fleet:
 
     # --- the user's commands ------------------------------------------------------------------------------
 
-    def launch(self, *arguments: str, on=None, **options) -> int:
+    def launch(self, *arguments: str, on=None, trust=False, sent=(), ignored=(), **options) -> int:
         def run(screen):
             compat.run(recovery.before_next_launch(self.project, screen))
             machines = {name: name for name in on or self.boxes}
@@ -138,7 +160,14 @@ class Fleet:
             plan.python = "python"
             plan.wait_s = 0.0
             plan.remote_dir = "~"
-            launch_folder = planning.begin(self.project, plan, screen.notify)
+            inputs = proposal.propose(
+                ProjectFolders(self.project), plan.command, machines, sent=sent, ignored=ignored
+            )
+            if trust:
+                inputs.approve()
+            launch_folder = planning.begin(
+                self.project, plan, screen.notify, sent=sent, ignored=ignored, inputs=inputs
+            )
             with opened(launch_folder, screen) as launch:
                 self._controller = controller.Controller(launch, attaches=False, request="")
                 return compat.run(self._controller.run())
@@ -216,11 +245,8 @@ class Fleet:
             async def run(self, script, data=None, on_error_line=None):
                 return fleet._run_script(self.name, script, data)
 
-            async def send(self, source, target, names, follows_links):
-                await fleet._copy(self.name, "send", source, Path(target), names)
-
             async def fetch(self, source, target, names, similar):
-                await fleet._copy(self.name, "fetch", Path(source), target, names)
+                await fleet._fetch(self.name, Path(source), target, names)
 
         async def connect(machine, patience_s):
             self._reach("connect")
@@ -306,6 +332,73 @@ class Fleet:
         monkeypatch.setattr(release, "pack", pack)
         monkeypatch.setattr(release, "digest", lambda: "release")
 
+    def _replace_the_transfers(self, monkeypatch) -> None:
+        async def reach(stage, machine):
+            self._reach(stage)
+            await asyncio.sleep(_TICK_S)
+            if self._box(machine.address).is_full and stage != "mirror":
+                raise MachineFailed("its disk is full", is_disk_full=True)
+
+        async def upload(machine, stream, on_progress):
+            data = b"".join(stream)
+            try:
+                await reach("send", machine)
+            except ConnectionLost:
+                data = data[: len(data) * 3 // 4]
+                raise
+            finally:
+                self.uploaded_bytes += len(data)
+                with suppress(EOFError, ValueError):
+                    store.receive(machine.store, io.BytesIO(data), on_progress)
+
+        @asynccontextmanager
+        async def serving(machine, place):
+            self._box(machine.address)
+            yield {"hosts": [machine.address], "port": 1, "certificate": "", "store": machine.store}
+
+        async def pull(machine, server, keys, on_progress):
+            await reach("pull", machine)
+            sources = {key: Path(store.Store(server["store"]).path_of(key)) for key in keys}
+            present = [key for key in keys if self.boxes[server["host"]].is_up and sources[key].exists()]
+            for key in present:
+                target = Path(store.Store(machine.store).path_of(key))
+                target.parent.mkdir(exist_ok=True)
+                shutil.copy2(sources[key], target)
+            return sorted(set(keys) - set(present))
+
+        @asynccontextmanager
+        async def opened_group(worker, known):
+            async def read(count):
+                await reach("mirror", worker.machine)
+                if self.is_laptop_full:
+                    raise OSError(errno.ENOSPC, "No space left on device")
+                return copy.read(count)
+
+            copy = io.BytesIO()
+            report = finished_files.pack(worker.machine.worker_path(worker.name), known, copy)
+            copy.seek(0)
+            yield report, read
+
+        monkeypatch.setattr(transfers, "upload", upload)
+        monkeypatch.setattr(transfers, "serving", serving)
+        monkeypatch.setattr(transfers, "pull", pull)
+        monkeypatch.setattr(mirror, "_opened_group", opened_group)
+        monkeypatch.setattr(finished_files, "_open_for_writing", set)
+        monkeypatch.setattr(distribution, "MIN_SHARED_BYTES", 0)
+        monkeypatch.setattr(view, "works", lambda *_: True)
+        monkeypatch.setattr(placing, "has_own", lambda _: False)
+
+    def watch_closely(self) -> None:
+        """Let the launcher check and mirror during a job, which is otherwise over before it first does."""
+        self.waits_for_mirror = True
+        self._set_intervals(_TICK_S)
+        self._monkeypatch.setattr(mirror, "SURVEY_SHARE", 1.0)
+
+    def _set_intervals(self, seconds: float) -> None:
+        for module in (mirror, watcher):
+            self._monkeypatch.setattr(module, "MIN_INTERVAL_S", seconds)
+            self._monkeypatch.setattr(module, "MAX_INTERVAL_S", seconds)
+
     def _watch_this_disk(self, monkeypatch) -> None:
         self._locked = []
         write_bytes = RunDirectory.write_bytes
@@ -332,9 +425,9 @@ class Fleet:
             self._reach("deliver")
             return are_equal(source, target)
 
-        def note_cleaning(root, *arguments):
-            self.before_deleting(root)
-            clean(root, *arguments)
+        def note_cleaning(layout, *arguments):
+            self.before_deleting(Path(layout.tree))
+            clean(layout, *arguments)
 
         monkeypatch.setattr(RunDirectory, "write_bytes", write_unless_dead)
         monkeypatch.setattr(LaunchFolder, "remove", remove_unless_dead)
@@ -344,7 +437,8 @@ class Fleet:
         monkeypatch.setattr("os.fsync", lambda _: None)
 
     def _hurry(self, monkeypatch) -> None:
-        for module in (controller, pool, job_watcher):
+        self._set_intervals(math.inf)
+        for module in (controller, pool, job_watcher, distribution):
             monkeypatch.setattr(module, "POLL_INTERVAL_S", _TICK_S / 2)
         for module in (worker, retrieval, host_process, own_hosting, host_backup):
             monkeypatch.setattr(module, "SETTLE_S", _TICK_S)
@@ -356,14 +450,17 @@ class Fleet:
     def _run_script(self, address: str, script: str, data: bytes | None) -> str:
         box = self._box(address)
         module, _, action = script.partition(" ")
-        if module in (folder.__name__, inventory.__name__):
-            if action == "take":
-                self._reach("inventory")
+        programs = {program.__name__: program for program in (folder, inventory, sought, finished_files)}
+        if module in programs:
+            stage = {"take": "inventory", "receive": "place", "look": "check", "survey": "survey"}.get(action)
+            if stage:
+                self._reach(stage)
                 self._box(address)
-            elif box.is_full and module == folder.__name__:
+            if action == "reach":
+                return json.dumps(json.loads(data)["hosts"][0] if box.reaches_others else "")
+            if box.is_full and module == folder.__name__:
                 raise MachineFailed("its disk is full", is_disk_full=True)
-            program = folder if module == folder.__name__ else inventory
-            return json.dumps(getattr(program, action)(**json.loads(data)))
+            return json.dumps(getattr(programs[module], action)(**json.loads(data)))
         if AT_END in script:
             self.before_deleting(box.path)
             self.ended.append(address)
@@ -376,14 +473,14 @@ class Fleet:
             raise MachineFailed("its folder there is gone")
         return ""
 
-    async def _copy(self, address: str, stage: str, source: Path, target: Path, names) -> None:
+    async def _fetch(self, address: str, source: Path, target: Path, names) -> None:
         for name in names:
             (target / name).parent.mkdir(parents=True, exist_ok=True)
             (target / name).write_text("half")
-            self._reach(stage)
+            self._reach("fetch")
             await asyncio.sleep(_TICK_S)
-            box = self._box(address)
-            if box.is_full if stage == "send" else self.is_laptop_full:
+            self._box(address)
+            if self.is_laptop_full:
                 raise MachineFailed("its disk is full", is_disk_full=True)
             try:
                 shutil.copy2(source / name, target / name)
@@ -434,10 +531,12 @@ class Fleet:
         end = {"status": -15, "was_stopped": True}
         try:
             marks.clear(str(place))
+            marks.add(str(place), marks.RUNNING)
             self._reach("start")
             if start.variables[URL_VARIABLE] or await self._receive_url(process, place):
                 end = await self._train(process, place, box)
         finally:
+            marks.remove(str(place), marks.RUNNING)
             end |= {"is_full": box.is_full, "marks": sorted(marks.read(str(place)))}
             with suppress(FileNotFoundError):
                 (place / "state.json").write_text(json.dumps({"launch": launch, "end": end}))
@@ -456,9 +555,14 @@ class Fleet:
 
     async def _train(self, process, place: Path, box: Box) -> dict:
         project = place / folder.PROJECT
+        status = self.before_training(place)
+        if status:
+            return {"status": status}
         marks.note_join(str(place))
         if self.is_sliced:
             marks.add(str(place), marks.OWN_CHECKPOINTS)
+            if self.waits_for_mirror:
+                marks.add(str(place), marks.DECIDES)
             first = newest_epoch(project, "last.pt")
         else:
             first = newest_epoch(self._host_run, "*.host")
@@ -476,6 +580,8 @@ class Fleet:
             os.utime(project / "last.pt", (saved_at, saved_at))
             self._merge(epoch)
             process._on_line(f"epoch {epoch}")
+            while self.waits_for_mirror and not process._stopping.is_set() and self._mirrored_epoch() < epoch:  # noqa: ASYNC110
+                await asyncio.sleep(_TICK_S)
             self._reach("epoch")
         marks.add(str(place), marks.TRAINED)
         self._reach("trained")
@@ -487,6 +593,11 @@ class Fleet:
         (saved / "model.pt").write_text(str(EPOCHS))
         marks.add_save_folder(str(place), str(saved))
         return {"status": 0}
+
+    def _mirrored_epoch(self) -> float:
+        """The last checkpoint is too young for the mirror."""
+        here = int((self.project / "last.pt").read_text()) if (self.project / "last.pt").exists() else 0
+        return math.inf if here >= EPOCHS - 1 else here
 
     async def _let_launcher_catch_up(self, process) -> None:
         """A real epoch is long enough for the launcher to see the job's progress, and to pass on a Ctrl-C."""

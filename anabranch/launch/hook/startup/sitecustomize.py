@@ -58,7 +58,7 @@ class FilesSeen:
 
         vars(sys)["anabranch_files"] = self
         loader.get_code = noting_get_code  # type: ignore[assignment, method-assign]
-        noting_open = _Open(self._open, self)
+        noting_open = _Open(builtins.open, self)
         builtins.open = noting_open
         io.open = noting_open
         self.note(getattr(sys, "argv", [""])[0], "run")
@@ -194,6 +194,17 @@ class Finder:
         self.after_import.update(dict.fromkeys(TRAINERS, self._attach))
         self.after_import["torch"] = self._seed_and_attach
 
+    def add(self, name: str, action: Callable[[Any], None]) -> None:
+        """Pass a module to `action` once it is imported, after any earlier action."""
+        earlier = self.after_import.get(name)
+
+        def act(module: Any) -> None:
+            if earlier is not None:
+                earlier(module)
+            action(module)
+
+        self.after_import[name] = act
+
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
         if name not in self.after_import:
             return None
@@ -269,15 +280,21 @@ def _install_guards(launch: dict[str, Any], finder: Finder, files: FilesSeen) ->
         guards.check_program(launch["own_folder"], _program())
     if launch["has_placeholders"]:
         files.check = functools.partial(guards.check_file, launch["own_folder"])
-        finder.after_import["safetensors"] = functools.partial(guards.watch_safetensors, launch["own_folder"])
+        finder.add("safetensors", functools.partial(guards.watch_safetensors, launch["own_folder"]))
 
 
-def _watch_saves(launch: dict[str, Any], finder: Finder) -> None:
-    """Let `saves.py` tell `launch --on` where its script saves."""
+def _watch_files(launch: dict[str, Any], finder: Finder) -> None:
+    """Let `lookups.py` and `saves.py` tell `launch --on` what its script seeks, and where it saves."""
     if not launch.get("own_folder") or sys.version_info[:2] < OLDEST_PYTHON or not _has_anabranch():
         return
+    lookups = importlib.import_module("anabranch.launch.hook.lookups")
     saves = importlib.import_module("anabranch.launch.hook.saves")
-    finder.after_import.update(dict.fromkeys(saves.SAVERS, functools.partial(saves.watch, launch["own_folder"])))
+    notes = lookups.Lookups(launch["own_folder"])
+    notes.watch()
+    for name in lookups.COMPILED_READERS:
+        finder.add(name, notes.watch_reader)
+    for name in saves.SAVERS:
+        finder.add(name, functools.partial(saves.watch, launch["own_folder"], notes.before_write))
 
 
 def _run_the_hidden_sitecustomize() -> None:
@@ -313,7 +330,7 @@ if __name__ == "sitecustomize":
         _finder.attach_to_torch(sys.modules["torch"])
     _files = FilesSeen()
     _install_guards(_launch, _finder, _files)
-    _watch_saves(_launch, _finder)
+    _watch_files(_launch, _finder)
     sys.meta_path.insert(0, _finder)
     _run_the_hidden_sitecustomize()
     _files.watch()

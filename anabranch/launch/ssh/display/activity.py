@@ -4,17 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 
 from anabranch._util.loops import end_tasks
-from anabranch._util.values import size_text
+from anabranch._util.values import duration_text, rate_text, size_text
 from anabranch.errors import MachineFailed
 from anabranch.queue.protocol.host import MachineStage
 
-MEASURE_INTERVAL_S = 3.0
+MEASURE_INTERVAL_S = 1.0
+RATE_MEASUREMENTS = 20  # over which a transfer's rate is taken
 MAX_NOTE_LENGTH = 60
+
+
+def transfer_text(arrived: int, size: int, bytes_per_s: float) -> str:
+    """Return a text such as "120 MB of 2 GB at 96 Mbit/s, 3 min left"."""
+    text = f"{size_text(arrived)} of {size_text(size)}"
+    if bytes_per_s <= 0:
+        return text
+    return f"{text} at {rate_text(bytes_per_s)}, {duration_text(max(1, round((size - arrived) / bytes_per_s)))} left"
 
 
 @dataclass
@@ -64,16 +74,29 @@ class MachineActivity:
 
     @asynccontextmanager
     async def transferring(
-        self, stage: MachineStage, subject: str, size: int, arrived_bytes: Callable[[], Awaitable[int]]
+        self,
+        stage: MachineStage,
+        subject: str,
+        size: int,
+        arrived_bytes: Callable[[], Awaitable[int]],
+        notify: Callable[[str], None] | None = None,
     ) -> AsyncIterator[None]:
-        """Show a transfer of `size` bytes during the block. `arrived_bytes` is called only if the transfer lasts."""
+        """Show a transfer of `size` bytes during the block. `arrived_bytes` is called only if the transfer lasts.
+
+        `notify` gets the first estimate, for which a log would otherwise wait until its next summary.
+        """
 
         async def measure() -> None:
+            recent = deque([(task.began, 0)], maxlen=RATE_MEASUREMENTS)
             while True:
                 await asyncio.sleep(MEASURE_INTERVAL_S)
                 with suppress(MachineFailed, OSError, ValueError):
                     arrived = min(size, max(0, await arrived_bytes()))
-                    task.note = f"{size_text(arrived)} of {size_text(size)}"
+                    since, earlier = recent[0]
+                    task.note = transfer_text(arrived, size, (arrived - earlier) / (time.monotonic() - since))
+                    if notify is not None and arrived and not recent[-1][1]:
+                        notify(task.note)
+                    recent.append((time.monotonic(), arrived))
 
         with self.doing(stage, subject) as task:
             task.note = size_text(size)

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import re
-import shlex
 from collections import deque
-from pathlib import PurePosixPath
 
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines.environment import OTHER_WAYS
@@ -73,23 +70,21 @@ class WorkerOutput:
         log = self._launch.folder.shown(worker.process.log)
         self._screen.notify(f"{worker.name}: the script has failed with exit status {worker.status}; see {log}")
         if is_first:
-            for hint in self._hints(worker, error):
+            for hint in self._hints(worker):
                 self._screen.notify(hint)
 
-    def _hints(self, worker: RemoteWorker, error: list[str]) -> list[str]:
+    def _hints(self, worker: RemoteWorker) -> list[str]:
         """Name what the script has here but not on the machine, since any of it may explain the failure."""
         project = self._launch.project
         plan = self._launch.plan
         hints = []
-        left_out = [*project.ignored, *project.keys]
-        name = mentioned(left_out, error)
-        left_out = [project.as_typed(path) for path in left_out]
-        if name:
-            name = project.as_typed(name)
-            hints.append(f"{name} was not sent to the machines. --send {shlex.quote(name)} sends it")
-        if worker.has_trained:
-            return hints
-        if left_out and not name:
+        if worker.inputs.problem:
+            return [worker.inputs.problem]
+        if worker.has_trained or plan.missing_inputs:
+            return []
+        left_out = [project.as_typed(path) for path in (*project.ignored, *project.keys)]
+        left_out += [named.path for named in project.inputs.pending if not named.is_output]
+        if left_out:  # Compiled code seeks its files unnoticed.
             hints.append(f"if the script needs something that was not sent ({list_some(left_out)}), add --send PATH")
         replaced = worker.machine.installation.replaced
         if replaced:
@@ -144,17 +139,3 @@ def _has_dropped_out(worker: RemoteWorker) -> bool:
     if worker.state == WorkerState.RUNNING:  # It keeps that state while the launcher waits for its machine.
         return not worker.machine.shell.is_connected
     return worker.state != WorkerState.FINISHED
-
-
-def mentioned(paths: list[str], error: list[str]) -> str:
-    """Return the path that an error names, or "". A library may give only its last part, as in "hydra/default"."""
-    exception = foreign_output.exception_line(error)
-    for path in paths:
-        if path.rstrip("/") in exception:
-            return path
-    unindented = " ".join(line for line in error if not line[:1].isspace())
-    words = set(re.findall(r"[\w.-]+", unindented))
-    for path in paths:
-        if PurePosixPath(path).name in words:
-            return path
-    return ""

@@ -19,7 +19,7 @@ from anabranch.launch.ssh.machines import login, probe
 from anabranch.launch.ssh.machines.environment import Installation, Installer
 from anabranch.launch.ssh.machines.shell import MachineShell
 from anabranch.launch.ssh.machines.subprocesses import last_line
-from anabranch.launch.ssh.remote import folder
+from anabranch.launch.ssh.remote import folder, store
 
 FIRST_RETRY_S = 0.5
 MAX_RETRY_S = 15.0
@@ -64,6 +64,11 @@ class Machine:
     def worker_path(self, worker: str) -> str:
         """Return a worker's own folder on this machine."""
         return f"{self.facts.folder}/projects/{self._launch.plan.place}/{worker}"
+
+    @property
+    def store(self) -> str:
+        """The folder of `remote/store.py`."""
+        return f"{self.facts.folder}/{store.FOLDER}"
 
     def reset_failure(self) -> None:
         """Give a machine that has dropped out a new try."""

@@ -1,4 +1,4 @@
-"""Runs shell scripts on a machine, through the user's `ssh` or locally, and copies files to and from it.
+"""Runs shell scripts on a machine, through the user's `ssh` or locally, and copies files from it.
 
 A script travels on standard input. No login shell parses it, and no process list shows it.
 """
@@ -167,15 +167,6 @@ class MachineShell:
             return found[1]
         return self.address.host
 
-    async def send(self, source: Path, target: str, names: Collection[str], *, follows_links: bool) -> None:
-        """Copy the named files from the folder `source` here to the folder `target` on the machine."""
-        if self._uses_rsync:
-            options = ["--copy-links"] if follows_links else []
-            await self._rsync(target, names, *options, f"{source}/", self._rsync_remote)
-        else:
-            flags = "h" if follows_links else ""
-            await self._copy_with_tar(list(_SHELL), source, self._shell(self._session()), target, names, flags)
-
     async def fetch(self, source: str, target: Path, names: Collection[str], similar: Path | None = None) -> None:
         """Copy the named files from the folder `source` on the machine to the folder `target` here.
 
@@ -193,7 +184,7 @@ class MachineShell:
         if self._uses_rsync:
             await self._rsync(source, names, self._rsync_remote, f"{target}/")
         else:
-            await self._copy_with_tar(self._shell(self._session()), source, list(_SHELL), target, names, "")
+            await self._fetch_with_tar(source, target, names)
 
     @property
     def _uses_rsync(self) -> bool:
@@ -221,29 +212,21 @@ class MachineShell:
                 status = _SSH_FAILED
             raise self._failure(status, foreign_output.without_rsync_summary(errors))
 
-    async def _copy_with_tar(
-        self,
-        source_shell: list[str],
-        source: Path | str,
-        target_shell: list[str],
-        target: Path | str,
-        names: Collection[str],
-        flags: str,
-    ) -> None:
-        """Pipe one shell's `tar` into the other's. A login may print a greeting, so a marker precedes the archive."""
+    async def _fetch_with_tar(self, source: str, target: Path, names: Collection[str]) -> None:
+        """Pipe the machine's `tar` into one here. A login may print a greeting, so a marker precedes the archive."""
         # The variable keeps macOS from adding a second file for each one's attributes.
-        pack = f"echo && echo '{_READY}' && COPYFILE_DISABLE=1 tar -c{flags}f - --null -T -"
+        pack = f"echo && echo '{_READY}' && COPYFILE_DISABLE=1 tar -cf - --null -T -"
         unpack = f"while read -r line && [ \"$line\" != '{_READY}' ]; do :; done && tar -xof -"
         read_end, write_end = os.pipe()
         with io.FileIO(read_end) as reader, io.FileIO(write_end, "w") as writer:
             writer.write(_framed(f"cd {shlex.quote(str(target))} && {unpack}"))
             async with (
-                started(*source_shell, stdout=writer) as packing,
-                started(*target_shell, stdin=reader, stdout=DEVNULL) as unpacking,
+                started(*self._shell(self._session()), stdout=writer) as packing,
+                started(*_SHELL, stdin=reader, stdout=DEVNULL) as unpacking,
             ):
                 reader.close()
                 writer.close()
-                request = _framed(f"cd {shlex.quote(str(source))} && {pack}") + _file_list(names)
+                request = _framed(f"cd {shlex.quote(source)} && {pack}") + _file_list(names)
                 outcomes = await asyncio.gather(communicate(unpacking, None), communicate(packing, request))
         statuses = [status for status, _, _ in outcomes if status]
         if statuses:

@@ -6,7 +6,7 @@ import asyncio
 import math
 import os
 import shutil
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,13 +17,14 @@ from anabranch.errors import MachineFailed, UsageError
 from anabranch.launch.hook import marks
 from anabranch.launch.hook.catch_up_files import STALE_SUFFIX
 from anabranch.launch.ssh.context import LaunchContext
+from anabranch.launch.ssh.launch_folder import LaunchFolder
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.subprocesses import last_line
 from anabranch.launch.ssh.outputs import results, returned
 from anabranch.launch.ssh.outputs.room import NoRoomHere
 from anabranch.launch.ssh.phrases import counted, list_some
 from anabranch.launch.ssh.plan.command import paths_in
-from anabranch.launch.ssh.remote import inventory
+from anabranch.launch.ssh.remote import inventory, store
 
 SPARE_BYTES = 1e6  # of this machine's disk, for the launch's own record
 
@@ -35,6 +36,7 @@ class Inventory:
     files: Mapping[str, tuple[int, bool]]  # each one's size, and whether it is from before the training
     outside: list[str]  # the absolute paths of the files outside the project
     ages_s: Mapping[str, float]  # of the files in the project
+    mtimes_ns: Mapping[str, int]
     has_joined: bool  # in any start of this launch
     has_succeeded: bool  # It has exited with 0, without being stopped.
     has_filled_disk: bool
@@ -79,7 +81,7 @@ async def take_inventory(launch: LaunchContext, machine: Machine, worker: str) -
     plan = launch.plan
     named = list(launch.project.outside_outputs)
     if plan.at_end:  # Most of these are inputs, and searching a large dataset takes time.
-        named += outside_paths(launch)
+        named += [*outside_paths(launch), *launch.project.inputs.mentioned]
     answer = await machine.call_remote(
         "take",
         inventory.__name__,
@@ -148,30 +150,69 @@ def _write_to_disk(folder: Path) -> None:
             os.fsync(file.fileno())
 
 
-def deliver(launch: LaunchContext, names: list[str], fetched: Path, *, is_final: bool) -> bool:
-    """Move fetched files into the project, and return whether all of them are there.
+def mirrored(launch_folder: LaunchFolder, versions: Mapping[str, list[int]]) -> set[str]:
+    """Return the files that are here already. `versions` has each one's size and time on its machine."""
+    delivered = launch_folder.delivered()
+    return launch_folder.untouched(name for name in versions if _is_same(delivered.get(name), versions[name]))
+
+
+def _is_same(here: list[int] | None, there: list[int]) -> bool:
+    return here is not None and here[0] == there[0] and store.is_same_time(here[1], there[1])
+
+
+def deliver_early(
+    launch: LaunchContext, names: list[str], continued: Collection[str], fetched: Path
+) -> results.Delivery:
+    """Move a running script's files to their places. Of the `continued` logs, only the new end was fetched."""
+    root = launch.folder.root
+    logs = launch.folder.untouched(continued)
+    for name in logs:  # TensorBoard and `tail -f` keep such a file open, so it is not replaced.
+        end = fetched / launch.project.nested(name)
+        with end.open("rb") as source, (root / name).open("ab") as target:
+            shutil.copyfileobj(source, target)
+        os.utime(root / name, ns=(end.stat().st_mtime_ns,) * 2)
+    _record(launch, logs)
+    return _move(launch, [name for name in names if name not in continued], fetched, keeps_sent=True)
+
+
+def _move(launch: LaunchContext, names: list[str], fetched: Path, **keeps: bool) -> results.Delivery:
+    launch_folder = launch.folder
+    delivery = results.move_into_project(
+        names,
+        fetched,
+        launch_folder.root,
+        launch.project,
+        launch.plan.began_ns,
+        launch_folder.path / "replaced",
+        delivered=launch_folder.delivered(),
+        **keeps,
+    )
+    _record(launch, set(delivery.moved) - set(delivery.unchanged))
+    return delivery
+
+
+def _record(launch: LaunchContext, arrived: Collection[str]) -> None:
+    with suppress(UsageError):  # The disk is full. Without these lists, a later launch is only more careful.
+        if arrived:
+            launch.folder.add_delivered(arrived)
+            returned.add(launch.folder.root, arrived)
+
+
+def deliver(
+    launch: LaunchContext, names: list[str], fetched: Path, *, is_final: bool, present: Collection[str] = ()
+) -> bool:
+    """Move fetched files to their places, and return whether all are there. The `present` ones were mirrored.
 
     Files that are not final may be incomplete, so every file that they replace is kept.
     """
     launch_folder = launch.folder
     notify = launch.screen.notify
-    root = launch_folder.root
-    delivery = results.move_into_project(
-        names,
-        fetched,
-        root,
-        launch.project,
-        launch.plan.began_ns,
-        launch_folder.path / "replaced",
-        delivered=launch_folder.delivered(),
-        keeps_all=not is_final,
-    )
-    arrived = set(delivery.moved) - set(delivery.unchanged)
-    with suppress(UsageError):  # The disk is full. Without these lists, a later launch is only more careful.
-        returned.add(root, arrived)
-        launch_folder.add_delivered(arrived)
-    if delivery.moved:
-        notify(f"the script has written {list_some(_top_folders(delivery.moved))}")
+    delivery = _move(launch, names, fetched, keeps_all=not is_final)
+    if delivery.cut_short:
+        results.move_aside(delivery.cut_short, fetched, launch_folder.path / "results")
+        notify(f"{list_some(delivery.cut_short)} was only half written, and is in {launch_folder}/results")
+    if delivery.moved or present:
+        notify(f"the script has written {list_some(_top_folders([*delivery.moved, *present]))}")
     elif not names and is_final:
         notify("the script has written no file in the project folder")
     if delivery.links:

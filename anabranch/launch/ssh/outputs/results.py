@@ -6,12 +6,17 @@ import filecmp
 import os
 import shutil
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 
 from anabranch.launch.hook.catch_up_files import STALE_SUFFIX
+from anabranch.launch.hook.file_layout import is_within
 from anabranch.launch.hook.file_stamps import stamp
-from anabranch.launch.ssh.plan.project import OURS, Project, is_ignored
+from anabranch.launch.ssh.plan.file_choice import is_ignored
+from anabranch.launch.ssh.plan.project import OURS, Project
+from anabranch.launch.ssh.plan.secret_files import has_keys_name
+from anabranch.launch.ssh.remote.finished_files import is_cut_short
 from anabranch.launch.ssh.remote.folder import LARGE_DOWNLOAD_BYTES, by_top, overlaps
 
 
@@ -22,21 +27,27 @@ class Delivery:
     moved: list[str] = field(default_factory=list)
     unchanged: list[str] = field(default_factory=list)  # those of them that were here already, with that content
     held_back: list[str] = field(default_factory=list)  # because the local file has changed since the launch began
+    cut_short: list[str] = field(default_factory=list)  # half-written, and therefore kept from their places
     links: list[str] = field(default_factory=list)  # that lead out of the project, and are left out
     replaced: list[str] = field(default_factory=list)  # local files that the script has not seen
 
 
-def is_wanted(name: str) -> bool:
+def is_wanted(name: str, outside: Collection[str] = ()) -> bool:
     """Whether to fetch a file.
 
-    A machine must not write outside the project, or into the files from which git runs programs.
+    A machine may write only into the project and the approved paths `outside` it, and never into the files from
+    which git runs programs.
     """
     path = PurePosixPath(name)
     if path.name == "_anabranch.lock":  # A launched Trainer leaves it beside its checkpoints.
         return False
     if name.endswith(STALE_SUFFIX):
         return False
-    return not path.is_absolute() and {"..", ".git", OURS}.isdisjoint(part.lower() for part in path.parts)
+    if path.is_absolute():
+        below = [name.removeprefix(top) for top in outside if is_within(name, [top])]
+        if not below or any(map(has_keys_name, below[0].split("/"))):
+            return False
+    return {"..", ".git", OURS}.isdisjoint(part.lower() for part in path.parts)
 
 
 def select(written: Mapping[str, tuple[int, bool]], root: Path, project: Project) -> tuple[list[str], dict[str, int]]:
@@ -47,7 +58,9 @@ def select(written: Mapping[str, tuple[int, bool]], root: Path, project: Project
     """
     names = []
     downloads = {}
-    wanted = [name for name in written if is_wanted(name)]
+    wanted = [name for name in written if is_wanted(name, project.outside) and name not in project.inputs.contents]
+    # A tool may refresh a cache or repair a picture before its training. The user's inputs stay as they are.
+    wanted = [name for name in wanted if not (written[name][1] and _is_outside_input(name, project))]
     wanted = [name for name in wanted if not any(overlaps(name, folder) for folder in project.environments)]
     for top, group in by_top(wanted, project.files).items():
         size = sum(written[name][0] for name in group)
@@ -60,8 +73,12 @@ def select(written: Mapping[str, tuple[int, bool]], root: Path, project: Project
     return sorted(names), downloads
 
 
+def _is_outside_input(name: str, project: Project) -> bool:
+    return name.startswith("/") and name in project.files and not project.is_output(name)
+
+
 def _is_cache(root: Path, path: str, is_folder: bool) -> bool:
-    return PurePosixPath(path).name == ".cache" or is_ignored(root, path, is_folder=is_folder)
+    return path.startswith("/") or PurePosixPath(path).name == ".cache" or is_ignored(root, path, is_folder=is_folder)
 
 
 def move_into_project(
@@ -74,16 +91,18 @@ def move_into_project(
     *,
     delivered: Mapping[str, list[int]] | None = None,
     keeps_all: bool = False,
+    keeps_sent: bool = False,
 ) -> Delivery:
     """Move the fetched files into the project, unless the user has changed their counterparts.
 
     A local file that was not sent moves to `replaced_folder` first, because the script alone might have appended to
-    it. With `keeps_all`, so does one that was sent. `delivered` has the stamps of the files that the same launch has
-    put there earlier, which simply give way to their later versions.
+    it. So does one outside the project, and with `keeps_sent` any other of the user's. `delivered` has the stamps of
+    the files that the same launch has put there earlier. Without `keeps_all`, those give way to their later versions.
     """
-    delivery = Delivery(links=[name for name in sorted(names) if _leaves(fetched, name)])
+    delivery = Delivery(links=[name for name in sorted(names) if _leaves(fetched, name, project.outside)])
+    name_only = set(project.name_only)
     for name in sorted({*names} - {*delivery.links}):
-        source = fetched / name
+        source = fetched / project.nested(name)
         target = root / name
         if _are_equal(source, target):  # as after an interrupted delivery
             delivery.moved.append(name)
@@ -94,12 +113,16 @@ def move_into_project(
         if not is_ours and _has_changed(target, project.files.get(name), began_ns):
             delivery.held_back.append(name)
             continue
-        if exists and (keeps_all or not (is_ours or name in project.files)):
-            _move(target, replaced_folder / name)
-            delivery.replaced.append(name)
+        if keeps_all and is_cut_short(source):
+            delivery.cut_short.append(name)
+            continue
+        was_seen = name in project.files and name not in name_only and not name.startswith("/")
         target.parent.mkdir(parents=True, exist_ok=True)
         partial = target.with_name(f"{OURS}-part")
         shutil.move(source, partial)  # Between two disks, this is not atomic.
+        if exists and (keeps_all or not (is_ours or (was_seen and not keeps_sent))):
+            _move(target, _free_name(replaced_folder / project.nested(name)))
+            delivery.replaced.append(name)
         partial.replace(target)
         delivery.moved.append(name)
     return delivery
@@ -108,7 +131,27 @@ def move_into_project(
 def move_aside(names: Collection[str], source: Path, target: Path) -> None:
     """Move fetched files to the same names in another folder, apart from the links that lead to other places."""
     for name in [name for name in names if not _leaves(source, name)]:
-        _move(source / name, target / name)
+        _move(source / Project.nested(name), target / Project.nested(name))
+
+
+def remove(root: Path, name: str, project: Project) -> None:
+    """Delete a file, and the folders that this leaves empty unless the user had them before."""
+    with suppress(OSError):
+        (root / name).unlink()
+        for folder in map(str, PurePosixPath(name).parents):
+            if folder == "." or folder in project.folders or not is_wanted(folder, project.outside):
+                return
+            (root / folder).rmdir()
+
+
+def _free_name(path: Path) -> Path:
+    """The first version that a launch replaces is the user's own, and keeps its name."""
+    number = 1
+    free = path
+    while os.path.lexists(free):
+        number += 1
+        free = path.with_name(f"{path.stem}.{number}{path.suffix}")
+    return free
 
 
 def _move(source: Path, target: Path) -> None:
@@ -134,8 +177,10 @@ def _has_changed(target: Path, sent: list[int] | None, began_ns: int) -> bool:
     return sent != stamp(target.lstat()) and not (target.exists() and sent == stamp(target.stat()))
 
 
-def _leaves(fetched: Path, name: str) -> bool:
+def _leaves(fetched: Path, name: str, outside: Collection[str] = ()) -> bool:
     """Whether the file is, or lies behind, a link that would lead to another place on this machine."""
+    top = next((Project.nested(path) for path in outside if is_within(name, [path])), "")
+    name = Project.nested(name)
     path = fetched / name
     is_behind_a_link = path.parent.resolve() != fetched.resolve() / Path(name).parent
-    return is_behind_a_link or not Path(os.path.realpath(path)).is_relative_to(fetched.resolve())
+    return is_behind_a_link or not Path(os.path.realpath(path)).is_relative_to(fetched.resolve() / top)

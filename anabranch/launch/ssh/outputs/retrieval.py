@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
@@ -18,16 +18,19 @@ from anabranch._util import compat
 from anabranch._util.values import size_text
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.launch.hook import marks
+from anabranch.launch.hook.file_layout import TREE, is_within
 from anabranch.launch.hook.file_stamps import PROJECT
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.holdings import HOST_FOLDER, MachineHolding
 from anabranch.launch.ssh.host.host_copy import HostCopy
+from anabranch.launch.ssh.inputs import check, remedy
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.remote_process import MAX_RESTARTS, SETTLE_S
 from anabranch.launch.ssh.outputs import collection, results, similar_files
 from anabranch.launch.ssh.outputs.collection import Inventory
 from anabranch.launch.ssh.outputs.room import NoRoomHere
 from anabranch.launch.ssh.phrases import list_some
+from anabranch.launch.ssh.plan.project import OUTSIDE
 from anabranch.launch.ssh.remote import host_files, inventory
 
 CLEANUP_TIMEOUT_S = 5.0
@@ -51,6 +54,7 @@ class Retrieval:
     def __init__(self, launch: LaunchContext, machines: Mapping[str, Machine]) -> None:
         self.is_incomplete = False  # A result is missing, or could not go to its place in the project.
         self.results_from = ""  # the worker whose results are here
+        self.result_names: Collection[str] = ()  # all that it has
         self._launch = launch
         self._plan = launch.plan
         self._notify = launch.screen.notify
@@ -69,8 +73,9 @@ class Retrieval:
                 await ending_host
             for holding in self._launch.held("host"):
                 await self._try(holding, partial(self._copy_host, holding))
-            for holding in self._launch.held("outside") if outside else ():
-                await self._try(holding, partial(self._copy_outside, holding))
+            for holding in self._launch.held("outside"):
+                if outside or holding.is_in_tree:
+                    await self._try(holding, partial(self._copy_outside, holding))
             if self._plan.state == "finished":
                 await self._delete_leftovers()
         except OSError as error:
@@ -117,7 +122,7 @@ class Retrieval:
         workers = [(holding, found) for holding, found in zip(holdings, answers, strict=True) if found is not None]
         workers.sort(key=lambda worker: worker[1].rank())
         for holding, found in workers:  # A script may have finished without its launcher.
-            if found.has_results and await self._deliver_results(holding, found):
+            if found.has_results and await self._is_as_alone(holding) and await self._deliver_results(holding, found):
                 return
         self._note_progress([found for _, found in workers])
         fetched: dict[str, float] = {}  # the age of each file's newest version that is here
@@ -127,22 +132,44 @@ class Retrieval:
             for name, size in sizes.items():
                 if found.ages_s[name] + SAME_SAVE_S < fetched.get(name, math.inf):
                     missing[name] = size
-            if not await self._fetch_files(holding, missing):
+            absent = self._not_mirrored(found, missing)
+            if not await self._fetch_files(holding, absent):
                 continue
-            self._keep_unfinished(holding, found, sorted(missing), is_first=not fetched)
+            self._keep_unfinished(holding, found, sorted(absent), is_first=not fetched)
             fetched |= {name: found.ages_s[name] for name in missing}
             self._launch.settle([holding], self._outside_of(holding, found))
             self._launch.folder.remove(f"{_INCOMING}/{holding.folder}")
 
+    async def _is_as_alone(self, holding: MachineHolding) -> bool:
+        """Check the inputs of a script whose end no launcher has seen."""
+
+        async def look() -> None:
+            findings = await check.look(self._launch, self._machine_of(holding, waits=False), holding.folder)
+            if not findings.is_as_alone:
+                self._plan.missing_inputs = remedy.describe(self._launch, holding.folder, findings)
+                self._notify(self._plan.missing_inputs)
+                self.is_incomplete = True
+
+        return not self._plan.missing_inputs and await self._try(holding, look) and not self._plan.missing_inputs
+
+    def _not_mirrored(self, found: Inventory, sizes: Mapping[str, int]) -> dict[str, int]:
+        versions = {name: [size, found.mtimes_ns[name]] for name, size in sizes.items()}
+        present = collection.mirrored(self._launch.folder, versions)
+        return {name: size for name, size in sizes.items() if name not in present}
+
     async def _deliver_results(self, holding: MachineHolding, found: Inventory) -> bool:
         sizes = self._select(holding, found, is_final=True)
-        if not await self._fetch_files(holding, sizes):
+        absent = self._not_mirrored(found, sizes)
+        if not await self._fetch_files(holding, absent):
             return False
-        is_complete = collection.deliver(self._launch, sorted(sizes), self._incoming(holding), is_final=True)
+        present = sizes.keys() - absent.keys()
+        incoming = self._incoming(holding)
+        is_complete = collection.deliver(self._launch, sorted(absent), incoming, is_final=True, present=present)
         if marks.MISSED_PAUSES in found.marks:
             is_complete &= await self._fetch_earlier_files(holding, found)
         self.is_incomplete = not is_complete
         self.results_from = holding.folder
+        self.result_names = {*found.files, *found.missing}
         replaced = self._launch.held("files") + self._launch.held("outside")
         # A script may save in a way that nobody sees. That matters only if its machine is about to be given up.
         replaces_host = bool(sizes) and (marks.SAVED in found.marks or not self._plan.at_end)
@@ -161,7 +188,7 @@ class Retrieval:
 
         Return whether the project then has all files that the script has written.
         """
-        missing = results_found.missing
+        missing = results_found.missing - self._launch.folder.untouched(results_found.missing)
         for holding in self._launch.held("files"):
             found = await self._take_inventory(holding, waits=False) if holding != late else None
             if found is None or not found.has_joined:
@@ -223,6 +250,9 @@ class Retrieval:
             self._notify(
                 f"the files that only {holding.folder} has, or has saved later, are in {launch_folder}/others"
             )
+        elif self._plan.missing_inputs:
+            results.move_aside(names, incoming, launch_folder.path / "results")
+            self._notify(f"the files that the script wrote without all its inputs are in {launch_folder}/results")
         elif self._plan.has_script_failed and not self._plan.is_sliced:
             results.move_aside(names, incoming, launch_folder.path / "results")
             self._notify(f"the files that the script wrote before it failed are in {launch_folder}/results")
@@ -253,17 +283,29 @@ class Retrieval:
             # The machine may have come back with an empty disk since its inventory was taken.
             if not await collection.has_folder(machine, holding.folder):
                 raise MachineFailed("its folder there is gone")
-            source = self._project_on_machine(holding)
+            inside = {name: size for name, size in sizes.items() if not name.startswith("/")}
+            outside = {name[1:]: size for name, size in sizes.items() if name.startswith("/")}
+            await fetch_from(self._project_on_machine(holding), inside, self._incoming(holding))
+            await fetch_from(
+                f"{machine.worker_path(holding.folder)}/{TREE}", outside, self._incoming(holding) / OUTSIDE
+            )
+
+        async def fetch_from(source: str, part: Mapping[str, int], target: Path) -> None:
             is_link_slow = self._plan.chooses_host and bool(self._plan.host_on)  # The host has given way for that.
-            with similar_files.linked(self._launch.folder, sizes) if is_link_slow else nullcontext() as similar:
-                await collection.fetch(machine, holding.folder, source, sizes, self._incoming(holding), similar)
+            with similar_files.linked(self._launch.folder, part) if is_link_slow else nullcontext() as similar:
+                await collection.fetch(machine, holding.folder, source, part, target, similar)
 
         return not sizes or await self._try(holding, fetch)
 
     def _outside_of(self, holding: MachineHolding, found: Inventory) -> list[MachineHolding]:
-        if not found.outside or self._machine_of(holding, waits=True).shell.is_local:
-            return []
-        return [holding.model_copy(update={"kind": "outside", "paths": found.outside})]
+        machine = self._machine_of(holding, waits=True)
+        in_tree = [path for path in found.outside if is_within(path, [machine.worker_path(holding.folder)])]
+        others = [] if machine.shell.is_local else sorted(set(found.outside) - set(in_tree))
+        return [
+            holding.model_copy(update={"kind": "outside", "paths": paths, "is_in_tree": paths is in_tree})
+            for paths in (in_tree, others)
+            if paths
+        ]
 
     def _incoming(self, holding: MachineHolding) -> Path:
         return self._launch.folder.path / _INCOMING / holding.folder
@@ -295,11 +337,15 @@ class Retrieval:
         machine = self._machine_of(holding, waits=False)
         await machine.ensure_ready()
         found = await machine.call_remote("sizes", inventory.__name__, paths=holding.paths)
-        sizes = {path.lstrip("/"): size for path, size in found.items() if ".." not in path.split("/")}
+        source = f"{machine.worker_path(holding.folder)}/{TREE}" if holding.is_in_tree else "/"
+        sizes = {
+            path.removeprefix(source).lstrip("/"): size for path, size in found.items() if ".." not in path.split("/")
+        }
         target = Path("outside", holding.machine)
-        await collection.fetch(machine, holding.machine, "/", sizes, self._launch.folder.path / target)
+        await collection.fetch(machine, holding.machine, source, sizes, self._launch.folder.path / target)
         if sizes:
-            machine.notify(f"a copy of its {holding.describe(self._place)} is in {self._launch.folder}/{target}")
+            names = list_some([f"/{name}" for name in sizes], 3)
+            machine.notify(f"the script has also written {names}. A copy is in {self._launch.folder}/{target}")
         self._launch.settle([holding])
 
     # --- machines -----------------------------------------------------------------------------------------

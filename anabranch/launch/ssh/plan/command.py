@@ -55,7 +55,7 @@ def starts_its_own_ranks(command: Sequence[str]) -> bool:
 
 def paths_in(arguments: Sequence[str]) -> list[str]:
     """Return the values that may be paths, also within `--data=a,b` and `data.files=[a,b]`. A key is no value."""
-    return list(dict.fromkeys(value for _, value in _values(arguments)))
+    return list(dict.fromkeys(value for _, value in values(arguments)))
 
 
 def certain_paths(arguments: Sequence[str], start: Path) -> list[str]:
@@ -64,21 +64,21 @@ def certain_paths(arguments: Sequence[str], start: Path) -> list[str]:
     A bare word such as `data` may be a subcommand, a module or a choice. It needs an option that takes a path.
     """
     found = []
-    for option, value in _values(arguments):
-        name = _plain_name(option)
+    for option, value in values(arguments):
+        name = plain_name(option)
         takes_data = option.startswith("-") and name.rpartition("_")[2] == "data"  # Hydra's `data=` is a choice.
         is_file_name = "." in value and os.path.isfile(start / value)
-        if "/" in value or is_file_name or takes_data or _PATH_OPTION.fullmatch(name):
+        if "/" in value or is_file_name or takes_data or is_path_option(name):
             found.append(value)
     return list(dict.fromkeys(found))
 
 
-def _values(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
+def values(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
     """Yield each value with its option or key, which may be ""."""
     option = ""
     for word in arguments:
         for key, value in _parts(option, word):
-            is_tracker = _TRACKERS.fullmatch(_plain_name(key)) and "/" not in value  # as in `--report_to wandb`
+            is_tracker = _TRACKERS.fullmatch(plain_name(key)) and "/" not in value  # as in `--report_to wandb`
             if not is_tracker and "\0" not in value and os.path.normpath(value) not in (".", "/"):
                 yield key, value
         if word.startswith("-"):
@@ -101,7 +101,20 @@ def _parts(option: str, text: str) -> Iterator[tuple[str, str]]:
             pending += [(key, piece) for piece in pieces]
 
 
-def _plain_name(option: str) -> str:
+def is_path_option(name: str) -> bool:
+    return _PATH_OPTION.fullmatch(name) is not None
+
+
+def is_output_option(name: str) -> bool:
+    return _OUTPUT_OPTION.fullmatch(name) is not None
+
+
+def may_be_output_option(name: str) -> bool:
+    return _UNCERTAIN_OPTION.fullmatch(name) is not None
+
+
+def plain_name(option: str) -> str:
+    """Turn `--trainer.save-dir` into `save_dir`."""
     return option.lstrip("-+").rpartition(".")[2].replace("-", "_").lower()
 
 
@@ -110,11 +123,11 @@ def split_outputs(arguments: Sequence[str], subfolder: str = "") -> tuple[list[s
     outputs = []
     others = []
     for option, value, words in _options(arguments):
-        name = _plain_name(option)
+        name = plain_name(option)
         from_root = os.path.normpath(os.path.join(subfolder, value))
         is_inside = not value.startswith("~") and not from_root.startswith(("/", ".."))
-        is_output = _OUTPUT_OPTION.fullmatch(name) or option.endswith("hydra.run.dir")
-        if is_output or (is_inside and _UNCERTAIN_OPTION.fullmatch(name)):
+        is_output = is_output_option(name) or option.endswith("hydra.run.dir")
+        if is_output or (is_inside and may_be_output_option(name)):
             outputs += paths_in([value])[:1]
         else:
             others += words

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -49,6 +50,17 @@ class IgnoreRules:
         if any(one.matches(path, is_folder=is_folder) and not one.tracks(path) for one in sources.repositories):
             return True
         return _matches(sources.files, path, is_folder=is_folder) and not self.is_tracked(path)
+
+    def ignored_among(self, folder: Path, files: Collection[str]) -> set[str]:
+        """Return the ignored ones of a folder's files. That is much quicker than asking for each."""
+        real = Path(os.path.realpath(folder))
+        if not real.is_relative_to(self._root):
+            return set(files)
+        sources = self._sources_in(real)
+        candidates = set(files) if sources.files else set()
+        for one in sources.repositories:
+            candidates |= one.matching_among(real, files)
+        return {name for name in candidates if self.is_ignored(real / name, is_folder=False)}
 
     def is_tracked(self, path: Path) -> bool:
         """Whether the project's own repository tracks this file, or one in this folder."""

@@ -12,11 +12,13 @@ from anabranch.errors import UsageError
 from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.hook.file_stamps import stamp
 from anabranch.launch.ssh import release
+from anabranch.launch.ssh.inputs.named_paths import Inputs
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.machines.address import LOCAL, Address
-from anabranch.launch.ssh.phrases import list_some
+from anabranch.launch.ssh.phrases import list_some, option
 from anabranch.launch.ssh.plan import (
     command,
+    file_choice,
     local_environment,
     packages,
     project,
@@ -77,6 +79,7 @@ def begin(
     package_options: packages.PackageOptions | None = None,
     ignored: Collection[str] = (),
     sends_logins: bool = False,
+    inputs: Inputs | None = None,
 ) -> LaunchFolder:
     """Complete the plan, store it in a launch's folder, and return that folder, locked.
 
@@ -84,16 +87,8 @@ def begin(
     machine. `sent` and `ignored` are the values of --send and --ignore. Paths are relative to the plan's subfolder.
     """
     folders = ProjectFolders(root, plan.subfolder)
-    if plan.subfolder:  # The shell may have reached it by a link, and `$PWD` then does not begin with the project.
-        names = command.names_of(folders.start)
-        plan.command = [command.mapped(word, names, str(folders.start)) for word in plan.command]
-    assigned, plan.command = command.split_variables(plan.command)
-    plan.variables |= variables.assigned(assigned)
-    is_remote = set(plan.machines.values()) != {LOCAL}
-    secrets = None  # On this machine, the script has all of them anyway.
-    if is_remote:
-        _add_services(folders.start, plan, sends_logins=sends_logins)
-        secrets = WithheldSecrets.of_this_machine(folders.start, assigned, _passed_values(plan))
+    assigned, secrets = _choose_variables(folders, plan, sends_logins=sends_logins)
+    is_remote = secrets is not None
     local_env = local_environment.find(folders, plan.command, assigned)
     plan.command[0] = local_environment.portable_program(plan.command[0], local_env.python)
     installs = is_remote and not (plan.python or plan.conda)
@@ -103,8 +98,9 @@ def begin(
     )
     if secrets is not None:
         _check_lists(plan.packages, secrets)
-    path_variables = [f"--{name}={value}" for name, value in _paths(assigned)]
-    files = project.choose(root, [*plan.command, *path_variables], sent, subfolder=plan.subfolder, secrets=secrets)
+    files = _choose_files(folders, plan, assigned, sent, secrets, inputs)
+    decided = {*plan.variables, *plan.settings, *ignored}
+    plan.unsent_variables = [name for name in variables.scripts_own(os.environ) if is_remote and name not in decided]
     plan.packages.floors = versions.floors_for(_trainers(folders, plan, files), plan.setup)
     _check_versions(plan, local_env, installs=installs, is_asked_for=package_options.file == packages.INSTALLED)
     with locks.held(RunDirectory(root / project.OURS).path / "lock"):  # Two launches must not choose one place.
@@ -119,9 +115,45 @@ def begin(
     for line in files.summary():
         notify(line)
     if is_remote:
-        for line in _notes(launch_folder, plan):
+        for line in _notes(launch_folder, plan, files):
             notify(line)
     return launch_folder
+
+
+def preview(
+    root: Path, plan: LaunchPlan, *, sent: Sequence[str], sends_logins: bool, inputs: Inputs
+) -> project.Project:
+    """Choose the variables and files as `begin` does, but run and store nothing."""
+    folders = ProjectFolders(root, plan.subfolder)
+    assigned, secrets = _choose_variables(folders, plan, sends_logins=sends_logins)
+    return _choose_files(folders, plan, assigned, sent, secrets, inputs)
+
+
+def _choose_variables(
+    folders: ProjectFolders, plan: LaunchPlan, *, sends_logins: bool
+) -> tuple[dict[str, str], WithheldSecrets | None]:
+    """Return the variables that the command sets for itself, and the secrets that must stay here."""
+    if plan.subfolder:  # The shell may have reached it by a link, and `$PWD` then does not begin with the project.
+        names = command.names_of(folders.start)
+        plan.command = [command.mapped(word, names, str(folders.start)) for word in plan.command]
+    assigned, plan.command = command.split_variables(plan.command)
+    plan.variables |= variables.assigned(assigned)
+    if set(plan.machines.values()) == {LOCAL}:  # On this machine, the script has all of them anyway.
+        return assigned, None
+    _add_services(folders.start, plan, sends_logins=sends_logins)
+    return assigned, WithheldSecrets.of_this_machine(folders.start, assigned, _passed_values(plan))
+
+
+def _choose_files(
+    folders: ProjectFolders,
+    plan: LaunchPlan,
+    assigned: Mapping[str, str],
+    sent: Sequence[str],
+    secrets: WithheldSecrets | None,
+    inputs: Inputs | None,
+) -> project.Project:
+    words = [*plan.command, *(f"--{name}={value}" for name, value in _paths(assigned))]
+    return file_choice.choose(folders.root, words, sent, subfolder=plan.subfolder, secrets=secrets, inputs=inputs)
 
 
 def _paths(assigned: Mapping[str, str]) -> list[tuple[str, str]]:
@@ -135,7 +167,10 @@ def _trainers(folders: ProjectFolders, plan: LaunchPlan, files: project.Project)
     text = local_environment.wrapper_text(folders.start, plan.command)
     text = command.mapped(text, files.root_names, os.path.relpath(folders.root, folders.start))
     import_folders = [folders.root / path for path in (".", *plan.packages.paths)]
-    settings = [folders.root / name for name in files.files.keys() - files.links if name.endswith((".yaml", ".yml"))]
+    unread = {*files.links, *files.placeholders}
+    settings = [
+        folders.root / name for name in files.files if name.endswith((".yaml", ".yml")) and name not in unread
+    ]
     return used_trainers.find(text, folders.start, import_folders, settings)
 
 
@@ -176,9 +211,8 @@ def _add_services(start: Path, plan: LaunchPlan, *, sends_logins: bool) -> None:
         plan.withheld_logins = logins
 
 
-def _notes(launch_folder: LaunchFolder, plan: LaunchPlan) -> list[str]:
+def _notes(launch_folder: LaunchFolder, plan: LaunchPlan, files: project.Project) -> list[str]:
     """Say what the script has here but not on the machines."""
-    files = launch_folder.project()
     notes = []
     if plan.settings:
         notes.append(f"passing on {list_some(sorted(plan.settings), 8)}")
@@ -186,13 +220,6 @@ def _notes(launch_folder: LaunchFolder, plan: LaunchPlan) -> list[str]:
         notes.append(f"your logins stay here ({list_some(plan.withheld_logins)}). --send-logins passes them on")
     if plan.packages.local_only:
         notes.append(f"left out because only this machine has them: {list_some(plan.packages.local_only)}")
-    texts = files.texts(launch_folder.snapshot, ".py", ".sh", ".yaml", ".yml", ".toml", "Makefile")
-    naming = [name for name, text in texts if command.mapped(text, files.root_names, "") != text]
-    if naming:
-        notes.append(
-            f"the absolute path of the project in {list_some(naming, 3)} leads nowhere on the machines. If the "
-            "script uses it, make it relative"
-        )
     start = launch_folder.root / plan.subfolder
     wrapper = local_environment.wrapper_text(start, plan.command)
     environments = local_environment.environments_in(start, wrapper)
@@ -208,7 +235,7 @@ def _notes(launch_folder: LaunchFolder, plan: LaunchPlan) -> list[str]:
     if files.outside_outputs and not plan.at_end:  # That option brings a copy of them back.
         notes.append(
             f"what the script writes to {list_some(files.outside_outputs)} stays on the machines. Only files in "
-            "the project come back"
+            "the project and in approved paths come back"
         )
     return notes
 
@@ -231,6 +258,8 @@ def _fill(
         launch_folder.snapshot.mkdir(parents=True)
         files.take_snapshot(launch_folder.root, launch_folder.snapshot)
         if set(plan.machines.values()) != {LOCAL}:
+            texts = files.texts(launch_folder.snapshot, ".py", ".sh", ".yaml", ".yml", ".toml", ".json", "Makefile")
+            files.names_its_root = any(name in text for _, text in texts for name in files.root_names)
             decided = {*plan.variables, *plan.settings, *plan.withheld_logins, *ignored}
             _check_variables(files.variables_read(launch_folder.snapshot, os.environ), decided)
             if not plan.setup:
@@ -255,5 +284,5 @@ def _check_variables(read: Mapping[str, str], decided: Collection[str]) -> None:
             others = f" The same holds for {list_some(undecided[1:])}."
         raise UsageError(
             f"{read[first]} reads the variable {first}, which is set here but would not be on the machines.{others} "
-            f"Pass it on with --env {first}, or leave it out with --ignore {first}"
+            f"Pass it on with {option('--env', undecided)}, or leave it out with {option('--ignore', undecided)}"
         )

@@ -9,8 +9,10 @@ from __future__ import annotations
 import os
 import shlex
 import subprocess
+from collections.abc import Collection
 from contextlib import suppress
 from functools import cached_property
+from itertools import compress
 from pathlib import Path
 from typing import IO
 
@@ -23,6 +25,7 @@ GIT = ("git", "-c", "core.fsmonitor=false")
 
 #: A hook of another repository sets the first of these, and `check-ignore` refuses the others.
 _MISLEADING = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_COMMON_DIR", "_PATHSPECS")
+_PIPE_BYTES = 4096  # Any pipe holds so many, so writing the questions never waits for the answers.
 _FIELDS_OF_AN_ANSWER = 4  # the file of the rule, its line, its pattern, and the path
 
 
@@ -55,8 +58,18 @@ class Repository:
         name = f"./{path.relative_to(self.top)}"  # A leading colon would have a meaning.
         if is_folder and not os.path.lexists(path):
             name += "/"
-        pattern = self._ask(os.fsencode(name))
-        return bool(pattern) and not pattern.startswith(b"!")
+        return self._ask([os.fsencode(name)])[0]
+
+    def matching_among(self, folder: Path, files: Collection[str]) -> set[str]:
+        """Return those of a folder's untracked files that the rules exclude."""
+        prefix = f"{folder}/".removeprefix(f"{self.top}/")
+        untracked = [name for name in files if prefix + name not in self._tracked]
+        questions = [os.fsencode(f"./{prefix}{name}") for name in untracked]
+        count = max(1, _PIPE_BYTES // (1 + max(map(len, questions), default=0)))
+        answers = [
+            answer for at in range(0, len(questions), count) for answer in self._ask(questions[at : at + count])
+        ]
+        return set(compress(untracked, answers))
 
     def files_of_rules(self) -> list[Path]:
         """Return the user's and the repository's own file of rules, which need not exist."""
@@ -77,18 +90,19 @@ class Repository:
         listed = self._output("ls-files", "-z", "--recurse-submodules").split(b"\0")
         return {path for name in listed if name for path in ancestry(os.fsdecode(name))}
 
-    def _ask(self, name: bytes) -> bytes:
-        """Return the pattern that decides, or nothing. One process answers all questions, since there are many."""
+    def _ask(self, names: list[bytes]) -> list[bool]:
+        """Return whether the rules exclude each name. One process answers all questions, since there are many."""
         questions, answers = self._pipes()
         answer = b""
         with suppress(BrokenPipeError):
-            os.write(questions.fileno(), name + b"\0")
-        while answer.count(b"\0") < _FIELDS_OF_AN_ANSWER:
+            os.write(questions.fileno(), b"\0".join(names) + b"\0")
+        while answer.count(b"\0") < _FIELDS_OF_AN_ANSWER * len(names):
             more = os.read(answers.fileno(), 1 << 16)
             if not more:
-                raise self._refusal(f"`git check-ignore` fails for {os.fsdecode(name)}")
+                raise self._refusal(f"`git check-ignore` fails for {os.fsdecode(names[0])}")
             answer += more
-        return answer.split(b"\0")[2]
+        patterns = answer.split(b"\0")[2::_FIELDS_OF_AN_ANSWER]
+        return [bool(pattern) and not pattern.startswith(b"!") for pattern in patterns]
 
     def _pipes(self) -> tuple[IO[bytes], IO[bytes]]:
         if self._process is None:

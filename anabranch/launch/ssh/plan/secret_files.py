@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
+from array import array
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from anabranch._version import VERSION
+from anabranch.errors import UsageError
+from anabranch.launch.ssh import user_state
 from anabranch.launch.ssh.plan import variables
 
 MAX_SEARCHED_BYTES = 1 << 20
+MIN_REMEMBERED_FILES = 20
 
 _KEYS = re.compile(
     r"\.env(rc|\..*)?|.*\.(env|pem|key|p12|pfx|ppk)|id_(rsa|dsa|ecdsa|ed25519).*|credentials(.*\.json)?|kaggle\.json"
@@ -27,15 +34,20 @@ _COMMONPLACE = re.compile(r".{0,7}|[a-z]{8,10}|\d{8,11}")
 _MIN_LENGTH = 4
 
 
+def has_keys_name(name: str) -> bool:
+    return _KEYS.fullmatch(name.lower()) is not None
+
+
 def is_key(path: Path) -> bool:
     """Whether a file or folder is known as a key, by its usual name or its content."""
-    if _KEYS.fullmatch(path.name.lower()):
+    if has_keys_name(path.name):
         return True
-    if path.is_dir():
+    if os.path.isdir(path):
         return os.path.exists(path / "server-url")  # A run directory has its host's password.
-    if not path.is_file() or path.suffix.lower() not in ("", ".json", ".txt") or path.stat().st_size > 1 << 14:
-        return False
-    return _PRIVATE_KEY.search(path.read_bytes()) is not None
+    with suppress(OSError):  # An unreadable file cannot travel either.
+        if path.suffix.lower() in ("", ".json", ".txt") and path.is_file() and path.stat().st_size <= 1 << 14:
+            return _PRIVATE_KEY.search(path.read_bytes()) is not None
+    return False
 
 
 @dataclass
@@ -60,6 +72,11 @@ class WithheldSecrets:
                     secrets._add_value(name, value)
                     secrets._add_file(name, file)
         return secrets
+
+    def describe(self) -> str:
+        """Return a text that changes with the secrets. It contains them, so only a digest of it may be stored."""
+        patterns = sorted(assignment.pattern for assignment in self._assignments)
+        return ascii([sorted(self._passed), sorted(self._values), patterns, sorted(self._files)])
 
     def in_file(self, path: Path, status: os.stat_result) -> str:
         """Name a secret that the file holds, or return ""."""
@@ -108,3 +125,52 @@ class WithheldSecrets:
     def _add_file(self, name: str, file: Path) -> None:
         status = file.stat()
         self._files[status.st_dev, status.st_ino] = name
+
+
+class SecretSearch:
+    """Finds the files with a key or a withheld secret.
+
+    Reading a dataset's labels at every launch would take long. The user's state folder therefore has a digest of each
+    large folder that was clean, which covers its files' times of change and the secrets that were sought.
+    """
+
+    def __init__(self, root: Path, secrets: WithheldSecrets | None) -> None:
+        self._secrets = secrets
+        self._record = hashlib.sha256(os.fsencode(root)).hexdigest()[:32]
+        self._earlier: set[str] | None = None
+        self._clean: set[str] = set()
+
+    def in_folder(self, folder: Path, files: Mapping[str, os.stat_result]) -> dict[str, str]:
+        """Return the secret files by their names, each with its variable, or with "" for a key."""
+        digest = ""
+        if len(files) >= MIN_REMEMBERED_FILES:
+            facts = [VERSION, self._secrets and self._secrets.describe(), folder, "/".join(files)]
+            changed_ns = array("q", [status.st_ctime_ns for status in files.values()])
+            digest = hashlib.sha256(ascii(facts).encode() + changed_ns.tobytes()).hexdigest()
+        found = {} if digest and digest in self._read_earlier() else self._search(folder, files)
+        if digest and not found:
+            self._clean.add(digest)
+        return found
+
+    def remember(self) -> None:
+        """Store the clean folders for the project's next launch."""
+        if self._clean and self._clean != self._earlier:
+            with suppress(UsageError, OSError):
+                (user_state.folder("searched") / self._record).write_text("\n".join(self._clean))
+
+    def _read_earlier(self) -> set[str]:
+        if self._earlier is None:
+            self._earlier = set()
+            with suppress(UsageError, OSError, ValueError):
+                self._earlier = set((user_state.folder("searched") / self._record).read_text().split())
+        return self._earlier
+
+    def _search(self, folder: Path, files: Mapping[str, os.stat_result]) -> dict[str, str]:
+        found = {}
+        for name, status in files.items():
+            path = folder / name
+            if is_key(path):
+                found[name] = ""
+            elif self._secrets is not None and (variable := self._secrets.in_file(path, status)):
+                found[name] = variable
+        return found

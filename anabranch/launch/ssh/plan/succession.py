@@ -16,6 +16,7 @@ from pathlib import Path
 
 from anabranch.errors import UsageError
 from anabranch.host.run_setup.run_directory import RunDirectory
+from anabranch.launch.hook.file_layout import is_within
 from anabranch.launch.ssh import holdings, ownership
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.outputs import returned
@@ -113,19 +114,21 @@ def _changes(plan: LaunchPlan, files: project.Project, launch_folder: LaunchFold
 
 
 def _changed_files(files: project.Project, launch_folder: LaunchFolder, before: LaunchPlan) -> list[str]:
-    """Name the files that are new, gone or edited. The launch's own outputs and an undone edit do not count."""
+    """Name the files that are new, gone or edited. Outputs and an undone edit do not count."""
     sent = launch_folder.project()
     now = files.defining_files()
     then = sent.defining_files()
     fetched = returned.read(launch_folder.root)
+    outputs = [*files.earlier_outputs, *sent.earlier_outputs]
     changed = []
     for name in sorted(now.keys() | then.keys()):
-        if now.get(name) == then.get(name):
+        if now.get(name) == then.get(name) or is_within(name, outputs):
             continue
         is_fetched = name in now and fetched.get(name) == now[name]
-        # A machine that joins later needs the earlier content, which only the snapshot has.
+        # A machine that joins later needs the earlier content, which only the launch's folder can have.
         is_needed = name in then and name not in sent.copied
-        if name in sent.placeholders and not before.sends_outputs:
+        is_withheld = name in sent.placeholders and not before.sends_outputs
+        if is_withheld or (launch_folder.path / "replaced" / sent.nested(name)).exists():
             is_needed = False
         if is_fetched and not is_needed:
             continue
@@ -136,7 +139,9 @@ def _changed_files(files: project.Project, launch_folder: LaunchFolder, before: 
 
 def _equals_snapshot(launch_folder: LaunchFolder, name: str) -> bool:
     try:
-        return filecmp.cmp(launch_folder.root / name, launch_folder.snapshot / name, shallow=False)
+        return filecmp.cmp(
+            launch_folder.root / name, launch_folder.snapshot / project.Project.nested(name), shallow=False
+        )
     except OSError:
         return False
 
@@ -202,6 +207,7 @@ def _inherit(plan: LaunchPlan, before: LaunchPlan) -> None:
     plan.place = before.place
     plan.state = before.state
     plan.sends_outputs = before.sends_outputs
+    plan.sent_outputs = before.sent_outputs
     plan.is_trained = before.is_trained
     plan.holdings = before.holdings
     if plan.chooses_host:

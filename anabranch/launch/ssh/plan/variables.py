@@ -12,6 +12,8 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from anabranch.errors import UsageError
+from anabranch.identity.machine import is_local, names_the_machine
+from anabranch.launch.hook.machine_paths import is_machines_variable
 from anabranch.launch.hook.options import VARIABLE
 from anabranch.queue.client.url import URL_VARIABLE
 
@@ -22,6 +24,7 @@ _OF_A_SERVICE = re.compile(
 )
 #: These name a folder or a process of this machine.
 _LOCAL = re.compile(r"\w+_(HOME|CACHE|DIR|PATH|FILE)|WANDB_(SERVICE|EXECUTABLE)|HF_(HUB_)?XET_\w+")
+_READS = re.compile(r"""(?:environ(?:\.get\(|\[)|getenv\(|\$\{?(?:oc\.env:)?)\s*["']?([A-Za-z_]\w*)""")
 _SWITCH = re.compile(r"[01]|true|false", re.IGNORECASE)  # as in HF_HUB_DISABLE_IMPLICIT_TOKEN=1
 #: A machine's own value wins, since it knows its network and its cache.
 MACHINES_CHOICE = ("HF_ENDPOINT", "HF_HUB_OFFLINE", "HF_DATASETS_OFFLINE", "TRANSFORMERS_OFFLINE")
@@ -38,6 +41,24 @@ def is_secret(name: str, value: str) -> bool:
 def has_secret_name(name: str, value: str) -> bool:
     """Whether the name suggests a secret, and the value is more than a switch."""
     return _SECRET.search(name) is not None and _SWITCH.fullmatch(value) is None
+
+
+def describes_machine(name: str) -> bool:
+    """Whether a variable may differ between machines without changing the model."""
+    is_services_folder = _OF_A_SERVICE.fullmatch(name) and _LOCAL.fullmatch(name) and "LEROBOT" not in name
+    return bool(is_services_folder) or is_machines_variable(name) or names_the_machine(name) or is_local(name)
+
+
+def scripts_own(environment: Mapping[str, str]) -> list[str]:
+    """Name the variables that may be settings of a script: those that are no secrets, and describe no machine."""
+    return sorted(
+        name for name, value in environment.items() if not (describes_machine(name) or is_secret(name, value))
+    )
+
+
+def read_in(text: str) -> set[str]:
+    """Return the variables whose names are written out where Python, a shell or YAML reads them."""
+    return set(_READS.findall(text))
 
 
 def value_of(name: str) -> str | None:

@@ -1,20 +1,23 @@
-"""Makes a worker's folder equal to the launcher's project.
+"""Makes a worker's tree (`hook/file_layout.py`) equal to the files that its launcher sends.
 
-The launcher calls `prepare`, sends the files that are `needed`, and calls `receive`. It then runs the setup command,
-if there is one, and calls `seal`. Before a later start within the launch, it calls `prepare` and `amend`. After the
-job, `inventory.py` lists what has changed. `sent.json` holds the state between these calls:
+Before each start of the script, the launcher calls `prepare`, brings the `needed` files into the machine's store, and
+calls `receive`. If there is a setup command, it then runs that once, and calls `seal`. After the job, `inventory.py`
+lists what has changed. `sent.json` holds the state between these calls:
 
 - `launch`: the launch for which the folder is complete.
 - `files`: each sent file's stamp on the launching machine, and its stamp here when it had arrived.
-- `baseline`: the stamps of all files before the script started.
+- `data`: the digest of the manifest's data, while all those files have their original size and time. `files` then
+  leaves them out, which spares a second launch most of its work.
+- `baseline`: the stamps before the script started, where they differ from those.
 - `sealed_ns`: the time of that baseline.
 - `unsent`: the launching machine's digests of the files and folders that it has not sent.
 
-In each request, `place` is the worker's own folder.
+In each request, `place` is the worker's own folder, and `store` is that of the machine's store.
 """
 
 from __future__ import annotations
 
+import gc
 import hashlib
 import json
 import os
@@ -24,22 +27,27 @@ import ssl
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
+from stat import S_ISLNK
 from typing import Any
 
 from anabranch.launch.hook import marks
-from anabranch.launch.hook.file_stamps import PROJECT, files_in, stamp
-from anabranch.launch.ssh.remote import overlay
+from anabranch.launch.hook.file_layout import TREE, FileLayout, is_within
+from anabranch.launch.hook.file_stamps import PROJECT, is_unchanged, stamp
+from anabranch.launch.ssh.remote import manifest, overlay, placing
 from anabranch.launch.ssh.remote.keeper import end_previous
+from anabranch.launch.ssh.remote.store import UNUSED_S, Store, digest_of, key_of
 
 SENT = "sent.json"
 PROBE_S = 1.0
 #: A download of this size stays on its machine. A smaller one comes back, since it may be a tokenizer or a
 #: vocabulary.
 LARGE_DOWNLOAD_BYTES = 16e6
+MIN_BASIS_BYTES = 1 << 12  # A smaller file is sent without asking whether the machine has its content.
+IN_USE_S = 3600.0  # Another launch may be about to use an entry of the store that is younger.
 
 
 def ancestry(name: str) -> list[str]:
@@ -50,7 +58,8 @@ def ancestry(name: str) -> list[str]:
 
 def by_top(names: Iterable[str], sent: Iterable[str]) -> dict[str, list[str]]:
     """Group files by their topmost folder that holds no `sent` file. Without such a folder, a file stands alone."""
-    sent_folders = {folder for name in sent for folder in ancestry(name)[:-1]}
+    parents = {name.rpartition("/")[0] for name in sent}
+    sent_folders = {folder for parent in parents for folder in ancestry(parent)} | {""}
     groups = defaultdict(list)
     for name in names:
         new_paths = [path for path in ancestry(name) if path not in sent_folders]
@@ -66,75 +75,157 @@ def overlaps(path: str, other: str) -> bool:
 
 def read_state(folder: Path) -> dict[str, Any]:
     """Return the content of a worker's `sent.json`, with defaults for whatever it lacks."""
-    empty: dict[str, Any] = {"launch": "", "files": {}, "baseline": {}, "sealed_ns": 0, "unsent": None}
+    empty: dict[str, Any] = {"launch": "", "files": {}, "data": "", "baseline": {}, "sealed_ns": 0, "unsent": None}
     with suppress(OSError, ValueError):
-        stored = json.loads((folder / SENT).read_bytes())
-        empty["baseline"] = {name: arrived for name, (_, arrived) in stored["files"].items()}  # for release 0.12
-        return empty | dict(stored)
+        return empty | dict(json.loads((folder / SENT).read_bytes()))
     return empty
+
+
+def changed_files(layout: FileLayout, state: dict[str, Any]) -> dict[str, os.stat_result]:
+    """Return the files that are new or changed since the baseline."""
+    baseline = manifest.read_data(os.path.dirname(layout.tree)) if state["data"] else {}
+    baseline |= {name: arrived for name, (_, arrived) in state["files"].items()} | state["baseline"]
+    return {name: status for name, status in layout.files().items() if not is_unchanged(status, baseline.get(name))}
 
 
 # --- before the job ---------------------------------------------------------------------------------------
 
 
-def prepare(place: str, launch: str, project: dict[str, Any], *, keeps_downloads: bool = True) -> dict[str, Any]:
-    """Delete what the project lacks, and return the files to send. `project` is a `project.Project`."""
+def prepare(place: str, store: str, project: dict[str, Any], data: str) -> dict[str, Any] | None:
+    """Delete what the project lacks, and say what the store needs. Returns None to ask for `data`.
+
+    `project` and `data` are the two parts of the manifest.
+    """
     folder = Path(place)
-    root = folder / PROJECT
-    root.mkdir(parents=True, exist_ok=True)
     state = read_state(folder)
-    is_new = state["launch"] != launch
-    real_files = project["files"].keys() - set(project["placeholders"])
-    kept: dict[str, int] = {}
+    if state["data"] not in ("", project["data_digest"]):
+        _list_data(state, manifest.read_data(place))
+        _store_state(folder, state)
+    if not manifest.store(place, project, data):
+        return None
+    project = manifest.read(place)
+    entries = Store(store)
+    is_new = state["launch"] != project["launch"]
     if is_new:
-        kept = _remove_earlier_launch(place, state, project, keeps_downloads)
-        needed = {name for name in real_files if not _is_intact(root, state, name, project["files"][name])}
-        # After an interruption, half of a sent file must not count as a download.
-        files = state["files"] | dict.fromkeys(needed, (None, None))
-        _store_state(folder, state | {"launch": "", "files": files, "unsent": project["unsent"]})
-    else:  # A restarted worker keeps what it has written.
-        withheld = (name for name, (sent, _) in state["files"].items() if sent is None)
-        needed = {name for name in withheld if name in real_files and marks.is_placeholder(root / name)}
-    copied = _copy_from_neighbors(folder, needed, project["files"])
-    needed -= copied
+        _end_earlier_launch(place)
+    layout = _lay_out(place, project)
+    kept = _remove_earlier_files(folder, layout, state, project, entries) if is_new else {}
+    absent = _absent(layout, state, project) - project["links"].keys() - set(project["placeholders"])
+    keys = {name: key_of(layout.root, name, project["files"][name]) for name in sorted(absent)}
+    needed = [name for name, key in keys.items() if not entries.has(key, project["files"][name])]
+    parts = entries.parts()
+    size = sum(project["files"][name][0] for name in (*needed, *(absent & project["unshared"].keys())))
+    size -= sum(os.path.getsize(parts[keys[name]]) for name in needed if keys[name] in parts)
+    if size > shutil.disk_usage(store).free or not project["keeps_downloads"]:
+        entries.prune(IN_USE_S, set(keys.values()))
+    elif entries.is_due_for_pruning():
+        entries.prune(UNUSED_S, set(keys.values()))
+    bases = {name: _basis(layout, name, project["files"][name][0], parts.get(keys[name], "")) for name in needed}
     return {
         "is_new": is_new,
-        "needed": sorted(needed),
-        "copied": sorted(copied),
+        "needed": needed,
+        "bases": {name: basis for name, basis in bases.items() if basis},
         "kept": kept,
-        "present": sum((root / name).stat().st_size for name in needed if (root / name).exists()),
-        "missing": [path for path in project["required"] + project["linked"] if not _exists(root, path)],
-        "unwritable": [path for path in project["outside_outputs"] if not _is_writable(root, path)],
-        "free": shutil.disk_usage(root).free,
+        "missing": [path for path in project["expected"] if not os.path.exists(_on_this_machine(layout, path))],
+        "unwritable": [path for path in project["outside_outputs"] if not _is_writable(layout, path)],
+        "size": size,
+        "free": shutil.disk_usage(store).free,
     }
 
 
-def _remove_earlier_launch(
-    place: str, state: dict[str, Any], project: dict[str, Any], keeps_downloads: bool
-) -> dict[str, int]:
-    """End its script and delete its files. Return the sizes of the downloads that stay."""
-    folder = Path(place)
+def _list_data(state: dict[str, Any], data: Mapping[str, list[int]]) -> None:
+    state["files"] |= {name: (sent, sent[:2]) for name, sent in data.items()}
+    state["data"] = ""
+
+
+def _sum_up_data(state: dict[str, Any], project: dict[str, Any]) -> None:
+    if all(state["files"][name] == [sent, sent[:2]] for name, sent in project["data"].items()):
+        state["files"] = {name: stamps for name, stamps in state["files"].items() if name not in project["data"]}
+        state["data"] = project["data_digest"]
+
+
+def _listed(state: dict[str, Any], project: dict[str, Any]) -> set[str]:
+    """Return the files that the state must list one by one."""
+    return set(project["unshared" if state["data"] else "files"])
+
+
+def _end_earlier_launch(place: str) -> None:
     end_previous(place)
     marks.clear(place)
-    shutil.rmtree(folder / overlay.ENVIRONMENT, ignore_errors=True)
-    present = dict(files_in(folder / PROJECT))
-    downloads = _downloads(folder, state, present, project) if keeps_downloads else {}
-    kept_files = set()
-    kept_bytes = {}
-    for top, names in downloads.items():
-        kept_files.update(names)
-        kept_bytes[top] = sum(present[name].st_size for name in names)
-    _clean(folder / PROJECT, present, project, kept_files)
-    (folder / marks.FIRST_JOIN).unlink(missing_ok=True)
-    (folder / marks.SAVE_FOLDERS).unlink(missing_ok=True)
-    return kept_bytes
+    placing.remove_links(place)
+    shutil.rmtree(Path(place, overlay.ENVIRONMENT), ignore_errors=True)
 
 
-def _is_intact(root: Path, state: dict[str, Any], name: str, sent: list[int]) -> bool:
-    """Whether the file here is still the one that was sent, and the launcher's has not changed since."""
-    with suppress(OSError):
-        return bool(state["files"].get(name) == [sent, stamp((root / name).lstat())])
-    return False
+def _lay_out(place: str, project: dict[str, Any]) -> FileLayout:
+    """Make the project's folder in the tree. The files of an earlier release or of a renamed project move there."""
+    fields = {name: project[name] for name in ("root", "home", "outside", "needed", "compared", "variables")}
+    layout = FileLayout(f"{place}/{TREE}", **fields)
+    for name, target in project["links"].items():
+        if target.startswith("/") and not is_within(target, layout.outside):
+            layout.outward_links.append(name)
+    link = Path(place, PROJECT)
+    root = Path(layout.tree + layout.root)
+    root.parent.mkdir(parents=True, exist_ok=True)
+    if link.is_dir() and not root.exists():
+        link.resolve().rename(root)
+    root.mkdir(exist_ok=True)
+    link.unlink(missing_ok=True)
+    link.symlink_to(root.relative_to(place))
+    layout.store(place)
+    return layout
+
+
+def _remove_earlier_files(
+    folder: Path, layout: FileLayout, state: dict[str, Any], project: dict[str, Any], entries: Store
+) -> dict[str, int]:
+    """Leave only the intact files in the `state`, and return the sizes of the downloads that stay."""
+    present = layout.files()
+    data = project["data"]
+    if state["data"] and all(name in present and is_unchanged(present[name], sent) for name, sent in data.items()):
+        present = {name: status for name, status in present.items() if name not in data}
+    elif state["data"]:
+        _list_data(state, data)
+    downloads = _downloads(folder, state, present, project) if project["keeps_downloads"] else {}
+    kept = {name for names in downloads.values() for name in names}
+    _clean(layout, present, project, kept)
+    # After an interruption, a sent file must not count as a download.
+    files = dict.fromkeys(_listed(state, project), (None, None))
+    for name, (sent, arrived) in state["files"].items():
+        if sent != project["files"].get(name):
+            if sent is not None and layout.comes_back(name):  # Another launch may want other data again.
+                entries.discard(key_of(layout.root, name, sent))
+        elif name in files and name in present and is_unchanged(present[name], arrived):
+            files[name] = (sent, arrived)
+    files |= dict.fromkeys(project["links"], (None, None))
+    baseline = {name: stamp(present[name]) for name in kept}
+    state |= {"launch": "", "files": files, "baseline": baseline, "unsent": project["unsent"]}
+    _store_state(folder, state)
+    for name in (marks.FIRST_JOIN, marks.SAVE_FOLDERS, marks.LOOKUPS):
+        (folder / name).unlink(missing_ok=True)
+    return {top: sum(present[name].st_size for name in names) for top, names in downloads.items()}
+
+
+def _absent(layout: FileLayout, state: dict[str, Any], project: dict[str, Any]) -> set[str]:
+    """Return the files to put into the tree. A restarted worker keeps what it has written."""
+    absent = {name for name, (sent, _) in state["files"].items() if sent is None and name in project["files"]}
+    if state["launch"] != project["launch"]:
+        return absent
+    wanted = {name for name in absent - set(project["placeholders"]) if marks.is_placeholder(layout.path_of(name))}
+    return wanted | _listed(state, project).difference(state["files"])  # Its own copy may have changed.
+
+
+def _basis(layout: FileLayout, name: str, size: int, part: str) -> tuple[str, int, str] | None:
+    """Return a file with which the needed one may begin, the length of that beginning, and its digest.
+
+    That is what an interrupted transfer has left, an earlier version, or the machine's own file at the same path.
+    """
+    if size < MIN_BASIS_BYTES:
+        return None
+    for path in (part, layout.path_of(name), name):
+        if path.startswith("/") and os.path.isfile(path):
+            length = min(size, os.path.getsize(path))
+            return path, length, digest_of(path, length)
+    return None
 
 
 def _downloads(
@@ -148,15 +239,20 @@ def _downloads(
     if state["unsent"] is None:
         return {}
     early = marks.stamps_at_first_join(str(folder))
-    leftovers = present.keys() - state["files"].keys() - project["files"].keys()
+    if early is not None:
+        early = state["baseline"] | early
+    leftovers = {name for name in present if name not in state["files"] and name not in project["files"]}
+    leftovers = {name for name in leftovers if not S_ISLNK(present[name].st_mode) or not name.startswith("/")}
     downloads = {}
     for top, names in by_top(leftovers, project["files"]).items():
-        if early is not None and any(early.get(name) != stamp(present[name]) for name in names):
+        if early is not None and any(not is_unchanged(present[name], early.get(name)) for name in names):
             continue
         if top == ".git" or any(overlaps(top, output) for output in project["outputs"]):
             continue
         if _digests(state["unsent"], top) != _digests(project["unsent"], top):
             continue
+        if any(overlaps(top, path) for path in project["outside"]):
+            continue  # The user's own version of it would have been sent.
         is_large = sum(present[name].st_size for name in names) >= LARGE_DOWNLOAD_BYTES
         if is_large or any(path in project["unsent"] for path in ancestry(top)):
             downloads[top] = names
@@ -167,82 +263,97 @@ def _digests(unsent: dict[str, str], top: str) -> dict[str, str]:
     return {path: digest for path, digest in unsent.items() if digest and overlaps(path, top)}
 
 
-def _clean(root: Path, present: Collection[str], project: dict[str, Any], kept: set[str]) -> None:
-    """Delete what is neither in the project nor `kept`.
-
-    An older version of a project's file stays, since rsync can use it.
-    """
-    for name in present:
-        is_projects = name in project["files"] and (name in project["links"] or not (root / name).is_symlink())
-        if name not in kept and not is_projects:
-            (root / name).unlink()
-    wanted = {*project["folders"], *(folder for name in kept for folder in ancestry(name)[:-1])}
-    for folder, folders, _ in os.walk(root):
-        for name in list(folders):
-            path = Path(folder, name)
-            if not path.is_symlink() and str(path.relative_to(root)) not in wanted:
-                shutil.rmtree(path)
-                folders.remove(name)
-    for name in project["folders"]:
-        if (root / name).is_symlink():
-            (root / name).unlink()
-        (root / name).mkdir(parents=True, exist_ok=True)
+def _clean(
+    layout: FileLayout, present: Mapping[str, os.stat_result], project: dict[str, Any], kept: set[str]
+) -> None:
+    """Delete what is neither in the project nor `kept`. An older version of a file stays as its basis."""
+    for name, status in present.items():
+        if name not in kept and (name not in project["files"] or S_ISLNK(status.st_mode)):
+            os.unlink(layout.path_of(name))
+    folders = {layout.tree + layout.root, *map(layout.path_of, project["folders"])}
+    folders |= {os.path.dirname(layout.path_of(name)) for name in (*kept, *layout.outside)}
+    _remove_other_folders(layout.tree, {above for folder in folders for above in ancestry(folder)})
+    for folder in sorted(folders):
+        if os.path.islink(folder):
+            os.unlink(folder)
+        os.makedirs(folder, exist_ok=True)
 
 
-def _copy_from_neighbors(folder: Path, needed: set[str], files: dict[str, list[int]]) -> set[str]:
-    """Take files from the machine's other workers, so that they cross the link once."""
-    copied: set[str] = set()
-    for neighbor in sorted(set(folder.parent.iterdir()) - {folder}):
-        state = read_state(neighbor)
-        for name in sorted(needed - copied):
-            if _is_intact(neighbor / PROJECT, state, name, files[name]):
-                with suppress(OSError):  # The launcher then sends it, or finds that the disk is full.
-                    (folder / PROJECT / name).unlink(missing_ok=True)
-                    shutil.copy2(neighbor / PROJECT / name, folder / PROJECT / name, follow_symlinks=False)
-                    if _is_intact(neighbor / PROJECT, state, name, files[name]):  # Its script may be running.
-                        copied.add(name)
-    return copied
+def _remove_other_folders(top: str, wanted: Collection[str]) -> None:
+    for folder in [entry.path for entry in os.scandir(top) if entry.is_dir(follow_symlinks=False)]:
+        if folder in wanted:
+            _remove_other_folders(folder, wanted)
+        else:
+            shutil.rmtree(folder)
 
 
-def _exists(root: Path, path: str) -> bool:
-    return os.path.exists(os.path.normpath(root / path))
+def _on_this_machine(layout: FileLayout, path: str) -> str:
+    return os.path.normpath(os.path.join(layout.tree + layout.root, os.path.expanduser(path)))
 
 
-def _is_writable(root: Path, path: str) -> bool:
-    target = Path(os.path.normpath(root / os.path.expanduser(path)))
+def _is_writable(layout: FileLayout, path: str) -> bool:
+    target = Path(_on_this_machine(layout, path))
     existing = [candidate for candidate in (target, *target.parents) if os.path.exists(candidate)]
     return os.access(existing[0], os.W_OK)
 
 
-def receive(place: str, project: dict[str, Any], environment: dict[str, Any]) -> None:
-    """Record the files that have arrived, and add the placeholders and the script's environment."""
+def receive(place: str, store: str, environment: dict[str, Any], *, is_complete: bool) -> dict[str, Any]:
+    """Fill the tree from the store, and add the script's environment. Return how the script reaches its files.
+
+    Unless the folder `is_complete` with that, `seal` must follow.
+    """
     folder = Path(place)
-    root = folder / PROJECT
-    for name in project["placeholders"]:
-        (root / name).unlink(missing_ok=True)
-        (root / name).write_bytes(marks.PLACEHOLDER)
-    sent = project["files"] | dict.fromkeys(project["placeholders"])
-    files = {name: [sent[name], stamp(status)] for name, status in files_in(root) if name in sent}
-    _store_state(folder, read_state(folder) | {"files": files})
-    overlay.create(place, str(root), environment)
+    state = read_state(folder)
+    project = manifest.read(place, with_data=not state["data"])
+    layout = FileLayout.read(place)
+    entries = Store(store)
+    absent = _absent(layout, state, project)
+    placeholders = absent.intersection(project["placeholders"])
+    name_only = set(project["name_only"])
+    for parent in {name.rpartition("/")[0] for name in absent}:
+        os.makedirs(layout.path_of(parent), exist_ok=True)
+    for name in sorted(absent, key=lambda name: project["files"][name][1]):  # A tool may resume from the newest.
+        path = layout.path_of(name)
+        sent = project["files"][name]
+        if name in project["links"]:
+            _make_link(path, project["links"][name], layout)
+        elif name in placeholders:
+            _make_placeholder(path, marks.NAME_ONLY if name in name_only else marks.PLACEHOLDER, sent[1])
+        else:
+            entries.provide(key_of(layout.root, name, sent), path, is_shared=name not in project["unshared"])
+        state["files"][name] = [None if name in placeholders else sent, stamp(os.lstat(path))[:2]]
+        state["baseline"].pop(name, None)
+    replacements = placing.arrange(place, layout, project)
+    layout.store(place)
+    if state["launch"] != project["launch"]:
+        for name in set(project["settings"]) - placeholders:
+            if placing.rewrite(layout.path_of(name), replacements):
+                state["baseline"][name] = stamp(os.lstat(layout.path_of(name)))
+        if is_complete:
+            state |= {"launch": project["launch"], "sealed_ns": time.time_ns()}
+    _sum_up_data(state, project)
+    overlay.create(place, layout.tree + layout.root, environment, layout.project)
+    _store_state(folder, state)
+    return {"project": layout.project, "has_view": layout.has_view, "shown": layout.shown, "replaced": replacements}
+
+
+def _make_link(path: str, target: str, layout: FileLayout) -> None:
+    Path(path).unlink(missing_ok=True)
+    os.symlink(layout.tree + target if is_within(target, layout.outside) else target, path)
+
+
+def _make_placeholder(path: str, content: bytes, mtime_ns: int) -> None:
+    Path(path).unlink(missing_ok=True)
+    Path(path).write_bytes(content)
+    os.utime(path, ns=(marks.UNREAD_NS, mtime_ns))
 
 
 def seal(place: str, launch: str) -> None:
     """Mark the folder as complete. Whatever changes from now on counts as written by the script."""
-    folder = Path(place)
-    baseline = {name: stamp(status) for name, status in files_in(folder / PROJECT)}
-    _store_state(folder, read_state(folder) | {"launch": launch, "baseline": baseline, "sealed_ns": time.time_ns()})
-
-
-def amend(place: str, files: dict[str, list[int]], environment: dict[str, Any]) -> None:
-    """Record the files that have replaced their placeholders. A continued launch may have a newer Anabranch."""
-    folder = Path(place)
-    overlay.create(place, str(folder / PROJECT), environment)
-    state = read_state(folder)
-    for name, sent in files.items():
-        state["baseline"][name] = stamp((folder / PROJECT / name).lstat())
-        state["files"][name] = [sent, state["baseline"][name]]
-    _store_state(folder, state)
+    state = read_state(Path(place))
+    for name, status in changed_files(FileLayout.read(place), state).items():
+        state["baseline"][name] = stamp(status)
+    _store_state(Path(place), state | {"launch": launch, "sealed_ns": time.time_ns()})
 
 
 def _store_state(folder: Path, state: dict[str, Any]) -> None:
@@ -278,7 +389,10 @@ def reach(hosts: list[str], port: int, certificate: str) -> str:
 
 def main() -> None:
     """Run the action that the first argument names, with the request as its keyword arguments."""
-    actions: dict[str, Any] = {action.__name__: action for action in (prepare, receive, seal, amend, reach)}
+    gc.disable()  # It would take longer than the work, since there are several lists for each file.
+    actions: dict[str, Any] = {
+        action.__name__: action for action in (prepare, receive, seal, reach, placing.remove_links)
+    }
     answer = actions[sys.argv[1]](**json.load(sys.stdin))
     sys.stdout.write(f"\n{json.dumps(answer)}\n")
 

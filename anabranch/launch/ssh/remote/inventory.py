@@ -5,19 +5,24 @@ In a request, `place` is the worker's own folder.
 
 from __future__ import annotations
 
+import fnmatch
+import gc
 import json
 import os
 import stat
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from anabranch.launch.hook import marks
-from anabranch.launch.hook.file_stamps import PROJECT, files_in, stamp
+from anabranch.launch.hook import lookups, marks
+from anabranch.launch.hook.file_layout import FileLayout, is_within
+from anabranch.launch.hook.file_stamps import files_in, is_unchanged
+from anabranch.launch.hook.machine_paths import is_librarys_name, is_machines_path
 from anabranch.launch.ssh.remote import folder, keeper
+from anabranch.launch.ssh.remote.sought import on_disk
 
 CLOCK_SLACK_NS = 60 * 10**9  # A file server's clock may be behind the machine's.
 
@@ -32,15 +37,23 @@ def take(place: str, launch: str, subfolder: str, named_paths: list[str]) -> dic
     if state["launch"] != launch:
         return None
     keeper.end_previous(place)
-    root = Path(place, PROJECT)
-    files = written(place)
+    layout = FileLayout.read(place)
+    changed = folder.changed_files(layout, state)
+    files = written(place, changed)
     now = time.time()  # Ages can be compared between machines whose clocks differ.
-    paths = [os.path.normpath(root / subfolder / os.path.expanduser(path)) for path in named_paths]
+    start = layout.path_of(subfolder)
+    paths = [os.path.normpath(os.path.join(start, os.path.expanduser(path))) for path in named_paths]
+    outside = _changed(_outside_candidates(place, layout, paths), state["sealed_ns"] - CLOCK_SLACK_NS, layout)
+    for name, status in changed.items():  # Empty files and links there stand for the machine's own (`view.py`).
+        is_stray = not layout.comes_back(name) and not is_machines_path(name)
+        if is_stray and stat.S_ISREG(status.st_mode) and status.st_size:
+            outside[layout.path_of(name)] = status
     end = keeper.last_exit(place, launch)
     return {
         "files": files,
-        "outside": _changed(_outside_candidates(place, paths), state["sealed_ns"] - CLOCK_SLACK_NS, root),
-        "ages_s": {name: now - (root / name).lstat().st_mtime for name in files},
+        "outside": _without_downloads(outside, marks.first_joined_at(place)),
+        "ages_s": {name: now - changed[name].st_mtime for name in files},
+        "mtimes_ns": {name: changed[name].st_mtime_ns for name in files},
         "has_joined": marks.stamps_at_first_join(place) is not None,
         "has_succeeded": end.get("status") == 0 and not end.get("was_stopped"),
         "has_filled_disk": end.get("is_full", False),
@@ -48,41 +61,65 @@ def take(place: str, launch: str, subfolder: str, named_paths: list[str]) -> dic
     }
 
 
-def written(place: str) -> dict[str, tuple[int, bool]]:
-    """Return the size of each new or changed file of the project, and whether it is from before the training."""
-    root = Path(place, PROJECT)
-    baseline = folder.read_state(Path(place))["baseline"]
+def written(place: str, changed: Mapping[str, os.stat_result] | None = None) -> dict[str, tuple[int, bool]]:
+    """Return the size of each new or changed file that may come back, and whether it is from before the training."""
+    layout = FileLayout.read(place)
+    if changed is None:
+        changed = folder.changed_files(layout, folder.read_state(Path(place)))
     early = marks.stamps_at_first_join(place) or {}
     found = {}
-    for name, status in files_in(root):
-        if baseline.get(name) != stamp(status) and not marks.is_placeholder(root / name):
-            found[name] = (status.st_size, early.get(name) == stamp(status))
+    for name, status in changed.items():
+        is_placeholder = stat.S_ISREG(status.st_mode) and marks.is_placeholder(layout.path_of(name))
+        if layout.comes_back(name) and not is_placeholder:
+            found[name] = (status.st_size, is_unchanged(status, early.get(name)))
     return found
 
 
-def _outside_candidates(place: str, named_paths: list[str]) -> Iterator[str]:
-    """Yield the files below the named paths, and those beside a file that the script has saved."""
-    for path in named_paths:
+def _outside_candidates(place: str, layout: FileLayout, named_paths: list[str]) -> Iterator[str]:
+    """Yield the files that the script has written, and those that its compiled code may have written.
+
+    The latter lie beside one that it has saved, in a folder that it has made, or below a named path.
+    """
+    trees = set(named_paths)
+    folders = {(parent, "[!.]*") for parent in marks.read_save_folders(place)}
+    for _, (kind, path, pattern, _) in lookups.read_notes(place):
+        if kind == lookups.MADE:
+            trees.add(path)
+        elif kind == lookups.WROTE and pattern:
+            folders.add((path, pattern))
+        elif kind == lookups.WROTE:
+            yield on_disk(layout, path)
+    for path in trees - {"/", "/tmp", "/dev/shm", os.path.expanduser("~")}:  # Those hold other programs' files.
+        path = on_disk(layout, path)
         yield path
-        yield from (f"{path}/{name}" for name, _ in files_in(Path(path)))
-    for parent in marks.read_save_folders(place):
-        if parent != place:  # The keeper has its files there.
-            with suppress(OSError):
-                yield from (f"{parent}/{name}" for name in os.listdir(parent) if not name.startswith("."))
-
-
-def _changed(paths: Iterable[str], since_ns: int, root: Path) -> list[str]:
-    """Return the regular files outside the project that this user has written since the script began."""
-    found = set()
-    for path in paths:
+        yield from (f"{path}/{name}" for name, _ in files_in(path) if not is_librarys_name(name))
+    for parent, pattern in folders:
+        parent = on_disk(layout, parent)
         with suppress(OSError):
+            yield from (f"{parent}/{name}" for name in fnmatch.filter(os.listdir(parent), pattern))
+
+
+def _changed(paths: Iterable[str], since_ns: int, layout: FileLayout) -> dict[str, os.stat_result]:
+    """Return the regular files beyond the worker's folder that this user has written since the script began."""
+    own_folder = os.path.dirname(layout.tree or layout.root)
+    found = {}
+    for path in paths:
+        with suppress(OSError, ValueError):
             status = os.lstat(path)
             is_new = stat.S_ISREG(status.st_mode) and status.st_mtime_ns >= since_ns
             # A network file system may give root's files to another user.
             is_users = os.getuid() in (0, status.st_uid)
-            if is_new and is_users and not Path(path).is_relative_to(root):
-                found.add(path)
-    return sorted(found)
+            if is_new and is_users and not is_within(os.path.realpath(path), [own_folder]):
+                found[os.path.realpath(path)] = status
+    return found
+
+
+def _without_downloads(files: Mapping[str, os.stat_result], joined_at: float) -> list[str]:
+    """Leave out the files from before the training, if they are as large as a dataset."""
+    early = {path for path, status in files.items() if status.st_mtime < joined_at - CLOCK_SLACK_NS / 1e9}
+    if sum(files[path].st_size for path in early) < folder.LARGE_DOWNLOAD_BYTES:
+        return sorted(files)
+    return sorted(files.keys() - early)
 
 
 def sizes(paths: list[str]) -> dict[str, int]:
@@ -95,5 +132,6 @@ def sizes(paths: list[str]) -> dict[str, int]:
 
 
 if __name__ == "__main__":
+    gc.disable()
     actions: dict[str, Any] = {"take": take, "sizes": sizes}
     sys.stdout.write(f"\n{json.dumps(actions[sys.argv[1]](**json.load(sys.stdin)))}\n")

@@ -41,13 +41,14 @@ _ENTRY_POINT = "import sys\nfrom pkgutil import resolve_name\n\nif __name__ == '
 _MAX_SCRIPT_BYTES = 1 << 20
 
 
-def create(worker_folder: str, project: str, description: dict[str, Any]) -> None:
+def create(worker_folder: str, project: str, description: dict[str, Any], seen_as: str = "") -> None:
     """Make the worker's overlay, and one more wherever the launcher's project has an environment, such as `.venv`.
 
     `description` has the `paths` of Anabranch, the project's `import_paths`, `environments` and `distributions`, and
-    the `uv` that has built the real environment, or "".
+    the `uv` that has built the real environment, or "". The script sees the project at `seen_as`, if that is given.
     """
-    paths = [*description["paths"], *(os.path.normpath(Path(project, path)) for path in description["import_paths"])]
+    import_paths = [os.path.normpath(Path(seen_as or project, path)) for path in description["import_paths"]]
+    paths = [*description["paths"], *import_paths]
     sites = site.getsitepackages()
     if site.ENABLE_USER_SITE:
         sites.insert(0, site.getusersitepackages())

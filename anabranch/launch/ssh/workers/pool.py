@@ -12,6 +12,7 @@ from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.display.machine_states import MachineStates
 from anabranch.launch.ssh.display.worker_output import WorkerOutput
 from anabranch.launch.ssh.host.hosting import Hosting
+from anabranch.launch.ssh.inputs.supply import Supply
 from anabranch.launch.ssh.job_watcher import JobWatcher
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.plan.planning import machines_in
@@ -54,6 +55,7 @@ class WorkerPool:
         self._job = job
         self._output = output
         self._states = states
+        self._supply = Supply(launch)
         self._checks: dict[str, asyncio.Task[bool]] = {}  # by machine
         self._starts: list[asyncio.Task[None]] = []  # Each ends when it has started a machine's workers.
         self._runs: dict[RemoteWorker, asyncio.Task[None]] = {}
@@ -94,18 +96,20 @@ class WorkerPool:
                 names.append(name)
         return names + [worker.name for worker in self._runs if worker.may_be_running]
 
-    def workers_with_results(self) -> list[RemoteWorker]:
+    def workers_with_results(self, mirrored: RemoteWorker | None = None) -> list[RemoteWorker]:
         """Return the workers whose files may stand for the job, the best first."""
+        if self._plan.missing_inputs:
+            return []
         workers = self.in_state(WorkerState.FINISHED)
         if not workers and not self.in_state(WorkerState.FAILED, WorkerState.LOST, WorkerState.STOPPED):
             # All workers have given up alike, as at a search's pruned last trial. The script alone would end so too.
             workers = self.in_state(WorkerState.UNFINISHED)
-        return sorted(workers, key=self._rank_of_files)
+        return sorted(workers, key=lambda worker: self._rank_of_files(worker, worker is mirrored))
 
-    def _rank_of_files(self, worker: RemoteWorker) -> tuple[bool, bool, int, float]:
+    def _rank_of_files(self, worker: RemoteWorker, is_mirrored: bool) -> tuple[bool, bool, int, bool, float]:
         """A worker writes no checkpoint of the time for which it was absent, so the steadiest one comes first."""
         merged_tokens = self._job.merged_tokens.get(worker.name, 0)
-        return (worker.has_missed_pauses, not worker.is_lead, worker.restarts, -merged_tokens)
+        return (worker.has_missed_pauses, not worker.is_lead, worker.restarts, not is_mirrored, -merged_tokens)
 
     def _count_workers(self) -> int:
         """Count the workers that run or are about to. A machine that is being checked will have at least one."""
@@ -194,7 +198,14 @@ class WorkerPool:
         self._launch.store_plan()
         for slot in slots:
             worker = RemoteWorker(
-                self._launch, machine, self._hosting, slot, self._output.line, self._should_train, self._count_workers
+                self._launch,
+                machine,
+                self._hosting,
+                slot,
+                self._output.line,
+                self._should_train,
+                self._count_workers,
+                self._supply,
             )
             worker.may_be_running = may_be_running
             if self.is_stop_requested:
@@ -205,7 +216,7 @@ class WorkerPool:
         await worker.run()
         machine = worker.machine
         group = [other for other in self._runs if other.machine is machine]
-        may_retry = worker.slot.is_tentative and not self.is_stop_requested
+        may_retry = worker.slot.is_tentative and not (self.is_stop_requested or self._plan.missing_inputs)
         if may_retry and layout.needs_all_gpus(group, self._job.merged_tokens):
             machine.notify(layout.retry_message(group))
             self._forget(group)

@@ -14,6 +14,8 @@ from anabranch.errors import ConnectionLost, MachineFailed, ServerError
 from anabranch.launch.hook import late_url, marks
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.host.hosting import Hosting
+from anabranch.launch.ssh.inputs.supply import Supply
+from anabranch.launch.ssh.inputs.watcher import InputWatcher
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.remote_process import (
     MAX_RESTARTS,
@@ -59,7 +61,7 @@ class RemoteWorker:
     1. The machine is connected and gets its environment, and `should_train` is asked.
     2. The worker's folder gets the project, and the hosting finds a route to the host. In a new launch, the
        worker does not wait for that route, and gets the URL once it runs.
-    3. The script runs, and its output goes to `on_line`.
+    3. The script runs, and its output goes to `on_line`. Meanwhile and at its end, its `inputs` are checked.
     4. `_take_exit` sets the final `state`, or names a problem that calls for another attempt.
 
     If the script `may_be_running` already, as after a lost connection, the attempt only follows it.
@@ -74,6 +76,7 @@ class RemoteWorker:
         on_line: Callable[[RemoteWorker, str], None],
         should_train: Callable[[Machine], Awaitable[bool]],
         count_workers: Callable[[], int],
+        supply: Supply,
     ) -> None:
         self.machine = machine
         self.slot = slot
@@ -95,7 +98,8 @@ class RemoteWorker:
         self._hosting = hosting
         self._should_train = should_train
         self._count_workers = count_workers
-        self._folder = WorkerFolder(launch, machine, self.name)
+        self._folder = WorkerFolder(launch, machine, self.name, supply)
+        self.inputs = InputWatcher(launch, machine, self.name)
         self._is_tunneled = False  # It reaches the host through the launcher's SSH connection.
         self._lacks_url = False  # It was started before the host was up, and waits.
         self._is_stopped = False
@@ -105,9 +109,12 @@ class RemoteWorker:
         return self.state in (WorkerState.PREPARING, WorkerState.RUNNING)
 
     @property
-    def folder(self) -> str:
-        """The project's folder on the machine."""
-        return self._folder.project
+    def folder_number(self) -> int:
+        """This changes whenever the worker has lost what it had written."""
+        return self._folder.number
+
+    async def remove_links(self) -> None:
+        await self._folder.remove_links()
 
     @property
     def has_placeholders(self) -> bool:
@@ -157,6 +164,7 @@ class RemoteWorker:
             self.state = WorkerState.STOPPED
             return ""
         await self.machine.ensure_ready()
+        connection = self.machine.connection_count
         start = None
         if self.may_be_running:
             if self._is_tunneled or self._lacks_url:  # Its port or its URL was lost with the connection.
@@ -172,16 +180,31 @@ class RemoteWorker:
         self._launch.hold(self.machine.holding("files", self.name))
         self.state = WorkerState.RUNNING
         self.may_be_running = True
-        if start is not None and self._lacks_url:
-            end = await run_beside(self.process.run(self._folder.path, start), self._send_url(), f"start {self.name}")
-        else:
-            end = await self.process.run(self._folder.path, start)
+        sends_url = start is not None and self._lacks_url
+        end = await run_beside(
+            self.process.run(self._folder.path, start), self._attend(connection, sends_url), f"run {self.name}"
+        )
+        if end.status is not None:
+            await self.inputs.check_exit(end)
         self.state = WorkerState.PREPARING
         self.may_be_running = False
         return self._take_exit(end)
 
+    async def _attend(self, connection: int, sends_url: bool) -> None:
+        if sends_url:
+            await self._send_url()
+        await self.process.running.wait()
+        await run_beside(self.inputs.watch(), self._watch_connection(connection), f"watch {self.name}")
+
+    async def _watch_connection(self, connection: int) -> None:
+        """A session that begins just after the connection has ended opens its own, which has no forwarded ports."""
+        while self.machine.shell.is_connected and self.machine.connection_count == connection:  # noqa: ASYNC110
+            await asyncio.sleep(SETTLE_S)
+        raise ConnectionLost("the connection has ended")
+
     async def _prepare_start(self) -> StartRequest:
         await self._folder.prepare()
+        self.inputs.begin_start()
         self._lacks_url = self._may_start_early() and await self._hosting.current_url() is None
         url = None if self._lacks_url else await self._find_route()
         command = WorkerCommand(self._launch, self.machine, self.slot, self._folder, self._count_workers())
@@ -216,11 +239,9 @@ class RemoteWorker:
         self.has_trained = marks.TRAINED in end.marks
         self.is_lead = marks.DECIDES in end.marks
         self.has_missed_pauses = marks.MISSED_PAUSES in end.marks
-        if marks.NEEDS_OUTPUTS in end.marks and not self._is_stopped:
+        if self.inputs.needs_outputs and not self._is_stopped:
             if marks.JOINED in end.marks:  # Its next start must get that job, even with --again.
                 self.restarts += 1
-            self._launch.plan.sends_outputs = True
-            self._launch.store_plan()
             return "its script needs the earlier outputs"
         signal_number = -end.status if end.status < 0 else end.status - 128  # A shell reports a signal in that way.
         if marks.NEEDS_ALL_GPUS in end.marks and not self._is_stopped:
@@ -243,7 +264,7 @@ class RemoteWorker:
 
     def _localized(self, line: str) -> str:
         """Replace the machine's paths, so that a traceback names the user's own files and is the same everywhere."""
-        line = line.replace(self.folder, str(self._launch.folder.root))
+        line = line.replace(self._folder.tree, "")
         return re.sub(f"{re.escape(self.machine.facts.folder)}/installed/[^/]+", "…", line)
 
 

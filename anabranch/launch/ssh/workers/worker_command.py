@@ -48,7 +48,7 @@ class WorkerCommand:
         arguments = shlex.join([*self._options(url, is_restart), "--", *program])
         script = f"{self.folder.activation()}\n{self.machine.installation.command('anabranch')} launch {arguments}"
         is_detached = plan.is_detached and not is_tunneled  # A tunnel ends with the launcher.
-        return StartRequest(script, self._variables(url), is_detached, LEAVE_S)
+        return StartRequest(self.folder.in_view(script), self._variables(url), is_detached, LEAVE_S)
 
     def _variables(self, url: RunUrl | None) -> dict[str, str]:
         plan = self.launch.plan

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from shlex import quote
 from typing import Any
 
 from anabranch._util.values import size_text
 from anabranch.errors import ConnectionLost, MachineFailed
-from anabranch.launch.hook.file_stamps import PROJECT
+from anabranch.launch.hook.file_layout import TREE
 from anabranch.launch.ssh.context import LaunchContext
+from anabranch.launch.ssh.inputs.supply import Manifest, Supply
 from anabranch.launch.ssh.machines import probe
 from anabranch.launch.ssh.machines.machine import Machine
-from anabranch.launch.ssh.phrases import counted, list_some
+from anabranch.launch.ssh.phrases import counted, list_some, option
 from anabranch.launch.ssh.plan import command, variables
+from anabranch.launch.ssh.remote import placing, view
 from anabranch.launch.ssh.remote.overlay import ENVIRONMENT
-
-#: The fields of `Project` that `remote/folder.py` needs.
-_SENT_FIELDS = {"files", "folders", "links", "required", "linked", "outputs", "unsent"}
 
 
 class WorkerFolder:
@@ -25,8 +25,11 @@ class WorkerFolder:
     The work there is done by `remote/folder.py`, which describes the order of its actions.
     """
 
-    def __init__(self, launch: LaunchContext, machine: Machine, worker: str) -> None:
+    def __init__(self, launch: LaunchContext, machine: Machine, worker: str, supply: Supply) -> None:
         self.has_placeholders = False
+        self.number = 0  # counts how often the folder was made anew
+        self._supply = supply
+        self._placing: dict[str, Any] = {"project": "", "has_view": False, "shown": {}, "replaced": {}}
         self._launch = launch
         self._machine = machine
         self._worker = worker
@@ -37,13 +40,25 @@ class WorkerFolder:
         return self._machine.worker_path(self._worker)
 
     @property
+    def tree(self) -> str:
+        """The folder below which the worker has the launching machine's paths."""
+        return f"{self.path}/{TREE}"
+
+    @property
     def project(self) -> str:
         """The copy of the project. The script starts there, or in the launch's subfolder of it."""
-        return f"{self.path}/{PROJECT}"
+        return str(self._placing["project"])
 
     def mapped(self, text: str) -> str:
-        """Replace the project's absolute path on the launching machine by that of the copy."""
-        return command.mapped(text, self._launch.project.root_names, self.project)
+        """Replace those paths of the launching machine that do not work on this one."""
+        text = command.mapped(text, self._launch.project.root_names, self.project)
+        return placing.replaced(text, self._placing["replaced"])
+
+    def in_view(self, script: str) -> str:
+        """Return shell code that runs a script with the worker's view of the files, if it has one."""
+        if not self._placing["has_view"]:
+            return script
+        return f"{self._machine.installation.command(view.__name__)} {quote(self.path)} {quote(script)}"
 
     def variables(self) -> dict[str, str]:
         """Return the variables that replace the machine's own."""
@@ -69,29 +84,29 @@ class WorkerFolder:
         plan = self._launch.plan
         machine = self._machine
         async with machine.folders_lock:
-            project = self._launch.project.model_dump(include=_SENT_FIELDS)
-            project["outside_outputs"] = self._launch.project.outside_outputs_from_top()
-            if plan.sends_outputs:
-                project["placeholders"] = []
-            else:
-                project["placeholders"] = self._launch.project.placeholders
-            self.has_placeholders = bool(project["placeholders"])
-            inventory = await machine.call_remote(
-                "prepare", place=self.path, launch=plan.id, project=project, keeps_downloads=plan.keeps_downloads
+            manifest = await self._supply.manifest_for(machine)
+            self.has_placeholders = bool(manifest.fields["placeholders"])
+            request: dict[str, Any] = {"place": self.path, "store": machine.store}
+            answer = await machine.call_remote(
+                "prepare", **request, project=manifest.fields, data=manifest.small_data
             )
-            self._check_paths(inventory)
-            await self._send(inventory)
-            if not inventory["is_new"]:
-                arrived = {name: project["files"][name] for name in (*inventory["needed"], *inventory["copied"])}
-                await machine.call_remote("amend", place=self.path, files=arrived, environment=self._environment())
-                return
-            if inventory["kept"]:
-                kept = list_some([f"{name} ({size_text(size)})" for name, size in sorted(inventory["kept"].items())])
+            if answer is None:
+                answer = await machine.call_remote("prepare", **request, project=manifest.fields, data=manifest.data)
+            self._check_paths(answer)
+            if answer["kept"]:
+                kept = list_some([f"{name} ({size_text(size)})" for name, size in sorted(answer["kept"].items())])
                 self._notify(f"it still has {kept} from an earlier launch. --fresh deletes such files")
-            await machine.call_remote("receive", place=self.path, project=project, environment=self._environment())
+            await self._fill_store(manifest, answer)
+            self._placing = await machine.call_remote(
+                "receive", **request, environment=self._environment(), is_complete=not plan.setup
+            )
+            if not answer["is_new"]:
+                return
+            self.number += 1
+            self._note_placing(manifest)
             if plan.setup:
                 await self._run_setup(plan.setup)
-            await machine.call_remote("seal", place=self.path, launch=plan.id)
+                await machine.call_remote("seal", place=self.path, launch=plan.id)
 
     def _notify(self, text: str) -> None:
         self._launch.screen.notify(f"{self._worker}: {text}")
@@ -112,63 +127,55 @@ class WorkerFolder:
         missing = inventory["missing"]
         required = [path for path in missing if path in self._launch.project.required]
         if required:
+            sending = option("--send", map(self._launch.project.as_typed, required))
             raise MachineFailed(
-                f"it lacks {list_some(required)}, which the command uses. Only paths within the project are sent, "
-                "and --send LINK sends a link's target"
+                f"it lacks {list_some(required)}, which the command uses. --trust approves the paths that were "
+                f"proposed above, and `{sending}` sends only this"
             )
         if inventory["unwritable"]:
             raise MachineFailed(
-                f"the script cannot write to {list_some(inventory['unwritable'])} there. Choose a folder within "
-                "the project, whose files then come back"
+                f"the script cannot write to {list_some(inventory['unwritable'])} there. If that path was proposed "
+                "above, --trust approves it, and its files come back. Otherwise choose a folder within the project"
             )
         if missing:
             self._notify(
                 f"it lacks {list_some(missing)}, to which the project has links. --send LINK sends a link's target"
             )
 
-    async def _send(self, inventory: dict[str, Any]) -> None:
-        """Upload the needed files: small ones from the launch's snapshot, and large ones from the project."""
-        launch_folder = self._launch.folder
-        project = self._launch.project
-        shell = self._machine.shell
-        names = inventory["needed"]
-        size = project.size(names)
-        if size - inventory["present"] > inventory["free"]:
-            raise probe.no_room(self._machine.facts.folder, inventory["free"], size - inventory["present"])
-        if not names:
-            return
+    async def _fill_store(self, manifest: Manifest, answer: dict[str, Any]) -> None:
+        names = answer["needed"]
+        if not manifest.sendable.issuperset(names):
+            raise MachineFailed("it asks for a file that this launch does not send")
+        if answer["size"] > answer["free"]:
+            raise probe.no_room(self._machine.facts.folder, answer["free"], answer["size"])
         count = len([name for name in names if not name.startswith(".git/")])
         subject = counted(count, "file") if count else "the git commit"
-        self._notify(f"sending {subject} ({size_text(size)})")
+        if names:
+            self._notify(f"sending {subject} ({size_text(self._launch.project.size(names))})")
+        await self._supply.distribution.fill(
+            self._machine, self.path, manifest.sendable, names, answer["bases"], subject
+        )
 
-        async def arrived_bytes() -> int:
-            free_kib = await shell.run(f"df -Pk {quote(self.project)} | awk 'NR == 2 {{ print $4 }}'")
-            return int(inventory["free"]) - 1024 * int(free_kib.split()[-1])
+    def _note_placing(self, manifest: Manifest) -> None:
+        """Say what the user may notice on a machine without a view."""
+        if self._placing["has_view"] or not manifest.fields["outside"]:
+            return
+        self._notify(
+            "it allows no mount namespace, so the paths outside the project are linked where that is possible, and "
+            "replaced in the command, the variables and its copies of the settings"
+        )
 
-        async with self._machine.activity.transferring("sending", subject, size, arrived_bytes):
-            copied = [name for name in names if name in project.copied]
-            if copied:
-                await shell.send(launch_folder.snapshot, self.project, copied, follows_links=False)
-            others = [name for name in names if name not in project.copied]
-            if others:
-                self._check_unchanged(others)
-                await shell.send(launch_folder.root, self.project, others, follows_links=True)
-                self._check_unchanged(others)
-
-    def _check_unchanged(self, names: list[str]) -> None:
-        changed = self._launch.project.changed(self._launch.folder.root, names)
-        if changed:
-            raise MachineFailed(
-                f"{list_some(changed)} changed after the launch began, so it would train on other data"
-            )
+    async def remove_links(self) -> None:
+        """Call this once no script of the machine runs any more."""
+        if self._placing["shown"] and not self._placing["has_view"] and self._machine.shell.is_connected:
+            with suppress(MachineFailed):  # The project's next launch there removes them otherwise.
+                await self._machine.call_remote("remove_links", place=self.path)
 
     async def _run_setup(self, setup: str) -> None:
         machine = self._machine
         lines = [f"export {name}={quote(value)}" for name, value in self.variables().items()]
-        lines += [
-            self.activation(),
-            f"shell=$(command -v bash || echo sh); $shell -ec {quote(self.mapped(setup))} >&2",
-        ]
+        running = f"shell=$(command -v bash || echo sh); $shell -ec {quote(self.mapped(setup))} >&2"
+        lines.append(self.in_view(f"{self.activation()}\n{running}"))
         self._notify("running the setup command")
         try:
             with machine.activity.doing("installing", "by the setup command"):

@@ -1,0 +1,49 @@
+"""Tells what belongs to a machine and its libraries from a script's own inputs and results.
+
+Such paths and variables may differ between machines without a word. This module needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import re
+
+_SYSTEM = re.compile(
+    r"/(proc|sys|dev(?!/shm/)|etc|usr|bin|sbin|lib\w*|boot|nix|snap|run(?!/media)|var/(?:run|lib|cache|log)|System"
+    r"|Library|Applications|private/etc|opt/(?:conda|homebrew|rocm|nvidia|intel|amazon)[^/]*)(/|$)"
+)
+_LIBRARIES = (
+    "torch|torch_extensions|triton|nv|cuda|cupy|numba|keras|pip|uv|conda|pyenv|matplotlib|fontconfig|fonts|ipython"
+    "|jupyter|git|gcloud|fsspec|dask|deepspeed|vllm|flashinfer|imageio|anabranch|wandb|mlflow|comet|clearml|neptune"
+)
+_OF_LIBRARIES = re.compile(
+    rf"/(site-packages|dist-packages|__pycache__|node_modules|lib/python3[^/]*|[^/]*\.(egg|dist)-info"
+    rf"|\.(cache/|config/|local/share/|local/state/)?({_LIBRARIES})|\.cache/huggingface(?!/lerobot)|\.local/(lib|bin)"
+    r"|\.(hg|gitconfig|condarc|DS_Store|ipynb_checkpoints|idea|vscode|\w+_cache)|Library/(Caches|Fonts)"
+    r"|wandb|mlruns|swanlog|torchinductor_[^/]*|(pymp|anabranch-launch)-[^/]*|torchelastic_[^/]*)(/|$)"
+    r"|/(\.cache|\.config|\.local|\.local/share|[^/]*\.(lock|pyc|sock))$|^/dev/shm/(torch_|sem\.|psm_)"
+    r"|/\.(cache|config)/.*\.(ttf|otf)$|/Ultralytics/persistent_cache\.json$"
+)
+_VARIABLES = re.compile(
+    r"HOME|PWD|OLDPWD|SHELL|SHLVL|LANG|LANGUAGE|LOGNAME|USERNAME|MAIL|TZ|TMPDIR|TEMP|TMP|EDITOR|VISUAL|PAGER|BROWSER"
+    r"|COLUMNS|LINES|CI|CC|CXX|\w*FLAGS|PS\d|_\w*|(WAYLAND_)?DISPLAY|(COLOR)?TERM|TERM_\w+|TERMINFO\w*"
+    r"|(NO_|FORCE_|CLI|LS_?)COLOR\w*|(MAN|INFO|CLASS|GO|C|F|MODULE|CD)?PATH|\w*(LIBRARY|INCLUDE|PREFIX)_PATH"
+    r"|(PKG_CONFIG|NODE|GEM)_PATH|(HF|TORCH|JAVA|CARGO|RUSTUP)_HOME|\w+_(CACHE|CACHE_DIR|PROXY|CA_BUNDLE|NUM_THREADS)"
+    r"|TOKENIZERS_PARALLELISM|(ANABRANCH|CONDA|CUDA|NCCL|PYTHON|SLURM|SSH|XDG|VIRTUAL_ENV|MPL|TMUX|WSL)\w*"
+    r"|(LC|LD|DYLD|SSL|PIP|UV|PYENV|MAMBA|POETRY|GIT|GITHUB|VSCODE|PYCHARM|PYTEST|JPY|JUPYTER|ITERM|WT|DBUS|QT|GTK"
+    r"|GNOME|KDE|DESKTOP|NVIDIA|ROCM|HIP|OMP|KMP|MKL|NUMBA|TRITON|TORCHINDUCTOR|PYTORCH|TF_CPP|HOMEBREW|KUBERNETES)_\w+"
+)
+
+
+def is_machines_path(path: str) -> bool:
+    """Whether an absolute path belongs to the system, an installation, or the cache or settings of a library."""
+    return _SYSTEM.match(path) is not None or is_librarys_name(path)
+
+
+def is_librarys_name(name: str) -> bool:
+    """Like `is_machines_path`, but for a name within the project, which may itself lie in `/usr/src`."""
+    return _OF_LIBRARIES.search("/" + name.lstrip("/")) is not None
+
+
+def is_machines_variable(name: str) -> bool:
+    """Whether a variable describes the machine, its terminal or its installation."""
+    return _VARIABLES.fullmatch(name.upper()) is not None

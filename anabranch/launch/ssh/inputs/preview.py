@@ -1,0 +1,81 @@
+"""Tells the user what would travel, before an approval and for `launch --on … --dry-run`."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Collection
+from pathlib import Path
+
+from anabranch._util.values import size_text
+from anabranch.launch.ssh.inputs.named_paths import NamedPath
+from anabranch.launch.ssh.launch_folder import LaunchPlan
+from anabranch.launch.ssh.phrases import counted, printable
+from anabranch.launch.ssh.plan.project import Project
+from anabranch.launch.ssh.remote.folder import ancestry
+from anabranch.launch.ssh.remote.sought import files_below
+
+
+def proposal_lines(
+    root: Path, machines: Collection[str], paths: Collection[NamedPath], variables: Collection[str]
+) -> list[str]:
+    """Show each path with its size and with the file that names it."""
+    sections = {
+        f"the script seems to need these too. They would go to {', '.join(machines)}, and what it adds to them would "
+        "come back:": [
+            *(_describe(root, named) for named in paths if not named.is_output),
+            *(f"the variable {name}={os.environ[name]}" for name in variables),
+        ],
+        "the script's results would come back to these. An earlier file there travels if the script reads it:": [
+            _describe(root, named) for named in paths if named.is_output
+        ],
+    }
+    return _report({f"anabranch: {heading}": entries for heading, entries in sections.items()})
+
+
+def _describe(root: Path, named: NamedPath) -> str:
+    sizes = [size for _, (size, _) in files_below(named.path)]
+    shown = os.path.relpath(named.path) if Path(named.path).is_relative_to(root) else named.path
+    if os.path.realpath(named.path) != named.path:
+        shown += f", which is {os.path.realpath(named.path)}"
+    amount = f"{counted(len(sizes), 'file')}, {size_text(sum(sizes))}" if sizes else "no files yet"
+    return f"{shown} ({amount}), from {named.origin}"
+
+
+def _report(sections: dict[str, list[str]]) -> list[str]:
+    report = []
+    for heading, entries in sections.items():
+        if entries:
+            report += [heading, *(f"  {printable(entry)}" for entry in entries)]
+    return report
+
+
+def lines(plan: LaunchPlan, project: Project) -> list[str]:
+    """Return the report, with one line for each entry of the project's top and each path outside it."""
+    placeholders = set(project.placeholders)
+    sections = {
+        "These files would travel:": _by_top(project, project.files.keys() - placeholders),
+        "These earlier outputs would travel only if the script reads them:": _by_top(project, placeholders),
+        "What the script writes here would come back:": [".", *project.outside],
+        "These variables would travel:": sorted({*plan.variables, *plan.settings}),
+        "These would stay here:": [
+            *(f"{project.as_typed(name)} (ignored or untracked)" for name in project.ignored),
+            *(f"{project.as_typed(name)} (a key, or a file with a secret)" for name in project.keys),
+            *(f"{project.as_typed(name)} (an environment)" for name in project.environments),
+            *(f"{path} (expected on the machines)" for path in (*project.required, *project.linked)),
+            *(f"${name} (a login)" for name in plan.withheld_logins),
+        ],
+    }
+    return [*_report(sections), "No machine was contacted."]
+
+
+def _by_top(project: Project, names: set[str]) -> list[str]:
+    outside = set(project.outside)
+    groups = defaultdict(list)
+    for name in names:
+        paths = ancestry(name)
+        groups[next(filter(outside.__contains__, paths), paths[0])].append(name)
+    return [
+        f"{project.as_typed(top)} ({counted(len(group), 'file')}, {size_text(project.size(group))})"
+        for top, group in sorted(groups.items())
+    ]

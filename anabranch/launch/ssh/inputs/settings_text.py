@@ -1,0 +1,101 @@
+"""Finds the values in a settings file that may be paths.
+
+This is no parser. People's files have comments in JSON, tags in YAML, templates and mistakes, and a launch must get
+past all of them. A value that is overlooked only costs a proposal, since `check.py` notices what a script lacks.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import NamedTuple
+
+MAX_READ_BYTES = 1 << 20
+MAX_VALUES = 5000  # of one file
+MAX_VALUE_LENGTH = 1024
+
+SETTINGS = (".json", ".json5", ".jsonc", ".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf", ".gin", ".data")
+LISTS = (".txt", ".csv", ".tsv", ".jsonl", ".lst", ".list", ".scp")
+WRAPPERS = (".sh", ".bash", ".zsh", ".slurm")
+
+_QUOTED = r""" "(?P<double>(?:[^"\\\n]|\\.){0,1024})" | '(?P<single>[^'\n]{0,1024})' """
+_REFERENCE = r"\$\{[^}\n]{0,200}\}"
+#: A bare value may have spaces, and ends at punctuation. A colon ends it only before a space.
+_BARE = rf"""(?:{_REFERENCE}|[^\s"'\#,:=\[\]{{}}|;]|:(?=\S)|(?<=\w)['\#](?=\w)|[ ](?=[^\s\#"'=:]))+"""
+_TOKEN = re.compile(
+    rf"(?:\#|(?<!\S)//[ ])[^\n]* | -[ ] | (?:{_QUOTED} | (?P<bare>(?![ ]){_BARE})) (?P<is_key>[ \t]*[:=])?",
+    re.VERBOSE,
+)
+_WORD = re.compile(rf"""\#[^\n]* | (?:{_QUOTED} | (?P<bare>[^\s"'=,;()\\]+)) (?P<is_key>[ ]?=)?""", re.VERBOSE)
+_VARIABLE = re.compile(r"\$\{(?:oc\.env:|env:)?([\w.]+)(?:(?::-|,)\s*([^}]*))?\}|\$(\w+)")
+
+
+class Value(NamedTuple):
+    """One value, with the last key before it."""
+
+    key: str
+    text: str
+    written: str  # as the file has it, with any escapes
+
+
+def read(path: str) -> str:
+    """Return the beginning of a text file in any usual encoding, or "" if it is none."""
+    with suppress(OSError, ValueError):
+        if os.path.isfile(path):  # A pipe would block.
+            with open(path, "rb") as file:
+                data = file.read(MAX_READ_BYTES)
+            encoding = json.detect_encoding(data)
+            text = data.decode(encoding, "surrogateescape" if encoding.startswith("utf-8") else "replace")
+            if len(data) == MAX_READ_BYTES:  # A path that is cut short would name a folder above it.
+                text = text[: max(text.rfind("\n"), text.rfind(","), 0)]
+            return "" if "\0" in text else text.replace("\r", "\n")
+    return ""
+
+
+def values_in(text: str, name: str) -> Iterator[Value]:
+    """Yield the values of a file with this name. Of Python, those are its strings."""
+    is_python = name.endswith(".py")
+    is_code = is_python or name.endswith(WRAPPERS)
+    key = ""
+    count = 0
+    for token in (_WORD if is_code else _TOKEN).finditer(text):
+        written = token["double"] or token["single"] or token["bare"]
+        if not written or len(written) > MAX_VALUE_LENGTH:
+            continue
+        if token["is_key"] or (is_code and written.startswith("--")):
+            if not (key.startswith("--") and written in ("type", "default")):  # as in `add_argument`
+                key = written
+        elif not (is_python and token["bare"]):
+            yield Value(key, _unescaped(written) if token["double"] else written, written)
+            key = "" if is_code else key  # Elsewhere, a list may follow.
+            count += 1
+            if count >= MAX_VALUES:
+                return
+
+
+def _unescaped(written: str) -> str:
+    with suppress(ValueError):
+        return str(json.loads(f'"{written}"'))
+    return written
+
+
+def variables_in(text: str) -> list[str]:
+    """Return the names to which a value refers."""
+    return [braced or plain for braced, _, plain in _VARIABLE.findall(text)]
+
+
+def expanded(text: str, known: Mapping[str, str]) -> str:
+    """Fill in `$HOME`, `${oc.env:DATA}` and `${paths.root}`. An unknown name at the start counts as `.`."""
+
+    def value_of(found: re.Match[str]) -> str:
+        name = (found[1] or found[3]).rpartition(".")[2]
+        unknown = found[0] if found.start() else "."
+        return known.get(name) or found[2] or unknown
+
+    for _ in range(4):
+        if len(text) <= MAX_VALUE_LENGTH:
+            text = _VARIABLE.sub(value_of, text)
+    return text

@@ -1,0 +1,101 @@
+"""Decides what each machine gets of the launch's files, and describes that for `remote/folder.py`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from anabranch.launch.hook.file_layout import is_within
+from anabranch.launch.ssh.context import LaunchContext
+from anabranch.launch.ssh.inputs import copies
+from anabranch.launch.ssh.inputs.distribution import Distribution
+from anabranch.launch.ssh.machines.machine import Machine
+from anabranch.launch.ssh.remote import manifest
+
+SMALL_DATA_BYTES = 1 << 16  # Such a list is sent without asking whether the machine has it.
+
+#: Compiled code changes these in place, which would change them for all workers that share one copy.
+_DATABASES = (".db", ".sqlite", ".sqlite3", ".duckdb", "lock.mdb", ".log")
+
+
+@dataclass(frozen=True)
+class Manifest:
+    """One machine's description, in the two parts of `remote/manifest.py`."""
+
+    fields: dict[str, Any]
+    data: str
+    sendable: set[str]  # the files that the machine may ask for
+
+    @property
+    def small_data(self) -> str:
+        return self.data if len(self.data) <= SMALL_DATA_BYTES else ""
+
+
+class Supply:
+    """What the workers' folders of one launch share."""
+
+    def __init__(self, launch: LaunchContext) -> None:
+        self.distribution = Distribution(launch)
+        self._launch = launch
+        self._own_copies: dict[tuple[str, int], copies.OwnCopies] = {}  # by the machine and its connection
+        self._parts: dict[tuple[str, ...], tuple[set[str], dict[str, list[int]], str]] = {}  # by what is left out
+
+    async def manifest_for(self, machine: Machine) -> Manifest:
+        """Raises `MachineFailed` if the machine has data of its own that it must not use."""
+        plan = self._launch.plan
+        project = self._launch.project
+        root = str(self._launch.folder.root)
+        home = str(Path.home())
+        key = (machine.name, machine.connection_count)
+        if key not in self._own_copies:
+            self._own_copies[key] = await copies.find(self._launch, machine)
+        own = self._own_copies[key]
+        left_out = tuple(f"{path}/" for path in own.paths if path in project.outside)
+        names, unshared, data = self._split(left_out)
+        on_demand = set() if plan.sends_outputs else set(project.placeholders).difference(*plan.sent_outputs)
+        placeholders = names & {*on_demand, *project.name_only}
+        outside = [path for path in project.outside if path not in own.paths]
+        by_full_path = {named.path for named in project.inputs.paths if named.spelling in ("absolute", "relative")}
+        fields = project.model_dump(include={"links", "outputs", "unsent", "name_only", "names_its_root"}) | {
+            "launch": plan.id,
+            "root": root,
+            "home": home,
+            "unshared": unshared,
+            "data_digest": manifest.digest_of(data),
+            "folders": [name for name in project.folders if not f"{name}/".startswith(left_out)],
+            "placeholders": sorted(placeholders),
+            "outside": outside,
+            "by_home": [path for path in outside if is_within(path, [home]) and path not in by_full_path],
+            "compared": own.paths_there,
+            "expected": [*project.required, *project.linked],
+            "outside_outputs": project.outside_outputs_from_top(),
+            "needed": [
+                path for path in project.inputs.mentioned if path[0] == "/" and not is_within(path, [root, *outside])
+            ],
+            "settings": sorted(names.intersection(path.removeprefix(f"{root}/") for path in project.inputs.settings)),
+            "spellings": {
+                text: path
+                for text, path in project.inputs.spellings.items()
+                if is_within(path, [root, *outside]) or path in project.inputs.bases
+            },
+            "bases": project.inputs.bases,
+            "variables": plan.unsent_variables,
+            "keeps_downloads": plan.keeps_downloads,
+        }
+        return Manifest(fields, data, names - placeholders - project.links.keys())
+
+    def _split(self, left_out: tuple[str, ...]) -> tuple[set[str], dict[str, list[int]], str]:
+        """Return all names, the files of which each worker gets its own copy, and the packed rest."""
+        project = self._launch.project
+        if left_out not in self._parts:
+            outputs = tuple(f"{name}/" for name in project.outputs)
+            own = {*project.copied, *project.placeholders}
+            unshared: dict[str, list[int]] = {}
+            data: dict[str, list[int]] = {}
+            for name, stamp in project.files.items():
+                if not f"{name}/".startswith(left_out):
+                    is_unshared = name in own or name.startswith(outputs) or name.endswith(_DATABASES)
+                    (unshared if is_unshared else data)[name] = stamp
+            self._parts[left_out] = ({*unshared, *data}, unshared, manifest.pack(data))
+        return self._parts[left_out]
