@@ -25,7 +25,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # Add the programs that tests/support/tools.py installs, including the server that the tests use.
 tools test test-slow test-release test-changed test-oldest cases flaky record-release: export PATH := $(PATH):$(CURDIR)/$(VENV)/programs/bin
 
-.PHONY: help setup tools demo test test-slow test-release test-changed test-all test-oldest cases record-release audit flaky soak promises lint docs format bench bench-steps bench-clock bench-laptop bench-overhead bench-short-steps bench-account bench-full-size bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
+.PHONY: help setup tools demo test test-slow test-release test-changed test-all test-oldest cases record-release audit flaky soak promises lint docs format bench bench-steps bench-clock bench-laptop bench-overhead bench-data bench-short-steps bench-account bench-full-size bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
 .DEFAULT_GOAL := help
 
 help:  ## list the targets
@@ -130,6 +130,9 @@ bench-laptop: $(STAMP)  ## `launch --on` from a laptop with a slow link (DATA=fo
 
 bench-overhead: $(STAMP)  ## what `launch` adds before a small job's first step and after its last (3 minutes, as root); writes docs/speed.md
 	$(BIN)/python -m benchmarks.clock.overhead
+
+bench-data: $(STAMP)  ## what 2 GB in 100,000 files cost a first and a second launch on three machines (5 minutes, as root)
+	$(BIN)/python -m benchmarks.clock.data
 
 bench-short-steps: $(STAMP)  ## an unchanged loop with short steps, beside DDP (a quarter of an hour, as root); writes docs/speed.md
 	$(BIN)/python -m benchmarks.clock short-steps
