@@ -102,6 +102,7 @@ class Client:
         self.identity = identity
         self.connection = RunConnection.to(url, identity.name)
         self.vitals = Vitals()
+        self.is_host_lost = False  # Any thread may set this. The session is then going to move to another host.
         self._serving = serving
         self.waiting = Waiting()
         self._member_log = MemberLog(self.vitals)

@@ -267,13 +267,19 @@ class TorchStore:
     @contextmanager
     def global_weights(self) -> Iterator[None]:
         """Give an unsharded model its bases during the block, while its own weights wait on the host."""
-        live = [tensor.detach() for fragment in self._fragments for tensor in self._tensors(fragment.index)]
-        own = [tensor.to("cpu", copy=True) for tensor in live]
-        try:
+        with self.restoring_weights():
             for parts, buffers in zip(self._parts, self._buffers, strict=True):
                 for name, parameter, _, _ in parts:
                     parameter.detach().copy_(self._bases[name].view(parameter.shape))
                 buffers.show_base()
+            yield
+
+    @contextmanager
+    def restoring_weights(self) -> Iterator[None]:
+        """Undo whatever the block does to an unsharded model's weights, and to the random state."""
+        live = [tensor.detach() for fragment in self._fragments for tensor in self._tensors(fragment.index)]
+        own = [tensor.to("cpu", copy=True) for tensor in live]
+        try:
             with forked_rng(live):
                 yield
         finally:

@@ -89,6 +89,14 @@ class Background:
         thread.join(timeout=drain_s + EXTRA_S)
         return True
 
+    def cut_off(self) -> None:
+        """End the thread without a word to the run, whose server is gone."""
+        thread = self._thread
+        self._thread = None
+        if thread is not None and self._closing is not None:
+            self.call_soon(self._closing.set)
+            thread.join(timeout=EXTRA_S)
+
     # --- in the thread ------------------------------------------------------------------------------------
 
     def _run(self) -> None:

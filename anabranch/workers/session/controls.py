@@ -7,10 +7,12 @@ from contextlib import AbstractContextManager
 from typing import NamedTuple, Protocol
 
 from anabranch.merge.fragments import Layout
+from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.messages import Claim
 from anabranch.workers.member.client import Client
 from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.session.background import Background
+from anabranch.workers.session.membership import Membership
 
 
 class WeightWatch(Protocol):
@@ -26,8 +28,8 @@ class WeightWatch(Protocol):
 class Controls(NamedTuple):
     """`Participation._on_rank_0` passes these to its function. They are valid only in the training thread."""
 
-    client: Client
-    background: Background
+    membership: Membership
+    move: Callable[[RunUrl, bool], None]  # joins another run, given whether this worker supplies its model
     stopped: Callable[[], str | None]  # as `Participation.stopped`
     await_data: Callable[[bool], bool]  # runs a step boundary, given whether the worker is idle; False: stop waiting
     restart_clock: Callable[[], None]  # keeps the time since the last step out of the training time
@@ -40,3 +42,12 @@ class Controls(NamedTuple):
     store: TorchStore | None
     layout: Layout | None
     initial_step: int | None  # of the run's initial model, if its worker has named one
+
+    @property
+    def client(self) -> Client:
+        """`move` replaces the client and its thread."""
+        return self.membership.client
+
+    @property
+    def background(self) -> Background:
+        return self.membership.background

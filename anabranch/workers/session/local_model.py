@@ -102,6 +102,13 @@ class LocalModel:
         self._prepared = record, self.companion.store(own, layout)
         return self._prepared[1], layout
 
+    def prepare_again(self, record: RunRecord) -> tuple[ParameterStore, Layout]:
+        """Use the same store in another run. A second one would need as much of the device's memory again."""
+        assert self._prepared is not None
+        assert self.layout is not None
+        self._prepared = record, self._prepared[1]
+        return self._prepared[1], self.layout
+
     def _copies_buffers(self, record: RunRecord) -> bool:
         if record.layout is not None:
             return bool(record.layout.copied_names)

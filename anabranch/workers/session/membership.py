@@ -17,7 +17,7 @@ NOT_JOINED = "the session has not joined; use anabranch.join or `with Session(..
 class Membership:
     """The training thread's access to the run. The other parts of a session share one instance.
 
-    `renew` replaces `client` and `background` while the session joins, so the parts keep no reference to either.
+    `renew` replaces `client` and `background` when the session joins or moves, so no part keeps a reference to them.
 
     Attributes:
         wake: Set when a call, a version or the end of the run arrives, and when the I/O thread exits.
@@ -36,6 +36,13 @@ class Membership:
         """Create a client that has not connected yet, and a thread for it that has not started."""
         self.client = self._new_client(on_change=self.wake.set, on_initialized=self._on_initialized)
         self.background = Background(self.client, self._prepare, self.wake)
+
+    def move(self, new_client: Callable[..., Client], prepare: Prepare) -> None:
+        """Give up the run, and `renew` for another one."""
+        self.background.cut_off()
+        self._new_client = new_client
+        self._prepare = prepare
+        self.renew()
 
     def _on_initialized(self, record: RunRecord) -> None:
         self.first_record = record

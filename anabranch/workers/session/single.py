@@ -22,6 +22,7 @@ import math
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
 from functools import partial
 from types import TracebackType
 from typing import Literal, SupportsInt, TypeVar, cast
@@ -244,6 +245,15 @@ class Session(Participation):
             self._rests = self._new_rests(self._client.vitals)
             self._arrival.await_admission(deadline)
 
+    def _move(self, url: RunUrl, supplies_model: bool) -> None:
+        """Join another run in place of one whose host is lost, and wait until the model has that run's weights."""
+        identity = replace(self._client.identity, can_init=supplies_model)
+        new_client = partial(Client, url, identity, description=self._local.description, has_own_weights=True)
+        self._membership.move(new_client, self._local.prepare_again)
+        self._rests = self._new_rests(self._client.vitals)
+        self._arrival.await_admission(time.monotonic() + self._arrival.timeout_s)
+        self._timer.restart_step()
+
     def _prepare(self, record: RunRecord) -> tuple[ParameterStore, Layout]:
         """Build the parameter store for this run. The I/O thread calls this while the training thread waits."""
         store, self.layout = self._local.prepare(record)
@@ -364,8 +374,8 @@ class Session(Participation):
 
     def _controls(self) -> Controls:
         return Controls(
-            client=self._client,
-            background=self._membership.background,
+            membership=self._membership,
+            move=self._move,
             stopped=lambda: self.stopped,
             await_data=self._await_data,
             restart_clock=self._timer.restart_step,
@@ -373,7 +383,7 @@ class Session(Participation):
             holding_weights=self._boundary.held,
             load_final=self._boundary.load_final,
             has_precise_base=self._local.has_precise_base,
-            show_exact=partial(self._local.show_exact, self._client),
+            show_exact=lambda within_s: self._local.show_exact(self._client, within_s),
             weight_checks=self._weight_checks,
             store=self._local.store,
             layout=self.layout,
