@@ -175,7 +175,8 @@ class JobRecipe(_Extended):
 
     @model_validator(mode="after")
     def _fits_a_lease(self) -> Self:
-        if self.steps * self.batch > 2**44 or self.start > self.steps:
+        # A sliced job has a start only on the moved host of a `launch --on`, whose workers all have its release.
+        if max(self.steps, self.start) * self.batch > 2**44 or (self.start > self.steps and not self.sliced):
             raise ValueError("expected at most 2⁴⁴ items, and a start within the job")
         return self
 

@@ -237,14 +237,15 @@ def _job(state: State) -> dict[str, Any] | None:
 
 def _shares(state: State, job: JobState) -> dict[str, float]:
     """Return the part of an unchanged loop's examples that each worker has trained. Further batches count too."""
-    if not job.recipe.sliced or not job.done:
+    done = job.done - job.recipe.start * job.recipe.batch  # A host that has moved knows only the later work.
+    if not job.recipe.sliced or done <= 0:
         return {}
     trained = Counter[str]()
     everyone: list[Member | Departed] = [*state.members.values(), *state.departed]
     for one in everyone:
         if one.role == "worker":
             trained[one.name] += round(one.processed)
-    return {name: min(1.0, examples / job.done) for name, examples in trained.most_common(MAX_SHARES)}
+    return {name: min(1.0, examples / done) for name, examples in trained.most_common(MAX_SHARES)}
 
 
 def _data(state: State) -> dict[str, Any] | None:
