@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
 from anabranch.identity.disclosure.schema import check_fact
 from anabranch.job.attachments import Attachments
 from anabranch.queue.protocol import messages
+from anabranch.workers.member.client import Client
 from anabranch.workers.session.controls import Controls
 
 SCHEMA = 6  # the first message schema with facts
@@ -36,10 +37,16 @@ class JobFacts:
 
     def __init__(self, controls: Controls) -> None:
         self._controls = controls
-        self._client = controls.client
         self._pages_read_by = 0  # the incarnation that has read all pages
         self._has_read_stored = False
-        self.attachments = Attachments(controls.client.connection)
+
+    @property
+    def _client(self) -> Client:
+        return self._controls.client
+
+    @property
+    def attachments(self) -> Attachments:
+        return Attachments(self._client.connection)
 
     @property
     def are_shared(self) -> bool:
@@ -80,8 +87,19 @@ class JobFacts:
             self.propose(key, value, comparable_only=insists, transient=transient)
 
         self._await(lambda: key in self._client.facts, ask)
+        if self._client.is_host_lost:  # The next host gets it through `carry_over`.
+            self._client.facts.setdefault(key, messages.pack(value))
         self._read_stopped_job()
         return messages.unpack(self._client.facts.get(key) or messages.pack(value))
+
+    def carry_over(self, facts: Mapping[str, bytes]) -> None:
+        """Propose the packed facts of a former host to the new one, which has just admitted this worker."""
+        self._pages_read_by = self._client.incarnation
+        self._read_pages()
+        for key, value in facts.items():
+            if key not in self._client.facts:
+                self._client.facts[key] = value
+                self._send(partial(messages.Proposal, key=key, value=value))
 
     def forget_evaluations(self, before: int) -> None:
         """Drop the transient facts of the evaluations before this step."""
@@ -149,7 +167,7 @@ class JobFacts:
     def _await(self, is_answered: Callable[[], bool], ask: Callable[[], None]) -> bool:
         ask_at = 0.0
         while not is_answered():
-            if not self.are_shared or self._controls.stopped():
+            if not self.are_shared or self._controls.stopped() or self._client.is_host_lost:
                 return False
             if time.monotonic() >= ask_at:
                 ask()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from anabranch.launch.hook import marks
+from anabranch.launch.hook import host_move, marks
 from anabranch.launch.hook.options import keep_draw, launched
 from anabranch.queue.protocol.host import Outline
 
@@ -39,18 +39,18 @@ class JobHistory:
         self._outline_hashes[job] = _hash_of(outline)
         self._note(f"joined {job}")
         keep_draw(is_used_up=False)
-        own_folder = _own_folder()
-        if own_folder:
-            marks.note_join(own_folder)
+        folder = own_folder()
+        if folder:
+            marks.note_join(folder)
 
     def note_finish(self) -> None:
         if self.joined is not None:
             self.finished = self.joined
             self._note(f"finished {self.joined}")
             keep_draw(is_used_up=True)
-            own_folder = _own_folder()
-            if own_folder:
-                marks.add(own_folder, marks.TRAINED)
+            folder = own_folder()
+            if folder:
+                marks.add(folder, marks.TRAINED)
 
     def of_launch(self) -> tuple[list[int], list[int]]:
         """Return the jobs that all processes of the launch have joined, and those that they have finished."""
@@ -78,7 +78,8 @@ def _hash_of(outline: Outline) -> int:
     return hash(outline.model_dump_json(include={"held", "losses", "trained"}))
 
 
-def _own_folder() -> str:
+def own_folder() -> str:
+    """Return the worker's folder under `launch --on`, or ""."""
     options = launched()
     if options is None:
         return ""
@@ -89,7 +90,8 @@ def _history_file() -> Path | None:
     options = launched()
     if options is None or not options.started:
         return None
-    file = Path(f"{options.started}.jobs")
+    has_moved = host_move.destination(options.own_folder) is not None  # The new host numbers its jobs anew.
+    file = Path(f"{options.started}.moved-jobs" if has_moved else f"{options.started}.jobs")
     if not file.parent.is_dir():
         return None
     return file

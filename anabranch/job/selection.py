@@ -28,7 +28,8 @@ from anabranch.identity.outline import outline_of
 from anabranch.identity.script import Script
 from anabranch.identity.source_code import script_file
 from anabranch.job.departure import UNFINISHED
-from anabranch.job.history import NO_HOST, JobHistory
+from anabranch.job.history import NO_HOST, JobHistory, own_folder
+from anabranch.launch.hook import host_move
 from anabranch.launch.hook.options import LaunchOptions, launched, member_name, note_start
 from anabranch.queue.client.connection import connect, plainly
 from anabranch.queue.client.retries import REPLY_S, STALL
@@ -64,12 +65,14 @@ class JobChoice:
 
     Attributes:
         is_forced: Whether the user has overruled the comparison of the script with the job.
-        sealer: Holds the script's outline in the form in which it may leave this machine.
+        outline: The script's outline, if it has asked the host.
+        sealer: Holds that outline in the form in which it may leave this machine.
         has_compared: Whether the host has compared that outline with the job's.
         stream: The script's stream, if its first batches were read for the outline.
     """
 
     is_forced: bool
+    outline: Outline | None = None
     sealer: Sealer | None = None
     has_compared: bool = False
     stream: StreamSource | None = None
@@ -80,6 +83,10 @@ class _Assignment(NamedTuple):
 
     url: RunUrl
     name: str
+
+
+class _HostMoved(Exception):
+    """The host has moved while a script was asking it."""
 
 
 _histories: dict[tuple[str, str], JobHistory] = {}  # by server and run
@@ -101,10 +108,9 @@ def join_job(
         _show_outline_and_exit(launch, script, model, optimizer, options.get("processor"))
     try:
         if is_rank_0():
+            choice.outline = outline_of(script, model, optimizers_of(optimizer), _first_batches(script, choice))
             # Such a script must make all steps itself, so a job that has ended or has no workers is of no use to it.
-            inquiry = _HostInquiry(url, options.get("name"), choice, again=script.is_sliced)
-            outline = outline_of(script, model, optimizers_of(optimizer), _first_batches(script, choice))
-            answer = inquiry.ask(outline)
+            answer = _ask(url, options.get("name"), choice, again=script.is_sliced)
     except AnabranchError as error:  # The other ranks must hear of it.
         answer = error
     answer = answer if ranks is None else ranks.broadcast_object(answer)
@@ -116,6 +122,18 @@ def join_job(
     session = start_session(answer.url, model, optimizer, **options)
     _choices[session] = choice
     return session
+
+
+def _ask(url: str | RunUrl | None, name: str | None, choice: JobChoice, *, again: bool) -> _Assignment:
+    try:
+        return _HostInquiry(url, name, choice, again=again).ask()
+    except _HostMoved:
+        return _HostInquiry(url, name, choice, again=again).ask()
+
+
+def ask_moved_host(choice: JobChoice, name: str) -> RunUrl:
+    """Tell a new host about the job that this script is training, and return the URL of its run."""
+    return _HostInquiry(None, name, choice, again=False).ask_to_continue().url
 
 
 def _show_outline_and_exit(
@@ -164,8 +182,14 @@ class _HostInquiry:
     def __init__(self, url: str | RunUrl | None, name: str | None, choice: JobChoice, *, again: bool) -> None:
         if not isinstance(url, RunUrl):
             url = RunUrl.parse(url or os.environ.get(URL_VARIABLE, ""))
-        self._url = url
         self._launch = launched() or LaunchOptions("")
+        self._destination = host_move.destination(own_folder())
+        if self._destination is not None:
+            url = RunUrl.parse(self._destination.url).limited(url.max_upload, url.max_download)
+            self._launch = replace(self._launch, job=0, first_job=1)
+        self._url = url
+        assert choice.outline is not None
+        self._unsealed_outline = choice.outline
         self._again = again or self._launch.again
         self._choice = choice
         self._cancelled = threading.Event()
@@ -180,11 +204,19 @@ class _HostInquiry:
         self._shown_problem = ""
         self._has_host = False
 
-    def ask(self, outline: Outline) -> _Assignment:
-        """Ask from another thread, because this one may have an event loop already, as in a notebook."""
-        request = self._request(outline)
+    def ask(self) -> _Assignment:
+        return self._send(self._request(self._unsealed_outline))
+
+    def ask_to_continue(self) -> _Assignment:
+        """The first script describes the new host's first job. The former host has compared the others with it."""
         assert self._choice.sealer is not None
-        self._unsealed_outline = outline
+        assert self._destination is not None
+        job = 0 if self._destination.supplies_model else 1
+        return self._send(AssignmentRequest(outline=self._choice.sealer.outline, member=self._name, job=job))
+
+    def _send(self, request: AssignmentRequest) -> _Assignment:
+        """Ask from another thread, because this one may have an event loop already, as in a notebook."""
+        assert self._choice.sealer is not None
         self._revealed = self._choice.sealer.revealed
         chosen: queue.Queue[_Assignment | BaseException] = queue.Queue()
 
@@ -269,6 +301,8 @@ class _HostInquiry:
         wait_s = self._launch.wait_s
         began = answered_at
         while not self._cancelled.is_set():
+            if host_move.destination(own_folder()) != self._destination:
+                raise _HostMoved
             problem = "the host does not answer"
             try:
                 async with compat.timeout(REPLY_S):

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, NoReturn
 
 import torch
 
+from anabranch.errors import AnabranchError
 from anabranch.frontends.every_step.advice import Advice, warn_of_a_shared_folder
 from anabranch.frontends.every_step.evidence.examination import Examination
 from anabranch.frontends.every_step.evidence.obstacles import Evidence, Obstacle
@@ -20,6 +21,7 @@ from anabranch.frontends.every_step.membership.admission import Admitted
 from anabranch.frontends.every_step.membership.arrivals import Arrivals
 from anabranch.frontends.every_step.membership.catching_up import CatchUp
 from anabranch.frontends.every_step.membership.course import Course
+from anabranch.frontends.every_step.membership.moving import HostMove
 from anabranch.frontends.every_step.membership.pacing import Pacing
 from anabranch.frontends.every_step.membership.pauses import Pauses, writing_weights
 from anabranch.frontends.every_step.membership.rehearsal import Rehearsal
@@ -117,7 +119,10 @@ class LoopWorker:
         self._attach_to_steps(loop, post_hook)
         self._attach_to_pauses(loop)
         self._prepare_slices(loop)
-        self.ending = ending.JobEnding(admitted, self._catch_up, self._pauses, self._course, self._stack)
+        self.ending = ending.JobEnding(
+            admitted, self._catch_up, self._pauses, self._course, self._follow_host_at_end, self._stack
+        )
+        self._host_move = HostMove(admitted, self._stack)
         self._advice = Advice(admitted.limits)
         self._advice.announce(admitted.session.name, loop.loss)
         warn_of_a_shared_folder(self._stack)
@@ -166,7 +171,9 @@ class LoopWorker:
     def _attach_to_pauses(self, loop: LoopSetup) -> None:
         admitted = self._admitted
         swaps_weights = any(callable(getattr(optimizer, "eval", None)) for optimizer in loop.trained.optimizers)
-        self._pauses = Pauses(admitted.controls, admitted.link, self._account, swaps_weights=swaps_weights)
+        self._pauses = Pauses(
+            admitted.controls, admitted.link, self._account, self._follow_host, swaps_weights=swaps_weights
+        )
         self._rehearsal = Rehearsal(admitted, self._pauses)
         self._course = Course(admitted.link, admitted.facts, loop.batches, is_first_job=loop.is_first_job)
         self._arrivals = Arrivals(admitted.link, loop.catch_up.expected_workers)
@@ -420,6 +427,7 @@ class LoopWorker:
     def _report(self) -> None:
         can_repeat = self._evidence.obstacle is None
         self._pacing.report(self._batches.position, can_slice=self._slices.is_allowed, can_repeat=can_repeat)
+        self._host_move.weights.update(self._batches.position)
 
     def _exchange_findings(self) -> None:
         self._slices.exchange()
@@ -435,10 +443,9 @@ class LoopWorker:
         self._exchange_findings()
         self._report()
         self._compare_rates(position)
-        with self._rehearsal.keeping_copy():
-            self._pacing.await_others(
-                position, self._course.awaits_our_end, rehearses=self._evidence.obstacle is not None
-            )
+        self._await_others(position)
+        if self._follow_host():
+            self._await_others(position)
         self._rehearsal.after_step()
         self._arrivals.note_workers()
         status = self._link.status
@@ -456,6 +463,12 @@ class LoopWorker:
             self._await_spares(position)
             self._pauses.begin(position, exact=False)
             self._pauses.end()
+
+    def _await_others(self, position: int) -> None:
+        with self._rehearsal.keeping_copy():
+            self._pacing.await_others(
+                position, self._course.awaits_our_end, rehearses=self._evidence.obstacle is not None
+            )
 
     def _await_spares(self, position: int) -> None:
         self._arrivals.wait(position)
@@ -545,6 +558,35 @@ class LoopWorker:
     def _resume(self) -> None:
         self._pauses.end()
         self._pacing.discard_step_time()
+
+    # --- a lost host --------------------------------------------------------------------------------------
+
+    def _follow_host(self) -> bool:
+        """Move to the new host if the former one is lost, and return whether it has. The weights may change."""
+        if not self._link.is_host_lost:
+            return False
+        with writing_weights(self._parameters):
+            if self._rehearsal.has_own_copy:
+                self._rehearsal.drop_copy()
+            self._report()
+            try:
+                has_moved = self._host_move.follow(self._batches.position)
+            except AnabranchError as error:
+                self.ending.leave(f"its host is lost, and {error}", contribute=False)
+        self._course.after_move()
+        self._pacing.discard_step_time()
+        return has_moved
+
+    def _follow_host_at_end(self) -> bool:
+        """The script may have loaded other weights by now, which must stay in its model for any next job."""
+        if not self._link.is_host_lost:
+            return False
+        store = self._admitted.controls.store
+        assert store is not None
+        # Without its merge, the base lacks the last steps, so the model's own weights stand for the job.
+        weights = store.restoring_weights() if self._link.has_unmerged_work else store.global_weights()
+        with writing_weights(self._parameters), weights:
+            return self._follow_host()
 
     # --- the end ------------------------------------------------------------------------------------------
 

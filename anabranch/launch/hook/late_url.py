@@ -9,13 +9,16 @@ import time
 from pathlib import Path
 from shlex import quote
 
+from anabranch.launch.hook import host_move
+
 _FILE = "host-url"  # in the worker's own folder
 _POLL_INTERVAL_S = 0.01
 
 
 def clear(own_folder: str) -> None:
-    """Delete a URL that an earlier worker has not read. The keeper does that before each start."""
+    """Delete any URL that was meant for an earlier worker. The keeper does that before each start."""
     Path(own_folder, _FILE).unlink(missing_ok=True)
+    host_move.clear(own_folder)
 
 
 def sending_script(own_folder: str, url: str) -> str:

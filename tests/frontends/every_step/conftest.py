@@ -60,6 +60,9 @@ class Machines:
         self.host.child.wait(LIMIT_S)
         self.host = self._stack.enter_context(up(self.host.directory, "--stay"))
 
+    def start_other_host(self):
+        self.host = self._stack.enter_context(up(self.folder / "other-run", "--stay"))
+
     def until(self, condition, what):
         def holds():
             have_ended = all(process.poll() is not None for process in self._processes.values())

@@ -409,6 +409,27 @@ def odometer_loss(model, batch):
     return loss_of(model, batch) - 0.01 * (model.odometer - model.odometer.detach())
 
 
+def evaluated_odometer():
+    """It may wait after an evaluation with its first weights, as another script would evaluate its average."""
+    model, optimizer = with_odometer()
+    first = copy.deepcopy(model.state_dict())
+    machine.note(pid=os.getpid())
+    for epoch in range(6):
+        for batch in DataLoader(Rows(1920), BATCH, shuffle=True):
+            optimizer.zero_grad()
+            odometer_loss(model, batch).backward()
+            optimizer.step()
+            machine.note(rate=optimizer.param_groups[0]["lr"])
+        evaluate(model)
+        if epoch == machine.quirks.get("waits_in_epoch"):
+            backup = copy.deepcopy(model.state_dict())
+            model.load_state_dict(first)
+            machine.note(waits=True)
+            machine.wait_for("wake")
+            model.load_state_dict(backup)
+        machine.note(odometer=model.odometer.item())
+
+
 def ready_batches():
     """It has loader processes and a scaler, draws outside its modules, and reads its gradients."""
     model, optimizer = with_odometer()

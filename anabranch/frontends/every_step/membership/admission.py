@@ -19,7 +19,7 @@ from anabranch.identity.script import Script
 from anabranch.job.departure import UNFINISHED
 from anabranch.job.facts import JobFacts
 from anabranch.job.optimizer.response import OptimizerResponse, response_of, summarize
-from anabranch.job.selection import choice_of, join_job
+from anabranch.job.selection import JobChoice, choice_of, join_job
 from anabranch.job.verification import check_joined
 from anabranch.launch.hook.options import note_unfinished, with_launch_options
 from anabranch.queue.protocol.messages import Capacity, JobRecipe, ScriptPace
@@ -42,6 +42,8 @@ class Admitted(NamedTuple):
     responses: list[OptimizerResponse | None] | None
     scales_clipping: bool
     seed: int  # the same on all workers
+    choice: JobChoice
+    examples: int  # of its dataset
 
 
 def admit(
@@ -141,7 +143,8 @@ def _enter(
     if not link.can_take_turns:
         pace = ScriptPace(position=pace.position)
     capacity = Capacity(least=limits.least, most=batch, grain=limits.grain, pace=pace)
-    link.enter(own, capacity, max(1, len(script.loader.dataset)))
+    examples = max(1, len(script.loader.dataset))
+    link.enter(own, capacity, examples)
     status = controls.client.job
     if status is None or session.stopped or status.stage != "training":
         _give_up(session.stopped)
@@ -159,9 +162,13 @@ def _enter(
             "a share of each step's examples. The workers may learn more slowly per step than one. Compare the loss"
         )
     facts = JobFacts(controls)
-    check_joined(session, script, choice_of(session), facts, own, status, {})
+    choice = choice_of(session)
+    check_joined(session, script, choice, facts, own, status, {})
     measured = responses if status.recipe.averaged else None
-    return Admitted(session, controls, link, facts, limits, measured, settings.job.scale_clipping, status.recipe.seed)
+    scales_clipping = settings.job.scale_clipping
+    return Admitted(
+        session, controls, link, facts, limits, measured, scales_clipping, status.recipe.seed, choice, examples
+    )
 
 
 def _give_up(reason: str | None) -> NoReturn:

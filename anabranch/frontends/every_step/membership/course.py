@@ -20,6 +20,9 @@ SKIPPING_S = 10.0  # A worker that has skipped more batches gets so long to make
 _AGAIN_FACT = "reason to start again"
 _MISLED_FACT = "early end at a repetition"
 _SKIPS_FACT = "skipped batches"
+_END_FACT = "end of worker"
+_MISSED_FACT = "missed pauses of worker"
+WORKER_FACTS = (_END_FACT, _MISSED_FACT)  # An incarnation's number follows these.
 
 
 class Course:
@@ -53,6 +56,14 @@ class Course:
         self._first_missed_pause = min(self._first_missed_pause, self._batches.position)
         if self._facts.known(_missed_fact(self._link.incarnation)) is None:
             self._facts.propose(_missed_fact(self._link.incarnation), True)
+
+    def after_move(self) -> None:
+        """Tell a new host about this worker, which has another number there."""
+        if self._first_missed_pause < math.inf:
+            self._facts.propose(_missed_fact(self._link.incarnation), True)
+        if self._ended_at:
+            self.before_pause()
+            self.note_end(self._uncounted_batches)
 
     def before_pause(self) -> None:
         """A script that counts only the batches that it trains ends at another position on each worker."""
@@ -131,8 +142,8 @@ class Course:
 
 
 def _end_fact(incarnation: int) -> str:
-    return f"end of worker {incarnation}"
+    return f"{_END_FACT} {incarnation}"
 
 
 def _missed_fact(incarnation: int) -> str:
-    return f"missed pauses of worker {incarnation}"
+    return f"{_MISSED_FACT} {incarnation}"

@@ -25,6 +25,7 @@ ASK_AGAIN_S = 3.0
 MAX_FINAL_LAG = 8  # A worker still makes so many batches after the job has ended.
 _LAST_POSITION_FACT = "last step"
 _LAST_WEIGHTS_FACT = "checksum of the last weights"
+LEAD_FACTS = (_LAST_POSITION_FACT, _LAST_WEIGHTS_FACT)
 
 
 class JobEnding:
@@ -36,8 +37,15 @@ class JobEnding:
     """
 
     def __init__(
-        self, admitted: Admitted, catch_up: CatchUp, pauses: Pauses, course: Course, stack: ExitStack
+        self,
+        admitted: Admitted,
+        catch_up: CatchUp,
+        pauses: Pauses,
+        course: Course,
+        follow_host: Callable[[], bool],
+        stack: ExitStack,
     ) -> None:
+        """`follow_host` moves the worker if its host is lost, and returns whether it has done so."""
         self.is_open = True
         self.has_other_weights_than_lead = False
         self._session = admitted.session
@@ -46,6 +54,7 @@ class JobEnding:
         self._catch_up = catch_up
         self._pauses = pauses
         self._course = course
+        self._follow_host = follow_host
         self._stack = stack
         self.interruptions = Interruptions(admitted.session.notice, stack)
 
@@ -125,7 +134,8 @@ class JobEnding:
                 asked_at = time.monotonic()
             return bool(doubt)
 
-        link.wait_without_training(is_decided)
+        if not link.wait_without_training(is_decided) and self._follow_host():
+            link.wait_without_training(is_decided)
         if not doubt:
             return ""
         show(

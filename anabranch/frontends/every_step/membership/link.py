@@ -18,6 +18,7 @@ from anabranch.queue.protocol.messages import (
     JobStage,
     JobStatus,
 )
+from anabranch.workers.member.client import Client
 from anabranch.workers.member.steps.data_ranges import DataFeed, JobRequest
 from anabranch.workers.session.controls import Controls
 
@@ -101,21 +102,32 @@ class RunLink:
 
     def __init__(self, controls: Controls) -> None:
         self._controls = controls
-        self._client = controls.client
-        self._latest: tuple[JobStatus | None, int, LoopStatus] = (None, 0, LoopStatus())
+        self._latest: tuple[JobStatus | None, bytes, LoopStatus] = (None, b"", LoopStatus())
+
+    @property
+    def _client(self) -> Client:
+        return self._controls.client
+
+    @property
+    def is_host_lost(self) -> bool:
+        """Whether the worker must move to another host (`moving.py`)."""
+        return self._client.is_host_lost
 
     @property
     def status(self) -> LoopStatus:
-        job = self._client.job
-        incarnation = self._client.incarnation
+        client = self._client
+        job = client.job
+        incarnation = client.current
+        number = 0 if incarnation is None else incarnation.number
+        nonce = b"" if incarnation is None else incarnation.nonce  # Another host may give out the same number.
         seen, seen_by, status = self._latest
-        if job is None or (job is seen and incarnation == seen_by):
+        if job is None or (job is seen and nonce == seen_by):
             return status
-        if job.positions is None and incarnation == seen_by:  # A new leader has not heard all workers yet.
+        if job.positions is None and nonce == seen_by:  # A new leader has not heard all workers yet.
             status = status._replace(stage=job.stage)
         else:
-            status = status_of(job, incarnation)
-        self._latest = (job, incarnation, status)
+            status = status_of(job, number)
+        self._latest = (job, nonce, status)
         return status
 
     @property
@@ -190,7 +202,12 @@ class RunLink:
         seed = incarnation.record.spec.seed
         feed = DataFeed(examples, ANY_DATASET, seed, incarnation.ledger, wake, JobRequest(recipe, capacity))
         background.call_soon(partial(client.feed, feed))
-        self.wait(lambda: self.status.is_admitted or self.status.stage != "training" or feed.refusal is not None)
+
+        def is_answered() -> bool:
+            """Until the run has a job, `status` may be that of a former host."""
+            return client.job is not None and (self.status.is_admitted or self.status.stage != "training")
+
+        self.wait(lambda: is_answered() or feed.refusal is not None)
         if feed.refusal is not None:
             raise DatasetMismatch(feed.refusal.text_without_placeholders)
 
@@ -217,13 +234,13 @@ class RunLink:
             self._controls.background.call_soon(self._client.progressed)
 
     def wait(self, is_over: Callable[[], bool], *, adopts: bool = True) -> bool:
-        """Wait, and if it `adopts`, exchange updates meanwhile. Returns False if the worker must stop instead."""
+        """Wait, and if it `adopts`, exchange updates meanwhile. Returns False if the worker must stop or move."""
         controls = self._controls
         was_idle = self._client.vitals.idle
         try:
             while not is_over():
                 controls.background.check()
-                if controls.stopped() or (adopts and not controls.await_data(True)):
+                if controls.stopped() or self.is_host_lost or (adopts and not controls.await_data(True)):
                     return False
                 time.sleep(POLL_S)
         finally:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 
 import torch
@@ -52,8 +52,19 @@ class Pauses:
         waited_s: The time that all pauses have taken from the script.
     """
 
-    def __init__(self, controls: Controls, link: RunLink, account: TimeAccount, *, swaps_weights: bool) -> None:
-        """An optimizer that `swaps_weights` for an evaluation, as a schedule-free one does, rounds them."""
+    def __init__(
+        self,
+        controls: Controls,
+        link: RunLink,
+        account: TimeAccount,
+        follow_host: Callable[[], bool],
+        *,
+        swaps_weights: bool,
+    ) -> None:
+        """An optimizer that `swaps_weights` for an evaluation, as a schedule-free one does, rounds them.
+
+        `follow_host` moves the worker if its host is lost, and returns whether it has done so.
+        """
         assert controls.store is not None
         assert controls.layout is not None
         self.is_paused = False
@@ -63,6 +74,7 @@ class Pauses:
         self._controls = controls
         self._link = link
         self._account = account
+        self._follow_host = follow_host
         self._swaps_weights = swaps_weights
         self._store = controls.store
         self._fragments = range(len(controls.layout.fragments))
@@ -81,7 +93,11 @@ class Pauses:
             keeps_own = may_keep_own and self._link.pauses_without_merge
             if not (self.is_merged or keeps_own or self._controls.weight_checks.script_has_replaced_weights()):
                 self._link.set_evaluating(is_evaluating=False)
+                self._unmerged = self.checksum()
                 self._merge(position, may_keep_own=may_keep_own)
+                if not self.is_merged and self._follow_host():
+                    began = time.monotonic()  # The outage says nothing about the cost of a pause.
+                    self._merge(position, may_keep_own=may_keep_own)
             self.is_missed = self.is_missed or (not self._is_exact and self._link.status.position > position)
             if self.is_merged:
                 self._show_merged(exact=exact and not self.is_missed)
@@ -152,14 +168,15 @@ class Pauses:
         def is_left_alone() -> bool:
             return may_keep_own and link.status.own_weights and link.pauses_without_merge
 
-        self._unmerged = self.checksum()
         link.wait(lambda: is_merged_or_futile() or is_left_alone())
-        if is_left_alone():
+        if is_left_alone() or link.is_host_lost:
             return
         if link.has_unmerged_work or not link.has_weights:
             log.warning("the run has not merged the last steps, so the script continues with its own weights")
             return
         link.wait(lambda: link.has_versions(latest.versions) or is_passed() or is_silent())
+        if self._link.is_host_lost:
+            return
         self.show_base()
         self.is_merged = True
         self._written.append(self.checksum())

@@ -43,6 +43,10 @@ class Rehearsal:
         if self._since is None:
             return
         if self._link.status.part or not self._link.has_weights or time.monotonic() - self._since > OWN_COPY_S:
-            self._session.skip()
-            self._pauses.show_base()
-            self._since = None
+            self.drop_copy()
+
+    def drop_copy(self) -> None:
+        """Give the model the job's latest weights."""
+        self._session.skip()
+        self._pauses.show_base()
+        self._since = None

@@ -1,0 +1,86 @@
+"""The files by which `launch --on` takes a running unchanged loop to a new host. They are in the worker's own folder.
+
+1. The launcher calls `ask`. The script gives up its host, and `answer`s how far its weights have come.
+2. The launcher calls `direct`, and the script joins the host of that `destination`.
+
+A host moves at most once. This module needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from pathlib import Path
+from typing import Any, NamedTuple
+
+_FOLDER = "host-move"  # It is private, because the URL has a password.
+_QUESTION = "question"
+_ANSWER = "answer"
+_DESTINATION = "destination"
+
+
+class WeightsReport(NamedTuple):
+    """A script's answer. The job continues from the weights with the greatest one."""
+
+    position: int  # the batches whose training its weights have
+    is_training: bool  # Otherwise it is a spare, which lacks the work that was not merged yet.
+
+
+class Destination(NamedTuple):
+    """Where a script continues."""
+
+    url: str
+    supplies_model: bool  # Otherwise the host has the job already.
+    workers: int  # that move, with this one
+
+
+def clear(own_folder: str) -> None:
+    """Forget an earlier script's move."""
+    shutil.rmtree(Path(own_folder, _FOLDER), ignore_errors=True)
+
+
+def ask(own_folder: str) -> None:
+    """The launcher repeats the question to learn whether the script is still in its job."""
+    Path(own_folder, _FOLDER, _ANSWER).unlink(missing_ok=True)
+    _write(own_folder, _QUESTION, ())
+
+
+def is_asked(own_folder: str) -> bool:
+    return Path(own_folder, _FOLDER, _QUESTION).exists()
+
+
+def answer(own_folder: str, report: WeightsReport) -> None:
+    Path(own_folder, _FOLDER, _QUESTION).unlink(missing_ok=True)
+    _write(own_folder, _ANSWER, report)
+
+
+def read_answer(own_folder: str) -> WeightsReport | None:
+    fields = _read(own_folder, _ANSWER)
+    return WeightsReport(*fields) if fields else None
+
+
+def direct(own_folder: str, to: Destination) -> None:
+    """The file stays, because the program's later jobs need the URL too."""
+    _write(own_folder, _DESTINATION, to)
+
+
+def destination(own_folder: str) -> Destination | None:
+    """Return None unless the host has moved since this worker's start. Only `launch --on` gives it a folder."""
+    fields = _read(own_folder, _DESTINATION) if own_folder else []
+    return Destination(*fields) if fields else None
+
+
+def _write(own_folder: str, name: str, fields: tuple[Any, ...]) -> None:
+    folder = Path(own_folder, _FOLDER)
+    folder.mkdir(mode=0o700, exist_ok=True)
+    new = folder / f"{name}.{os.getpid()}"
+    new.write_text(json.dumps(fields), encoding="ascii")
+    new.replace(folder / name)
+
+
+def _read(own_folder: str, name: str) -> list[Any]:
+    try:
+        return list(json.loads(Path(own_folder, _FOLDER, name).read_bytes()))
+    except FileNotFoundError:
+        return []
