@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
+import shutil
 import signal
 import subprocess
 from contextlib import suppress
@@ -11,6 +13,7 @@ import psutil
 import pytest
 
 from tests.support.tools import require, system_path
+from tests.support.training import counting_loop
 
 pytestmark = [pytest.mark.release, pytest.mark.long]
 
@@ -62,6 +65,25 @@ def test_a_machine_gets_the_host_and_the_job_survives_its_loss(slow_laptop):
     assert laptop.result()["machine"] == other
     assert "joins job 1" in laptop.log(other)
     assert not (laptop.project / ".anabranch/1/host").exists()
+    laptop.no_process_is_left()
+
+
+def test_unchanged_loops_keep_running_when_the_hosts_machine_is_lost(slow_laptop):
+    laptop = slow_laptop
+    shutil.copy(counting_loop.__file__, laptop.project / "train.py")
+    laptop.machines.set_gpus("gpu2", 2)
+    launch = laptop.launch("gpu1,gpu2", "--wait-s", "3", "--host-on", "gpu1")
+    await_copy(laptop, launch)
+    launch.says("epoch 3")
+    scripts = laptop.scripts("gpu2")
+    lose(laptop.machines, "gpu1")
+    launch.says("the job continues at batch")
+    assert [script.is_running() for script in scripts] == [True, True]
+    laptop.pace.touch()
+    said = launch.ends()
+    assert "starting it again" not in said
+    result = json.loads((laptop.project / "result.json").read_text())
+    assert result["losses"][-1] == pytest.approx(counting_loop.LOSS_ALONE, rel=0.05), said
     laptop.no_process_is_left()
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import shutil
 import time
 import zlib
 from collections.abc import Callable, Mapping
@@ -40,7 +41,7 @@ class HostBackup:
     """The launching machine's record of a remote host.
 
     While that host runs, `OwnHosting` has called `record_machine`, and runs `track_progress` and `keep_copy` in
-    tasks. To move the host, it calls `restore`, `record_move` and `remove_copy`, in that order, so that an
+    tasks. To move the host, it calls `restore` or `clear_run`, then `record_move` and `remove_copy`, so that an
     interrupted move can be repeated.
     """
 
@@ -63,6 +64,10 @@ class HostBackup:
     async def restore(self) -> bool:
         """Make the copy the run directory of a host on this machine, and return whether there is one."""
         return await asyncio.to_thread(self._copy.restore, self.folder / "run")
+
+    async def clear_run(self) -> None:
+        """Let the next host on this machine begin empty."""
+        await asyncio.to_thread(shutil.rmtree, self.folder / "run", ignore_errors=True)
 
     def record_move(self, reason: str) -> None:
         """Record that the host stays on the launching machine for the rest of the launch."""

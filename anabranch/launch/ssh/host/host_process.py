@@ -61,6 +61,7 @@ class HostProcess:
         self.machine = machine or Machine(launch, NAME, LOCAL)
         self.is_remote = not self.machine.shell.is_local
         self.is_quiet = False  # Its lines go only to the log.
+        self.stays = False  # It does not exit after a job.
 
         # These are valid while it `is_up`.
         self.own_url: RunUrl | None = None  # as the host has written it
@@ -197,7 +198,8 @@ class HostProcess:
     def _start_request(self, *, is_restart: bool) -> StartRequest:
         # Workers may come through one forwarded port, so there is no second server.
         options = "--name launch --host 0.0.0.0 --tls --payloads none"
-        if is_restart:  # Its job may be finished, and it would then exit before a worker asks for the model.
+        # After a restart, its job may be finished, and it would then exit before a worker asks for the model.
+        if is_restart or self.stays:
             options += " --stay"
         # No launch gets this folder while another one's model is only here.
         kept = f"{self._run_name}|{host_files.run_name(self._launch.plan.spared_launch)}"

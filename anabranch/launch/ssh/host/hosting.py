@@ -23,6 +23,7 @@ class Hosting:
     def __init__(self, launch: LaunchContext) -> None:
         self._launch = launch
         self._tunnels: dict[tuple[str, int, int], int] = {}  # the port there, by machine, connection and port here
+        self._tunneled: set[str] = set()
 
     def begin(self) -> None:
         """Start the host, or follow the one that runs."""
@@ -47,16 +48,24 @@ class Hosting:
 
     async def route(self, machine: Machine) -> tuple[RunUrl, bool]:
         """Return a machine's URL, and whether it leads through the launcher's SSH connection."""
-        url = await self.url()
+        return await self._route_to(await self.url(), machine)
+
+    def has_tunnel(self, machine: Machine) -> bool:
+        """Whether a machine's latest route leads through the launcher. A move changes that for running scripts."""
+        return machine.name in self._tunneled
+
+    async def _route_to(self, url: RunUrl, machine: Machine) -> tuple[RunUrl, bool]:
         if _depends_on_address(url):
             return url, False
         direct_url = await self._direct_url(machine, url)
         if direct_url is not None:
+            self._tunneled.discard(machine.name)
             return direct_url, False
         host, port = url.hosts[0]
         key = (machine.name, machine.connection_count, port)
         if key not in self._tunnels:
             self._tunnels[key] = int(await machine.shell.forward("-R", f"{LOOPBACK}:0:{bracketed(host)}:{port}"))
+        self._tunneled.add(machine.name)
         return url.at((LOOPBACK, self._tunnels[key])), True
 
     async def _direct_url(self, machine: Machine, url: RunUrl) -> RunUrl | None:

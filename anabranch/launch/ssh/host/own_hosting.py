@@ -3,14 +3,13 @@
 The host starts on the launching machine at once, so that `routes.py` costs no time on a fast network. It gives way if
 another machine is clearly better, before any worker has its URL. The next launches then go straight to that machine.
 
-If that machine is lost, the host moves to the launching machine for good, with the checkpoint that `host_backup.py`
-has kept, and all workers are started again.
+If that machine is lost, the host moves to the launching machine for good. Unchanged loops keep running, and bring
+their job along (`survivors.py`). Any other script is started again, and gets the checkpoint of `host_backup.py`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
 import math
 import time
 from collections.abc import Coroutine, Mapping
@@ -19,16 +18,16 @@ from enum import Enum, auto
 from typing import Any, TypeVar
 
 from anabranch._util.loops import end_tasks
-from anabranch.errors import ConnectionLost, MachineFailed, ServerError
+from anabranch.errors import MachineFailed, ServerError
 from anabranch.host.run_setup.run_directory import LOOPBACK
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.host import routes
 from anabranch.launch.ssh.host.host_backup import HostBackup, lost_work, restored_step
 from anabranch.launch.ssh.host.host_process import HostProcess
 from anabranch.launch.ssh.host.hosting import Hosting
+from anabranch.launch.ssh.host.survivors import Survivors
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.remote_process import SETTLE_S
-from anabranch.launch.ssh.remote import host_files
 from anabranch.queue.client.url import RunUrl
 
 T = TypeVar("T")
@@ -71,7 +70,7 @@ class OwnHosting(Hosting):
         self._main_task: asyncio.Task[None] | None = None
         self._background: list[asyncio.Task[Any]] = []
         self._retiring: asyncio.Task[None] | None = None  # ends the host here, if that has given way to a machine
-        self._recalls: dict[str, asyncio.Task[None]] = {}  # Each ends a machine's workers of the former host.
+        self._recalls: dict[str, asyncio.Task[None]] = {}  # Each takes a machine's workers from the former host.
 
         self._routed: dict[str, Machine] = {}  # the machines that have the host's URL
         self._compiling: set[str] = set()  # the machines that were asked to compile the kernels
@@ -300,19 +299,57 @@ class OwnHosting(Hosting):
         self._stage = _Stage.MOVING
         self._launch.screen.notify(f"{problem}. The host moves to this machine")
         self._host = HostProcess(self._launch, None)
-        for name, machine in self._routed.items():
-            self._recalls[name] = self._spawn(_recall_workers(machine), f"end the workers of {name}")
         if self._retiring is not None:
             await self._retiring
+        survivors = Survivors(self._launch, self._new_url_for)
+        await survivors.find(self._routed.values())
+        running = await self._continue_from(survivors)
+        for name, machine in self._routed.items():
+            self._recalls[name] = self._spawn(survivors.redirect(machine), f"redirect the workers of {name}")
+        if running is not None:
+            self._record_move(problem)
+            self._stage = _Stage.SERVING
+            await running
+            return
         has_copy = await self._backup.restore()
-        self._backup.record_move(problem)
-        self._launch.settle(self._launch.held("host"))  # The job goes on without what that machine has.
-        self._record_machine("")
-        self._backup.remove_copy()
+        self._record_move(problem)
         if self._is_ending:
             return
         self._spawn(self._serve_once_restored(has_copy), "wait for the restored job")
         await self._host.run()
+
+    async def _continue_from(self, survivors: Survivors) -> asyncio.Task[None] | None:
+        """Start a host with the weights of a running script. Return its task, or None if no script supplies them."""
+        notify = self._launch.screen.notify
+        for donor in survivors.donors():
+            await self._backup.clear_run()
+            if self._is_ending:
+                break
+            notify(f"the scripts keep running, and {donor.name} sends its weights to the new host")
+            self._host.stays = True  # It does not hear of the running programs, which may train again.
+            running = self._spawn(self._host.run(), "run the host here")
+            batch = await survivors.hand_over(donor, self._host)
+            if batch is not None:
+                notify(f"the job continues at batch {batch:,}")
+                return running
+            notify(f"{donor.name} has dropped out before its weights arrived")
+            await _retire(self._host, running)
+            self._host = HostProcess(self._launch, None)
+        return None
+
+    async def _new_url_for(self, machine: Machine) -> RunUrl:
+        """Unlike `route`, this does not wait until the host may get new scripts."""
+        while not self._host.is_up:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_INTERVAL_S)
+        assert self._host.local_url is not None
+        url, _ = await self._route_to(self._host.local_url, machine)
+        return url
+
+    def _record_move(self, problem: str) -> None:
+        self._backup.record_move(problem)
+        self._launch.settle(self._launch.held("host"))  # The job goes on without what that machine has.
+        self._record_machine("")
+        self._backup.remove_copy()
 
     async def _serve_once_restored(self, has_copy: bool) -> None:
         """Wait until the checkpoint is loaded, which may take longer than a worker would wait for its run."""
@@ -338,20 +375,6 @@ async def _compile_kernels(machine: Machine) -> None:
 
 
 async def _retire(host: HostProcess, running: asyncio.Task[None]) -> None:
-    """End a host that has had no workers."""
+    """End a host that has no job."""
     await host.stop()
     await end_tasks(running)
-
-
-async def _recall_workers(machine: Machine) -> None:
-    """End a machine's scripts, which would wait for the former host forever. Their workers start them again."""
-    while True:
-        try:
-            await machine.ensure_ready()
-            request = json.dumps({"places": machine.worker_path("")}).encode()
-            await machine.shell.run(f"{machine.installation.command(host_files.__name__)} stop", request)
-            return
-        except ConnectionLost:
-            await asyncio.sleep(SETTLE_S)
-        except MachineFailed:
-            return

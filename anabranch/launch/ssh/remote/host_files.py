@@ -1,4 +1,4 @@
-"""Serves a host's move: sends the files with which another machine can continue its jobs, and ends its workers.
+"""Serves a host's move: sends the files with which another machine can continue its jobs.
 
 All files are opened before the first is sent, so the host may prune its checkpoints meanwhile. The launcher asks for
 each piece, and so sets the pace.
@@ -108,21 +108,6 @@ def _answer(data: bytes) -> None:
     sys.stdout.buffer.flush()
 
 
-def stop(places: str) -> None:
-    """End all programs of a launch at once. Each needs a process, because `end_previous` changes the folder."""
-    children = []
-    for place in Path(places).glob("*/"):
-        child = os.fork()
-        if not child:
-            try:
-                end_previous(str(place))
-            finally:
-                os._exit(0)
-        children.append(child)
-    for child in children:
-        os.waitpid(child, 0)
-
-
 if __name__ == "__main__":
-    actions: dict[str, Any] = {"send": send, "stop": stop}
+    actions: dict[str, Any] = {"send": send}
     actions[sys.argv[1]](**json.loads(sys.stdin.readline()))
