@@ -167,7 +167,8 @@ class RemoteWorker:
         connection = self.machine.connection_count
         start = None
         if self.may_be_running:
-            if self._is_tunneled or self._lacks_url:  # Its port or its URL was lost with the connection.
+            # Its port or its URL was lost with the connection.
+            if self._is_tunneled or self._hosting.has_tunnel(self.machine) or self._lacks_url:
                 self.process.stop()
         elif await self._should_train(self.machine):
             start = await self._prepare_start()
