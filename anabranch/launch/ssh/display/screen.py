@@ -23,11 +23,12 @@ from anabranch.terminal.console import plain_console
 from anabranch.terminal.wording import SUMMARY_EVERY_S, RecentLoss, progress_line
 
 MAX_ROWS = 12
-_CURSOR_MOVES = re.compile(r"\x1b\[\d*[A-K]|\x1b\[\?25[hl]")
+# Spaces before a move up have erased a nested bar.
+_CURSOR_MOVES = re.compile(r"^ +(?=\x1b\[A)|\x1b\[\d*[A-K]|\x1b\[\?25[hl]")
 
 
 class LineSplitter:
-    """Cuts output into lines, without a script's own progress bars, which the log keeps."""
+    """Cuts output into lines, without a script's own progress bars, which `script_bars.py` follows."""
 
     def __init__(self) -> None:
         self._rest = b""
@@ -61,6 +62,7 @@ class Screen:
         self._progress_line = ""  # about the job, while it trains
         self._progress: float | None = None  # unless the job's length is unknown
         self._machines: list[MachineState] = []
+        self._bars: dict[str, list[str]] = {}  # by worker, in the order of their first bars
         self._shown_at = time.monotonic()
 
     def notify(self, text: str) -> None:
@@ -93,6 +95,21 @@ class Screen:
         self._machines = states
         self._show()
 
+    def script_bars(self, worker: str, bars: list[str]) -> None:
+        """Note a script's own progress bars. They change too often to redraw the screen for each."""
+        if bars or worker in self._bars:
+            self._bars[worker] = bars
+
+    def forget_bars(self, worker: str) -> None:
+        """A script has ended, or is out of reach."""
+        self._bars.pop(worker, None)
+
+    def _shown_bars(self) -> list[str]:
+        """Return those of the worker that began first, since a later one may be catching up."""
+        if self._progress is not None:  # The job's own bar has the total.
+            return []
+        return next(iter(self._bars.values()), [])
+
     def _show(self) -> None:
         if self._console.is_terminal and not self._console.is_dumb_terminal:
             with suppress(OSError):
@@ -101,6 +118,7 @@ class Screen:
         elif time.monotonic() - self._shown_at >= SUMMARY_EVERY_S:
             self._shown_at = time.monotonic()
             parts = [self._progress_line] if self._progress_line else []
+            parts += self._shown_bars()
             # A log needs only the machines that are on their way, since a message has said why any other is out.
             for machine in self._machines:
                 if machine.state not in ("training", "finished", "unused", "failed"):
@@ -122,12 +140,13 @@ class Screen:
             rows.add_row(Text(machine.name), text)
         if len(machines) > MAX_ROWS:
             rows.add_row("", f"and {len(machines) - MAX_ROWS} more")
+        own_bars = [Text(without_passwords(bar), no_wrap=False, overflow="fold") for bar in self._shown_bars()]
         if not self._progress_line:
-            return rows
+            return Group(rows, *own_bars)
         bar = Table.grid(padding=(0, 1))
         total = None if self._progress is None else 1.0  # A bar without a total pulses.
         bar.add_row(ProgressBar(total, self._progress or 0.0, width=20), Text(self._progress_line))
-        return Group(rows, bar)
+        return Group(rows, bar, *own_bars)
 
     def end_progress(self) -> None:
         """Remove the table and the progress bar."""

@@ -16,6 +16,7 @@ from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.display.screen import LineSplitter
+from anabranch.launch.ssh.display.script_bars import ScriptBars
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.subprocesses import parse_report, write
 from anabranch.launch.ssh.remote import keeper
@@ -87,6 +88,7 @@ class RemoteProcess:
         self._offset = self.log.stat().st_size if self.log.exists() else 0
         self._logged_lines = LineSplitter()
         self._shown_lines = LineSplitter()
+        self._bars = ScriptBars()
         self._stopping = asyncio.Event()
         self._stop_sign = keeper.STOP
 
@@ -101,6 +103,7 @@ class RemoteProcess:
         if start is not None:
             request |= vars(start) | {"secrets": self._launch.secrets()}
             self.recent.clear()
+            self._bars = ScriptBars()
         async with self._machine.shell.start(self._machine.installation.command(keeper.__name__)) as process:
             assert process.stdout is not None
             heartbeats = asyncio.create_task(
@@ -117,6 +120,7 @@ class RemoteProcess:
                 raise await self._machine.shell.failure_of(process)
             finally:
                 self.running.clear()
+                self._launch.screen.forget_bars(self._name)
                 await end_tasks(heartbeats)
 
     def _take_report(self, report: dict[str, Any]) -> None:
@@ -135,6 +139,7 @@ class RemoteProcess:
         self.recent.extend(self._logged_lines.take(logged))
         for line in self._shown_lines.take(shown):
             self._on_line(line)
+        self._launch.screen.script_bars(self._name, self._bars.take(shown))
 
     async def _send_heartbeats(self, process: Process, request: dict[str, Any]) -> None:
         write(process, json.dumps(request).encode() + b"\n")

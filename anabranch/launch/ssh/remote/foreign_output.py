@@ -93,6 +93,20 @@ def after_progress_bar(line: str) -> str:
     return found[1] or found[2] or ""
 
 
+def running_bar(drawn: str, *, ends_line: bool) -> str:
+    """Return the words and figures of an unfinished progress bar, or "" for any other text after a carriage return.
+
+    Bars other than tqdm's are known by a count or a percentage in a line that stays open.
+    """
+    if _PROGRESS_BAR.search(drawn):
+        drawn = drawn.removesuffix(after_progress_bar(drawn))
+    elif ends_line or not re.search(r"\d/\d|\d%", drawn):
+        return ""
+    if "100%|" in drawn:
+        return ""
+    return " ".join(re.sub(r"(?<=%)\|.*?\|", "", drawn, count=1).split())
+
+
 def traceback_starts(lines: list[str]) -> list[int]:
     """Return the indexes of the lines with which a traceback begins."""
     return [index for index, line in enumerate(lines) if _TRACEBACK in line]
