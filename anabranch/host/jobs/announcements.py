@@ -16,7 +16,7 @@ from anabranch.errors import AnabranchError
 from anabranch.host.jobs.visitors import VISIT_ID, name_in
 from anabranch.queue.client.connection import OUTAGE
 from anabranch.queue.client.retries import STALL
-from anabranch.queue.protocol.host import REPEAT_S, SILENT_S, VISIT_BYTES, Announcement, MachineState
+from anabranch.queue.protocol.host import REPEAT_S, SILENT_S, VISIT_BYTES, Announcement, MachineState, ScriptFile
 from anabranch.queue.protocol.keys import Keys
 
 if TYPE_CHECKING:
@@ -32,6 +32,7 @@ _RETRY_S = 0.2
 @dataclass(frozen=True)
 class _Received:
     machines: list[MachineState]
+    script_files: list[ScriptFile]
     at: float
 
 
@@ -71,7 +72,7 @@ class Announcements:
         except ValueError:  # Its launcher has withdrawn it, or is of a later release.
             self._received.pop(visit_id, None)
             return
-        self._received[visit_id] = _Received(announcement.machines, time.monotonic())
+        self._received[visit_id] = _Received(announcement.machines, announcement.script_files, time.monotonic())
         if announcement.launch_folder and name_in(visit_id) == Announcement.OWNER:
             self.launch_folder = announcement.launch_folder
 
@@ -84,6 +85,12 @@ class Announcements:
     def _forget_silent(self) -> None:
         oldest = time.monotonic() - SILENT_S
         self._received = {visit_id: received for visit_id, received in self._received.items() if received.at > oldest}
+
+    def script_files(self) -> list[dict[str, Any]]:
+        """Describe the script's latest files for the page. An invited member cannot add any."""
+        self._forget_silent()
+        own = [received for visit_id, received in self._received.items() if name_in(visit_id) == Announcement.OWNER]
+        return [file.model_dump() for received in own for file in received.script_files]
 
     def shown(self, limit: int) -> list[dict[str, Any]]:
         """Describe the machines for the page. Those that train come last, since it also lists them as workers."""

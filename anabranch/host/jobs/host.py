@@ -196,6 +196,7 @@ class Host:
             "revision": self._jobs.revision,
             "machines": self._visitors.shown(MAX_MACHINES_SHOWN),
             "fleet": self._announcements.shown(MAX_MACHINES_SHOWN),
+            "script_files": self._announcements.script_files(),
         }
 
     def jobs(self) -> list[dict[str, Any]]:

@@ -180,6 +180,7 @@ def one_member(synchronizer: Synchronizer, shown: dict[str, Any], name: str) -> 
     return {
         "run": shown["run"],
         "name": name,
+        "job": shown.get("job"),
         "here": here,
         "departed": before[::-1],
         "ledger": next((row for row in shown["ledger"] if row["name"] == name), None),

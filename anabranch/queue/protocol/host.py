@@ -22,6 +22,7 @@ IDLE = " idle"  # follows the published suffix while the program seems to hang
 VISIT_BYTES = 1024 * 1024
 TEXT_LENGTH = 400
 MACHINES_ANNOUNCED = 200
+FILES_ANNOUNCED = 10
 OUTLINE_REVISION = 1  # Raise it when a digest is computed differently. Release 0.7 wrote none.
 #: Stands for a name that the host must not learn. It has the kind of thing, and keyed digests of its short and its
 #: full name, as in "[an argument 5f0c19aa7be2d403]".
@@ -169,12 +170,23 @@ class MachineState(_Model):
     seconds: Annotated[float, AfterValidator(_duration)] = 0.0  # in this state
 
 
+class ScriptFile(_Model):
+    """A file that the script of a `launch --on` has saved."""
+
+    name: ShortenedText
+    size_bytes: Count
+    age_s: Annotated[float, AfterValidator(_duration)]
+    has_arrived: bool  # on the user's machine
+
+
 class Announcement(_Model):
     OWNER: ClassVar[str] = "_launcher"  # names the key of a launcher without an invitation; no member has this name
 
     machines: list[MachineState] = Field(default=[], max_length=MACHINES_ANNOUNCED)
     #: Sent only to the launch's own host, whose suggested commands then name the run by this folder of the project.
     launch_folder: str = Field(default="", pattern=r"^(\.anabranch/[0-9]{1,18})?$")
+    #: The newest first. These too are sent only to the launch's own host.
+    script_files: list[ScriptFile] = Field(default=[], max_length=FILES_ANNOUNCED)
 
 
 class Answer(_Model):

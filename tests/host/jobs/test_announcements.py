@@ -20,13 +20,14 @@ from anabranch.errors import MachineFailed, UsageError
 from anabranch.launch.ssh.display import status_page
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.queue.client.url import RunUrl
-from anabranch.queue.protocol.host import TEXT_LENGTH, Announcement, MachineState
+from anabranch.queue.protocol.host import TEXT_LENGTH, Announcement, MachineState, ScriptFile
 from tests.host.jobs.machines import LIMIT_S, SETTINGS, Machine, command, from_page
 from tests.support.up import up
 from tests.support.wait import wait_until_sync
 
 INSTALLING = MachineState(name="gpu2", state="installing", detail="the packages of uv.lock", seconds=420)
 TRAINING = MachineState(name="gpu1", state="training", seconds=3)
+FILES = [ScriptFile(name=f"{age}.pt", size_bytes=9, age_s=age, has_arrived=True) for age in range(30)]
 NOWHERE = "redis://127.0.0.1:1/0?run=gone"
 
 
@@ -58,7 +59,9 @@ def launcher(record, url):
         return now.url and RunUrl.parse(now.url)
 
     async def run():
-        task = asyncio.create_task(status_page.announce(record, current_url, lambda: now.machines))
+        task = asyncio.create_task(
+            status_page.announce(record, current_url, lambda: now.machines, lambda: FILES[::-1])
+        )
         await asyncio.to_thread(ending.wait)
         now.has_survived = not task.done()
         await end_tasks(task)
@@ -118,6 +121,7 @@ def test_the_page_shows_the_machines_before_the_first_job_and_after_an_outage(tm
             status = from_page(run, "status")
             assert status["host"]["fleet"] == [INSTALLING.model_dump(), TRAINING.model_dump()]
             assert status["host"]["machines"] == []
+            assert status["host"]["script_files"] == [file.model_dump() for file in FILES[:10]]
             assert status["findings"][0]["remedy"] == "start one: anabranch attach --add MACHINE"
             now.machines = [TRAINING]
             until(lambda: len(fleet(run)) == 1, "the host has heard of the change")
@@ -128,6 +132,10 @@ def test_the_page_shows_the_machines_before_the_first_job_and_after_an_outage(tm
 @pytest.mark.processes
 def test_the_users_host_learns_no_details_and_does_not_wait_for_a_launcher(tmp_path):
     with up(tmp_path / "host") as run:
+        with launcher(launch_record(url=run.url), run.url):
+            until(lambda: fleet(run), "the host has heard of its owner's machines")
+            assert from_page(run, "status")["host"]["script_files"] == []
+        until(lambda: not fleet(run), "the launcher has withdrawn its machines")
         invitation = command("invite", run.directory, "--name", "guest").split("'")[1]
         with launcher(launch_record(url=invitation), invitation):
             until(lambda: fleet(run), "the host has heard of the machines")

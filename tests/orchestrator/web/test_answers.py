@@ -26,9 +26,9 @@ def test_of_a_member_all_its_lives_are_told():
     curves = {name: [figure] for name, figure in zip(MEMBER, row, strict=True)}
     assert answers.one_member(leader, shown, "box") == {
         "run": "mine", "name": "box", "here": [lives[3]], "departed": [lives[2], lives[0]], "ledger": ledger[1],
-        "history": curves,
+        "history": curves, "job": None,
     }  # fmt: skip
-    nothing = {"run": "mine", "here": [], "departed": [], "ledger": None}
+    nothing = {"run": "mine", "job": None, "here": [], "departed": [], "ledger": None}
     assert answers.one_member(leader, shown, "old") == {**nothing, "name": "old", "history": curves}
     assert answers.one_member(leader, shown, "nobody") is None
     standby = SimpleNamespace(term=None)

@@ -764,6 +764,32 @@ async def test_the_first_view_shows_every_machine_of_a_launch(browser, run_url, 
         assert await shown.ask("document.documentElement.scrollWidth") == 320
 
 
+async def test_an_unchanged_loop_shows_examples_and_its_files(browser, run_url, run_name, host, monkeypatch) -> None:
+    host["script_files"] = [
+        {"name": "out/epoch_7.pt", "size_bytes": 440e6, "age_s": 12.5, "has_arrived": False},
+        {"name": EVIL, "size_bytes": 9, "age_s": 600, "has_arrived": True},
+    ]
+    job = {"stage": "training", "step": 700, "steps": None, "batch": 64, "batches": {}, "spares": []}
+    status = answers.current_status
+    monkeypatch.setattr(answers, "current_status", lambda *given: status(*given) | {"job": job, "script": True})
+    async with bench(run_url, small(run_name)) as run, serve_page(run.synchronizer, PageOptions()) as address:
+        run.add("only")
+        await run.reach(1)
+        async with opened(browser, address, (320, 700)) as shown:
+            await shown.until("#speed-name", "Examples merged per second")
+            assert await shown.rows("#script-files tr") == [
+                "out/epoch_7.pt 440 MB 12.5 s not yet",
+                f"{EVIL} 9 B 10 min yes",
+            ]
+            assert await shown.page.is_hidden("#checkpoints-empty")
+            assert "token" not in (await shown.read("main")).lower()
+            assert await shown.ask("[window.hacked, document.images.length]") == [None, 0]
+            assert await shown.ask("document.documentElement.scrollWidth") == 320
+            await shown.page.goto(f"{address.rstrip('/')}/member/only")
+            await shown.until("figcaption", "Examples per second")
+            assert shown.complaints == []
+
+
 async def test_the_page_follows_the_host_to_its_next_job(browser, run_url, run_name, host, server_factory) -> None:
     past = {"time": [0, 60], "tokens": [0, 9], "trained": [0, 9], "loss": [3, 2], "live": [1, 1]}
     told = {"run": past | {"participating": [1, 1], "goodput": [1, 1]}, "heldout": []}

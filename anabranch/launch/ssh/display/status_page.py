@@ -17,7 +17,7 @@ from anabranch.errors import AnabranchError
 from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.ssh.launch_folder import LaunchFolder
 from anabranch.queue.client.url import RunUrl
-from anabranch.queue.protocol.host import MACHINES_ANNOUNCED, Announcement, MachineState
+from anabranch.queue.protocol.host import FILES_ANNOUNCED, MACHINES_ANNOUNCED, Announcement, MachineState, ScriptFile
 from anabranch.queue.protocol.keys import Keys
 
 log = logging.getLogger("anabranch.launch")
@@ -32,8 +32,12 @@ async def announce(
     launch_folder: LaunchFolder,
     current_url: Callable[[], Awaitable[RunUrl | None]],
     machines: Callable[[], list[MachineState]],
+    script_files: Callable[[], list[ScriptFile]] | None = None,
 ) -> None:
-    """Announce the machines until cancelled. The host may be absent, fail or change at any time."""
+    """Announce the machines until cancelled. The host may be absent, fail or change at any time.
+
+    `script_files` returns the files that the script has saved. It is called every second, and must not block.
+    """
     is_own_host = not launch_folder.plan().url
     folder_in_project = str(launch_folder.path.relative_to(launch_folder.root))
     token = secrets.token_hex(8)
@@ -45,10 +49,11 @@ async def announce(
 
     def describe() -> Announcement:
         states = machines()[:MACHINES_ANNOUNCED]
-        if is_own_host:
-            return Announcement(machines=states, launch_folder=folder_in_project)
-        # A detail may name files and packages.
-        return Announcement(machines=[state.model_copy(update={"detail": ""}) for state in states])
+        if not is_own_host:  # A detail may name files and packages.
+            return Announcement(machines=[state.model_copy(update={"detail": ""}) for state in states])
+        files = [] if script_files is None else script_files()
+        newest = sorted(files, key=lambda file: file.age_s)[:FILES_ANNOUNCED]
+        return Announcement(machines=states, launch_folder=folder_in_project, script_files=newest)
 
     try:
         while True:

@@ -4,6 +4,8 @@ import { fromZero, share } from "./axes.js";
 import { Lines, rates } from "./charts.js";
 import { $ } from "./dom.js";
 import { count, duration, loss, percent } from "./format.js";
+import { known } from "./known.js";
+import { inUnits } from "./units.js";
 import { View } from "./views.js";
 
 const EVERY_MS = 5000;
@@ -17,6 +19,7 @@ const useful = new Lines($("useful"), [["goodput", "good"]], percent, duration, 
 
 let newest = 0; // counts the requests, so that a late answer about the previous job is dropped
 let timer = 0;
+let bySteps = false;
 
 /** Poll the history. */
 export async function followHistory() {
@@ -43,16 +46,22 @@ function stepAt(merged, tokens, steps) {
   return steps.at(row);
 }
 
+/** The names depend on the history and on the status, of which either may come first. */
+export function nameCharts() {
+  const worded = (words) => inUnits(words, known.status?.job);
+  losses.setNames(...(bySteps ? ["Loss over steps", "step"] : ["Loss over tokens merged", "tokens merged"].map(worded)));
+  speed.setNames(bySteps ? "Steps per minute" : worded("Tokens per second"), "after");
+}
+
 function draw({ run, heldout, steps: length }) {
   if (!run?.time?.length) return;
   const after = run.time.map((time) => time - run.time[0]);
-  const bySteps = length && run.loss.every((value, at) => value === null || run.done[at] !== null); // Older releases stored none.
+  bySteps = length && run.loss.every((value, at) => value === null || run.done[at] !== null); // Older releases stored none.
   const steps = bySteps && run.done.map((share) => Math.round((share ?? 0) * length));
   const places = heldout.map(([at]) => (bySteps ? stepAt(at, run.tokens, steps) : at));
-  losses.setNames(...(bySteps ? ["Loss over steps", "step"] : ["Loss over tokens merged", "tokens merged"]));
+  nameCharts();
   losses.draw([places, heldout.map(([, value]) => value)], [bySteps ? steps : run.tokens, run.loss]);
   $("losses-empty").hidden = !$("losses").hidden;
-  speed.setNames(bySteps ? "Steps per minute" : "Tokens per second", "after");
   speed.setSeries(bySteps ? [["steps", "accent"]] : SPEEDS);
   const counters = bySteps ? [run.done.map((share) => 60 * share * length)] : [run.tokens, run.trained];
   speed.draw(...counters.map((counter) => [after, rates(after, counter)]));

@@ -4,6 +4,7 @@ import { $, announce, attr, keyed, make, text } from "./dom.js";
 import { bytes, count, duration, loss, percent, whole } from "./format.js";
 import { isFinished } from "./known.js";
 import { isPreparing } from "./machines.js";
+import { inUnits } from "./units.js";
 
 const GLYPHS = { good: "●", warn: "▲", bad: "✕", quiet: "○" };
 
@@ -42,7 +43,7 @@ function drawFigures(s) {
   text($("loss-note"), heldout.length ? `${s.script ? "" : "nats/token, "}from ${loss(heldout[0][1])}` : s.loss === null ? "not measured yet" : "no held-out loss yet");
   const steps = s.job?.steps; // A script's examples may be images, so its job is shown in steps.
   const perMinute = pace.left_s ? (60 * (1 - s.progress) * steps) / pace.left_s : null;
-  text($("speed-name"), steps ? "Steps per minute" : "Tokens merged per second");
+  text($("speed-name"), steps ? "Steps per minute" : inUnits("Tokens merged per second", s.job));
   text($("speed-now"), known(steps ? perMinute : pace.merged_per_s, (rate) => count(Math.round(rate))) || "–");
   text($("speed-note"), steps ? "" : known(pace.trained_per_s, (rate) => `${count(Math.round(rate))} trained`));
   text($("tokens"), count(s.tokens));

@@ -1,8 +1,9 @@
 // The training job: progress, the user's metrics, sample generations and checkpoints.
 
 import { $, keyed, make, text } from "./dom.js";
-import { count, duration, loss, percent, whole } from "./format.js";
+import { bytes, count, duration, loss, percent, whole } from "./format.js";
 import { isFinished } from "./known.js";
+import { isUnchangedLoop } from "./units.js";
 
 const LISTED_SHARES = 8;
 
@@ -14,6 +15,11 @@ export function drawJob(s) {
   $("samples").parentNode.classList.toggle("unused", !sampled);
   $("checkpoints-title").parentNode.classList.toggle("full", !sampled);
   drawCheckpoints(s.checkpoints ?? [], s.export);
+  const files = s.host?.script_files ?? [];
+  drawScriptFiles(files);
+  text($("checkpoints-number"), files.length ? "The host's" : "Number");
+  $("checkpoints-empty").hidden = files.length > 0 || s.checkpoints?.length > 0;
+  text($("checkpoints-empty"), s.script ? "The host has written no checkpoint of its own yet." : "No checkpoint has been written yet.");
 }
 
 function drawFigures({ data, job, progress, pace, phase, tokens, learning_rate: rate, logged }) {
@@ -22,10 +28,10 @@ function drawFigures({ data, job, progress, pace, phase, tokens, learning_rate: 
   const left = phase === "stopped" || !pace.left_s ? "–" : duration(pace.left_s);
   const finished = isFinished({ job });
   const figures = [
-    job && job.step !== null && !job.steps ? ["Progress", whole(job.step), "batches"]
+    isUnchangedLoop(job) ? ["Progress", whole(job.step), "batches"]
       : done === null ? ["Progress", count(tokens), `tokens${data ? `, epoch ${whole(epoch)}` : ""}`]
       : ["Progress", percent(done), job?.steps ? `step ${whole(job.step)} of ${whole(job.steps)}` : `epoch ${whole(epoch)} of ${whole(data.epochs)}`],
-    ...(finished ? [] : [["Time remaining", left, done === null ? "no end is known" : ""]]),
+    ...(finished ? [] : [["Time remaining", left, isUnchangedLoop(job) ? "only the script knows its length" : done === null ? "no end is known" : ""]]),
     ...(job && !finished ? [["Speed-up", job.speedup ? `${job.speedup.toFixed(1)}×` : "–", speedupNote(job)]] : []),
     ...sharesFigure(job?.shares ?? {}),
     ...(finished ? [] : [["Learning rate", rate ? rate.toExponential(2) : "–", ""]]),
@@ -59,8 +65,14 @@ function drawSamples(samples) {
     () => make("li", {}, make("strong", { class: "isolate" }), make("p", { class: "muted" }), make("p", { class: "isolate" })), fill);
 }
 
+function drawScriptFiles(files) {
+  $("script-files").parentNode.hidden = !files.length;
+  const rows = files.map((one) => [one.name, bytes(one.size_bytes), duration(Math.max(1, one.age_s)), one.has_arrived ? "yes" : "not yet"]);
+  keyed($("script-files"), rows, (_, index) => index,
+    () => make("tr", {}, make("td", { class: "isolate" }), make("td", { class: "number" }), make("td", { class: "number" }), make("td")), fill);
+}
+
 function drawCheckpoints(checkpoints, command) {
-  $("checkpoints-empty").hidden = checkpoints.length > 0;
   $("checkpoints").parentNode.hidden = $("export").hidden = !checkpoints.length;
   text($("export"), command ?? "");
   const scored = checkpoints.some((one) => one.score != null);

@@ -5,6 +5,7 @@ import { Lines, rates } from "./charts.js";
 import { $, attr, keyed, make, text } from "./dom.js";
 import { count, duration, loss, percent, term, whole } from "./format.js";
 import { makeEvent } from "./tape.js";
+import { drawUnits } from "./units.js";
 import { View } from "./views.js";
 
 const EVERY_MS = 2000;
@@ -35,7 +36,8 @@ async function look() {
   setTimeout(look, EVERY_MS);
 }
 
-function draw({ run, here, departed, history }) {
+function draw({ run, job, here, departed, history }) {
+  drawUnits(job);
   document.title = `${name} · ${run} · anabranch`;
   text($("run"), run);
   const now = here.at(-1) ?? departed[0];

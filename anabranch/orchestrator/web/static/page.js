@@ -3,7 +3,7 @@
 import { follow } from "./connection.js";
 import "./control.js";
 import { drawClosed, drawData, drawSettings } from "./counts.js";
-import { followHistory, restartHistory } from "./curves.js";
+import { followHistory, nameCharts, restartHistory } from "./curves.js";
 import { drawHead } from "./head.js";
 import { drawJob } from "./job.js";
 import { followJobs } from "./jobs.js";
@@ -14,6 +14,7 @@ import { drawFragments, drawLedger, drawMembers, drawServing } from "./tables.js
 import "./tabs.js";
 import { drawEvents, readOlder, restartEvents } from "./tape.js";
 import { drawTimeline } from "./timeline.js";
+import { drawUnits } from "./units.js";
 
 /** Each job of a host has its own synchronizer, whose first events may come before its first snapshot. */
 function begin(from) {
@@ -41,7 +42,9 @@ follow({
     remember(picture);
     followJobs(picture, from);
     drawMachines(picture);
+    drawUnits(picture.job);
     drawHead(picture);
+    nameCharts();
     drawJob(picture);
     drawSlots(picture);
     drawTimeline(picture);

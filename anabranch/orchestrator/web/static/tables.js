@@ -4,6 +4,9 @@ import { $, attr, keyed, make, text } from "./dom.js";
 import { bytes, count, duration, loss, plural, term, whole } from "./format.js";
 import { isFinished, known } from "./known.js";
 import { drawDots } from "./rounds.js";
+import { inUnits } from "./units.js";
+
+const unit = (word = "tokens") => inUnits(word, known.status?.job);
 
 const DEPARTED_SHOWN = 20;
 const PAGE = 50; // members at a time
@@ -103,7 +106,7 @@ function updateDeparted(item, one) {
   text(who, one.name);
   attr(who, "href", `member/${encodeURIComponent(one.name)}`);
   text(why, one.gone || one.condition);
-  text(tokens, one.role === "worker" ? `${count(Math.round(one.applied))} of ${count(Math.round(one.processed))} tokens merged` : one.role);
+  text(tokens, one.role === "worker" ? `${count(Math.round(one.applied))} of ${count(Math.round(one.processed))} ${unit()} merged` : one.role);
 }
 
 const cell = (label, options = {}) => make("td", { role: "cell", "data-label": label, ...options });
@@ -133,6 +136,7 @@ function updateMember(row, m, heartbeat) {
   text(step, worker && m.step_s > 0 ? duration(m.step_s) : "–");
   text(trained, worker ? loss(m.loss) : `${loss(m.heldout_loss)}${m.heldout_loss == null ? "" : " held-out"}`);
   text(tokens, worker ? count(Math.round(m.processed)) : "–");
+  attr(tokens, "data-label", unit("Tokens"));
   drawLately(lately, m);
   attr(row, "data-wasted", Boolean(m.complaint));
   text(behind, m.behind ? plural(m.behind, "version") : "current");
@@ -147,7 +151,7 @@ function drawLately(cell, m) {
   text(cell, m.lately ? share("merged") : "–");
   attr(cell, "data-zero", !m.lately);
   attr(cell, "title", m.complaint ?? (m.lately
-    ? `of its recent tokens, ${share("merged")} were merged, ${share("rejected")} rejected, ${share("discarded")} discarded`
+    ? `of its recent ${unit()}, ${share("merged")} were merged, ${share("rejected")} rejected, ${share("discarded")} discarded`
     : m.role === "worker" ? "unknown until its first sync period ends" : ""));
 }
 
