@@ -31,10 +31,10 @@ LOG_SUFFIX = ".caught-up"
 class CatchUpFiles:
     """Notes what this process writes between `begin` and `end`."""
 
-    def __init__(self, log: Path, project: str) -> None:
-        """It watches the files below `project`, and any others that are passed to `before_write`."""
+    def __init__(self, log: Path, *folders: str) -> None:
+        """It watches the files below these folders, and any others that are passed to `before_write`."""
         self._log = log
-        self._project = os.path.realpath(project)
+        self._folders = [os.path.realpath(folder) for folder in folders]
         self._written: set[str] | None = None  # since `begin`
         self._stamps: dict[str, list[int] | None] = {}  # of the files from earlier times of catching up
         self._has_audit_hook = False
@@ -82,9 +82,10 @@ class CatchUpFiles:
 
     def _is_in_project(self, path: str) -> bool:
         """Hidden folders hold caches."""
-        if not path or not Path(path).is_relative_to(self._project):
+        folders = [folder for folder in self._folders if Path(path).is_relative_to(folder)]
+        if not folders:
             return False
-        parts = Path(path).relative_to(self._project).parts
+        parts = Path(path).relative_to(folders[0]).parts
         return not any(part.startswith(".") or part == "__pycache__" for part in parts)
 
     def _append(self, path: str, found: list[int] | None) -> None:

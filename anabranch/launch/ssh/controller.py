@@ -185,7 +185,9 @@ class Controller:
         if not self._pool.is_stop_requested:
             watching = self._job.watch(lambda: self._pool.workers)
             self._background.append(asyncio.create_task(watching, name="read the run's status"))
-            announcing = announce(self._launch.folder, self._hosting.current_url, self._describe_machines)
+            announcing = announce(
+                self._launch.folder, self._hosting.current_url, self._describe_machines, self._mirror.checkpoints
+            )
             self._background.append(asyncio.create_task(announcing, name="announce the machines"))
             mirroring = self._mirror.run(lambda: self._pool.workers)
             self._background.append(asyncio.create_task(mirroring, name="mirror the script's files"))

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.launch.hook import catch_up_files, marks
-from anabranch.launch.hook.file_stamps import PROJECT
+from anabranch.launch.hook.file_layout import FileLayout
 from anabranch.launch.hook.options import LaunchOptions, launched, note_about_files
 from anabranch.workers.common.notes import show
 
@@ -37,8 +37,8 @@ class CatchUp:
         self._missed_evaluations: set[int] = set()  # their positions, in the current job
         self._later_evaluations: set[int] = set()
         self._log = Path(f"{options.started}{catch_up_files.LOG_SUFFIX}") if options.started else None
-        project = os.path.join(options.own_folder, PROJECT) if options.own_folder else os.getcwd()
-        self._files = catch_up_files.CatchUpFiles(self._log, project) if self._log else None
+        folders = FileLayout.read(options.own_folder).own_paths if options.own_folder else [os.getcwd()]
+        self._files = catch_up_files.CatchUpFiles(self._log, *folders) if self._log else None
 
     def miss_pause(self, checksum: int) -> None:
         """The files that the script writes are stale from now on, until `end_gap`."""

@@ -24,9 +24,11 @@ from anabranch.launch.ssh.machines.subprocesses import read_report, write
 from anabranch.launch.ssh.outputs import collection, mirror_order, results
 from anabranch.launch.ssh.outputs.mirror_order import WrittenFile
 from anabranch.launch.ssh.outputs.room import NoRoomHere
+from anabranch.launch.ssh.phrases import printable
 from anabranch.launch.ssh.remote import finished_files
 from anabranch.launch.ssh.remote.store import digest_of
 from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState
+from anabranch.queue.protocol.host import ScriptFile
 
 LINK_SHARE = 0.25
 TURN_S = 0.25  # for which the link is used at a time, beyond its round trip
@@ -51,6 +53,7 @@ class Mirror:
         self._launch = launch
         self._files: dict[str, WrittenFile] = {}  # by its latest survey
         self._surveyed_at = 0.0
+        self._arrived: set[str] = set()  # those of them that are here
         self._origins: dict[str, tuple[RemoteWorker, int]] = {}  # of each mirrored file, with its folder's number
         self._held_back: set[str] = set()  # The user has changed these here.
         self._equal: dict[str, list[int]] = {}  # the versions whose content was here already
@@ -80,6 +83,20 @@ class Mirror:
             finally:
                 self._launch.folder.remove(_ARRIVING)
 
+    def checkpoints(self) -> list[ScriptFile]:
+        """Describe the script's saved models for the status page."""
+        since_s = time.monotonic() - self._surveyed_at
+        return [
+            ScriptFile(
+                name=printable(name),
+                size_bytes=file.size,
+                age_s=file.age_s + since_s,
+                has_arrived=name in self._arrived,
+            )
+            for name, file in self._files.items()
+            if finished_files.is_weights(name) and not file.is_early
+        ]
+
     def _choose(self, workers: list[RemoteWorker]) -> RemoteWorker | None:
         """Stay with one worker, because a tool may name its files after the time or the machine."""
         able = []
@@ -104,18 +121,19 @@ class Mirror:
         self._files = {name: files[name] for name in names}
         self._surveyed_at = time.monotonic()
 
-    def _absent(self) -> set[str]:
+    def _note_arrivals(self) -> None:
         versions = {name: [file.size, file.mtime_ns] for name, file in self._files.items()}
-        absent = self._files.keys() - collection.mirrored(self._launch.folder, versions) - self._held_back
-        return {name for name in absent if self._equal.get(name) != versions[name]}
+        self._arrived = collection.mirrored(self._launch.folder, versions)
+        self._arrived |= {name for name, version in self._equal.items() if versions.get(name) == version}
 
     async def _update(self, worker: RemoteWorker) -> None:
-        for group in mirror_order.next_groups(self._files, self._absent()):
+        self._note_arrivals()
+        for group in mirror_order.next_groups(self._files, self._files.keys() - self._arrived - self._held_back):
             await self._fetch(worker, group)
-        absent = self._absent()
+            self._note_arrivals()
         saved = [group for group in mirror_order.checkpoints(self._files) if not self._files[group[0]].is_early]
         # What the script has deleted may be the only checkpoint that is here.
-        if any(absent.isdisjoint(group) and self._held_back.isdisjoint(group) for group in saved[:1]):
+        if saved and self._arrived.issuperset(saved[0]):
             self.remove_deleted(worker, self._files)
 
     def remove_deleted(self, worker: RemoteWorker, present: Collection[str]) -> None:

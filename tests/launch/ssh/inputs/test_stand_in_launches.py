@@ -123,6 +123,8 @@ def test_a_script_resumes_on_a_new_machine_after_all_have_vanished(fleet):
     def vanish(stage):
         if stage == "epoch" and fleet.stages["epoch"] == EPOCHS - 1:
             fleet.boxes["gpu1"].is_up = False
+            [shown] = fleet._controller._mirror.checkpoints()
+            assert (shown.name, shown.has_arrived) == ("last.pt", True)
 
     fleet.is_sliced = True
     fleet.watch_closely()
