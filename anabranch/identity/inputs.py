@@ -92,6 +92,8 @@ def _is_name_of_this_worker(value: str) -> bool:
 def _content(path: str) -> str:
     """Sample a file such as a checkpoint, whose weights may look like another random initialization."""
     with suppress(OSError, ValueError):
+        if not os.path.lexists(path):  # Any other test would count as the script's own search (`hook/lookups.py`).
+            return ""
         if os.path.isfile(path) and not path.lower().endswith((*SETTINGS, ".log")) and not is_placeholder(path):
             with open(path, "rb") as file:
                 size = os.path.getsize(path)

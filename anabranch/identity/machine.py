@@ -86,7 +86,7 @@ def is_path(text: str) -> bool:
     if is_location(text):
         return True
     relative = _RELATIVE.fullmatch(text)
-    return relative is not None and os.path.isdir(relative[1])
+    return relative is not None and os.path.lexists(relative[1]) and os.path.isdir(relative[1])
 
 
 def portable(value: Any) -> str:

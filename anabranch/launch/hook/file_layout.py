@@ -21,7 +21,7 @@ from pathlib import Path
 from anabranch.launch.hook.file_stamps import PROJECT, files_in
 
 TREE = "files"
-_FILE = "layout.json"
+_FILE = "layout"  # With the suffix of JSON, it would count among the settings that the script has read.
 
 
 def is_within(path: str, folders: Iterable[str]) -> bool:

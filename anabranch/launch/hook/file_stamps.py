@@ -10,7 +10,7 @@ from stat import S_ISDIR, S_ISLNK, S_ISREG
 PROJECT = "project"  # the project's folder within a worker's own
 _ENVIRONMENT_MARKS = ("pyvenv.cfg", "conda-meta")
 _LARGE_FOLDER = 200
-_scandir = os.scandir  # from before `lookups.py` wraps it, since our own listings are not the script's
+_scandir = os.scandir  # from before `file_wrappers.py` wraps it, since our own listings are not the script's
 
 
 def stamp(status: os.stat_result) -> list[int]:

@@ -7,7 +7,6 @@ the start of Python, so it needs only the standard library.
 
 from __future__ import annotations
 
-import functools
 import io
 import os
 import sys
@@ -84,12 +83,17 @@ def watch_safetensors(own_folder: str, safetensors: ModuleType) -> None:
     """Apply `check_file` to safetensors. That library opens its files without Python's `open`."""
     safe_open = safetensors.safe_open
 
-    @functools.wraps(safe_open, updated=())
-    def checked_open(filename: Any, *args: Any, **options: Any) -> Any:
-        check_file(own_folder, filename, "r")
-        return safe_open(filename, *args, **options)
+    class Checking(type):
+        """The original is a class, which scripts use in annotations, but which cannot be subclassed."""
 
-    vars(safetensors)["safe_open"] = checked_open
+        def __call__(cls, filename: Any, *args: Any, **options: Any) -> Any:
+            check_file(own_folder, filename, "r")
+            return safe_open(filename, *args, **options)
+
+        def __instancecheck__(cls, instance: Any) -> bool:
+            return isinstance(instance, safe_open)
+
+    vars(safetensors)["safe_open"] = Checking("safe_open", (), {"__module__": safetensors.__name__})
 
 
 def _halt(own_folder: str, mark: str, reason: str) -> NoReturn:

@@ -19,10 +19,13 @@ _OF_LIBRARIES = re.compile(
     rf"/(site-packages|dist-packages|__pycache__|node_modules|lib/python3[^/]*|[^/]*\.(egg|dist)-info"
     rf"|\.(cache/|config/|local/share/|local/state/)?({_LIBRARIES})|\.cache/huggingface(?!/lerobot)|\.local/(lib|bin)"
     r"|\.(hg|gitconfig|condarc|DS_Store|ipynb_checkpoints|idea|vscode|\w+_cache)|Library/(Caches|Fonts)"
-    r"|wandb|mlruns|swanlog|torchinductor_[^/]*|(pymp|anabranch-launch)-[^/]*|torchelastic_[^/]*)(/|$)"
+    r"|torchinductor_[^/]*|(pymp|anabranch-launch)-[^/]*|torchelastic_[^/]*)(/|$)"
     r"|/(\.cache|\.config|\.local|\.local/share|[^/]*\.(lock|pyc|sock))$|^/dev/shm/(torch_|sem\.|psm_)"
     r"|/\.(cache|config)/.*\.(ttf|otf)$|/Ultralytics/persistent_cache\.json$"
 )
+_OF_TRACKERS = re.compile(r"/(wandb|mlruns|swanlog)(/|$)")  # A script may keep its checkpoints there too.
+_WEIGHTS = (".pt", ".pth", ".ckpt", ".safetensors", ".bin", ".pkl", ".npz", ".tar", ".distcp", ".onnx", ".gguf")
+_DATA_IN_SYSTEM = re.compile(r"/(usr(/local|/share)*|var/lib)/(data|datasets|models|src)(/|$)")
 _VARIABLES = re.compile(
     r"HOME|PWD|OLDPWD|SHELL|SHLVL|LANG|LANGUAGE|LOGNAME|USERNAME|MAIL|TZ|TMPDIR|TEMP|TMP|EDITOR|VISUAL|PAGER|BROWSER"
     r"|COLUMNS|LINES|CI|CC|CXX|\w*FLAGS|PS\d|_\w*|(WAYLAND_)?DISPLAY|(COLOR)?TERM|TERM_\w+|TERMINFO\w*"
@@ -36,12 +39,18 @@ _VARIABLES = re.compile(
 
 def is_machines_path(path: str) -> bool:
     """Whether an absolute path belongs to the system, an installation, or the cache or settings of a library."""
-    return _SYSTEM.match(path) is not None or is_librarys_name(path)
+    return bool(_SYSTEM.match(path) and not _DATA_IN_SYSTEM.match(path)) or is_librarys_name(path)
 
 
 def is_librarys_name(name: str) -> bool:
     """Like `is_machines_path`, but for a name within the project, which may itself lie in `/usr/src`."""
-    return _OF_LIBRARIES.search("/" + name.lstrip("/")) is not None
+    path = "/" + name.lstrip("/")
+    return bool(_OF_LIBRARIES.search(path) or (_OF_TRACKERS.search(path) and not is_weights(path)))
+
+
+def is_weights(name: str) -> bool:
+    """Whether a file is named as models and checkpoints are."""
+    return name.endswith(_WEIGHTS)
 
 
 def is_machines_variable(name: str) -> bool:

@@ -6,6 +6,7 @@ This module needs only the standard library.
 
 from __future__ import annotations
 
+import io
 import json
 import math
 import os
@@ -151,13 +152,13 @@ def stamps_at_first_join(own_folder: str) -> dict[str, list[int]] | None:
 def is_placeholder(path: str | bytes | os.PathLike[str]) -> bool:
     """Whether a file stands in for an earlier output.
 
-    This avoids `open`, which a launched script has replaced by a function that calls this one.
+    This avoids `open`, which a launched script has replaced by a function that calls this one. On Linux, it also
+    leaves the access time as it is.
     """
     with suppress(OSError, ValueError):
-        if os.path.lexists(path) and os.stat(path).st_size == len(PLACEHOLDER):
-            descriptor = os.open(path, os.O_RDONLY)
-            try:
-                return os.read(descriptor, len(PLACEHOLDER)) in (PLACEHOLDER, NAME_ONLY)
-            finally:
-                os.close(descriptor)
+        if not os.path.lexists(path) or os.stat(path).st_size != len(PLACEHOLDER):
+            return False
+        flags = getattr(os, "O_NOATIME", 0)
+        with io.FileIO(path, opener=lambda name, usual: os.open(name, usual | flags)) as file:
+            return file.read() in (PLACEHOLDER, NAME_ONLY)
     return False

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from anabranch.launch.hook.machine_paths import is_weights
 from anabranch.launch.ssh import holdings
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines.machine import Machine
-from anabranch.launch.ssh.outputs import at_end
-from anabranch.launch.ssh.remote.finished_files import is_weights
+from anabranch.launch.ssh.outputs import at_end, mirror_order
 
 EXIT_ERROR = 2
 EXIT_INTERRUPTED = 130
@@ -61,9 +61,10 @@ def _name_checkpoint(launch: LaunchContext) -> None:
     delivered = launch.folder.delivered()
     saved = launch.folder.untouched(filter(is_weights, delivered))
     if saved:
-        newest = launch.project.as_typed(max(saved, key=lambda name: delivered[name][1]))
+        name = max(saved, key=lambda name: delivered[name][1])
+        newest = launch.project.as_typed(mirror_order.checkpoint_folder(name) or name)
         launch.screen.notify(
-            f"the newest checkpoint that has arrived here has {newest}. If the machines are gone for good, resume "
+            f"the newest checkpoint that has arrived here is {newest}. If the machines are gone for good, resume "
             "the script from it on others, and add --again"
         )
     else:

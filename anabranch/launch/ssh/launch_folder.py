@@ -78,6 +78,7 @@ class LaunchPlan(BaseModel):
     sent_outputs: list[list[str]] = []  # the earlier outputs that were added each time the script read a placeholder
     sends_outputs: bool = False  # All of them are sent by now.
     missing_inputs: str = ""  # the message with which `inputs/check.py` has stopped the job
+    trees: list[str] = []  # the workers' trees whose own paths the script has seen, and may have saved
     began_ns: int = 0  # by the clock of the project's file system
     state: LaunchStage = "starting"
 

@@ -19,7 +19,7 @@ from tests.support.planned_launch import write
 
 
 def order(ages_s, opened=(), here=()):
-    files = {name: WrittenFile(1000, 0, age_s, is_open=name in opened) for name, age_s in ages_s.items()}
+    files = {name: WrittenFile(20_000_000, 0, age_s, is_open=name in opened) for name, age_s in ages_s.items()}
     return [sorted(group) for group in mirror_order.next_groups(files, files.keys() - here)]
 
 
@@ -35,6 +35,24 @@ def test_a_checkpoints_folder_waits_until_it_is_quiet_or_the_next_has_begun():
     first = {"out/checkpoint-5/config.json": 3, "out/checkpoint-5/model.safetensors": 2}
     assert order({"out/checkpoint-5/config.json": 30}) == order(first) == []
     assert order(first | {"out/checkpoint-10/config.json": 1}) == order(dict.fromkeys(first, 6)) == [sorted(first)]
+
+
+def test_files_that_keep_changing_hold_no_checkpoint_back():
+    files = {
+        "low_temp/last.pt": WrittenFile(10**9, 0, 600),
+        "low_temp/log.json": WrittenFile(10, 0, 590, is_open=True),
+        "low_temp/losses.pkl": WrittenFile(10, 0, 0),
+        "scores/latest.npz": WrittenFile(10, 0, 2),
+    }
+    assert ["low_temp/last.pt"] in mirror_order.next_groups(files, files)
+
+
+def test_a_deleted_checkpoint_stays_here_until_a_later_one_of_its_folder_has_arrived():
+    times = {"out/checkpoint-1/a.bin": 1, "out/checkpoint-3/a.bin": 3, "scores/latest.npz": 4}
+    files = {name: WrittenFile(10, mtime_ns, 100 - mtime_ns) for name, mtime_ns in times.items()}
+    deleted = {"out/checkpoint-2/a.bin": 2}
+    assert mirror_order.superseded(deleted, files, set(files) - {"out/checkpoint-3/a.bin"}) == []
+    assert mirror_order.superseded(deleted, files, set(files)) == list(deleted)
 
 
 def test_an_open_log_comes_but_no_temporary_file():

@@ -126,6 +126,7 @@ class Fleet:
         self.before_deleting = lambda path: None  # gets each folder of a machine that is about to lose its files
         self.before_training = lambda place: None  # gets a worker's own folder, and may return an exit status
         self.waits_for_mirror = False  # Each epoch lasts until its checkpoint is here.
+        self.has_mirrored_enough = lambda: True  # a further condition for that
         self.uploaded_bytes = 0
         self.stages = Counter()
         self.ended = []  # the machines on which the command of --at-end has run
@@ -596,6 +597,8 @@ class Fleet:
 
     def _mirrored_epoch(self) -> float:
         """The last checkpoint is too young for the mirror."""
+        if not self.has_mirrored_enough():
+            return 0
         here = int((self.project / "last.pt").read_text()) if (self.project / "last.pt").exists() else 0
         return math.inf if here >= EPOCHS - 1 else here
 

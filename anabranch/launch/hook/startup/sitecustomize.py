@@ -284,17 +284,17 @@ def _install_guards(launch: dict[str, Any], finder: Finder, files: FilesSeen) ->
 
 
 def _watch_files(launch: dict[str, Any], finder: Finder) -> None:
-    """Let `lookups.py` and `saves.py` tell `launch --on` what its script seeks, and where it saves."""
+    """Let `file_wrappers.py` and `saves.py` tell `launch --on` what its script seeks, and where it saves."""
     if not launch.get("own_folder") or sys.version_info[:2] < OLDEST_PYTHON or not _has_anabranch():
         return
-    lookups = importlib.import_module("anabranch.launch.hook.lookups")
+    file_wrappers = importlib.import_module("anabranch.launch.hook.file_wrappers")
     saves = importlib.import_module("anabranch.launch.hook.saves")
-    notes = lookups.Lookups(launch["own_folder"])
-    notes.watch()
-    for name in lookups.COMPILED_READERS:
-        finder.add(name, notes.watch_reader)
+    wrappers = file_wrappers.FileWrappers(launch["own_folder"])
+    wrappers.watch()
+    for name in file_wrappers.COMPILED_READERS:
+        finder.add(name, wrappers.watch_library)
     for name in saves.SAVERS:
-        finder.add(name, functools.partial(saves.watch, launch["own_folder"], notes.before_write))
+        finder.add(name, functools.partial(saves.watch, launch["own_folder"], wrappers.before_write))
 
 
 def _run_the_hidden_sitecustomize() -> None:

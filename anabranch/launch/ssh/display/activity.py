@@ -16,13 +16,14 @@ from anabranch.queue.protocol.host import MachineStage
 
 MEASURE_INTERVAL_S = 1.0
 RATE_MEASUREMENTS = 20  # over which a transfer's rate is taken
+MIN_ESTIMATED_BYTES = 100e3  # Fewer say nothing about the rate.
 MAX_NOTE_LENGTH = 60
 
 
 def transfer_text(arrived: int, size: int, bytes_per_s: float) -> str:
     """Return a text such as "120 MB of 2 GB at 96 Mbit/s, 3 min left"."""
     text = f"{size_text(arrived)} of {size_text(size)}"
-    if bytes_per_s <= 0:
+    if bytes_per_s <= 0 or arrived < MIN_ESTIMATED_BYTES:
         return text
     return f"{text} at {rate_text(bytes_per_s)}, {duration_text(max(1, round((size - arrived) / bytes_per_s)))} left"
 
@@ -94,7 +95,7 @@ class MachineActivity:
                     arrived = min(size, max(0, await arrived_bytes()))
                     since, earlier = recent[0]
                     task.note = transfer_text(arrived, size, (arrived - earlier) / (time.monotonic() - since))
-                    if notify is not None and arrived and not recent[-1][1]:
+                    if notify is not None and arrived >= MIN_ESTIMATED_BYTES > recent[-1][1]:
                         notify(task.note)
                     recent.append((time.monotonic(), arrived))
 

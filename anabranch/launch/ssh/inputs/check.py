@@ -22,6 +22,7 @@ from pathlib import Path
 from anabranch.launch.hook import lookups
 from anabranch.launch.hook.file_layout import is_within
 from anabranch.launch.hook.file_stamps import files_in, stamp
+from anabranch.launch.hook.machine_paths import is_weights
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.inputs import copies, settings_text
 from anabranch.launch.ssh.inputs.copies import Counterpart
@@ -31,10 +32,12 @@ from anabranch.launch.ssh.outputs import returned
 from anabranch.launch.ssh.plan import variables
 from anabranch.launch.ssh.plan.secret_files import is_key
 from anabranch.launch.ssh.remote import sought
-from anabranch.launch.ssh.remote.finished_files import is_weights
 
 #: A script writes these anew, and looks for them only to choose between writing and appending.
-_RECORD = re.compile(r"(?<![a-z])(logs?|out|metrics|results?|history|args|hparams|cache)(?![a-z])")
+_RECORD = re.compile(r"(?<![a-z])(logs?|metrics|results?|history)(?![a-z])|\.(out|cache)$")
+#: In a folder that the script has made anew, these describe the run or the folder itself.
+_DESCRIPTION = re.compile(r"(?<![a-z])(config|args|hparams|opts?|info|state|metadata)(?![a-z])|\.py$")
+_NUMBERED_RUN = re.compile(r"(\d|/(exp|run|train))$")
 #: Libraries look for these in all folders above a script.
 _MARKERS = ("pyproject.toml", "setup.py", "setup.cfg", "requirements.txt", "__init__.py")
 _ASSIGNMENT = re.compile(r"^\s*(?:export\s+)?(\w+)\s*=(.*)", re.MULTILINE)
@@ -52,7 +55,9 @@ class Sought:
     is_sent: bool  # It lies among the worker's own files.
     is_new: bool  # It has been written since the script's start.
     found: list[int] | None  # a file's size and time, or `sought.FOLDER`
-    entries: dict[str, list[int] | None]  # of a listed folder, likewise; None for those that need no comparison
+    #: Likewise the entries of a listed folder, with None for those that need no comparison. For a missed folder,
+    #: these are the files that the script has put into it before its training.
+    entries: dict[str, list[int] | None]
 
 
 @dataclass
@@ -142,16 +147,33 @@ class _Comparison:
         path = note.path
         if self._was_sent(note, path) or is_crowded(path, self._root) or not any(self._earlier_files(path)):
             return
-        if note.found is None:
+        if note.found is None and not path.endswith(".log"):
             self.lacking.add(path)
         elif note.found == sought.FOLDER:
-            is_numbered_run = note.is_sent and re.search(r"(run|try|exp|version|train)\D?\d+$", path)
-            if is_numbered_run and any(map(is_weights, self._earlier_files(path))):
-                self.lacking.add(os.path.dirname(path))
+            self._compare_made_folder(note)
         elif note.is_early:
-            is_recomputed = self._returned.get(self._name(path)) == stamp(os.lstat(path))
-            if not (is_recomputed or _RECORD.search(os.path.basename(path).lower())):
-                self._compare_file(path, note.actual, note.found)
+            self._compare_made_file(path, note.actual, note.found)
+
+    def _compare_made_folder(self, note: Sought) -> None:
+        """A download or a cache has the files that are here. A new run lacks the earlier one's model."""
+        made = {note.path + name: (note.actual + name, found) for name, found in note.entries.items()}
+        if any(is_weights(file) and file not in made for file in self._earlier_files(note.path)):
+            if _NUMBERED_RUN.search(note.path):
+                above = os.path.dirname(note.path)
+                self.lacking.add(note.path if is_crowded(above, self._root) else above)
+            return
+        for file, (actual, found) in made.items():
+            if (
+                os.path.isfile(file)
+                and not _DESCRIPTION.search(os.path.basename(file).lower())
+                and self._counts(file)
+            ):
+                self._compare_made_file(file, actual, found)
+
+    def _compare_made_file(self, path: str, actual: str, found: list[int] | None) -> None:
+        is_recomputed = self._returned.get(self._name(path)) == stamp(os.lstat(path))
+        if not (is_recomputed or _RECORD.search(os.path.basename(path).lower())):
+            self._compare_file(path, actual, found)
 
     def _compare_file(self, path: str, actual: str, found: list[int] | None) -> None:
         if found and found != sought.FOLDER and os.path.isfile(path) and any(self._earlier_files(path)):
@@ -160,8 +182,8 @@ class _Comparison:
     def _compare_listing(self, note: Sought) -> None:
         names = {name for name in os.listdir(note.path) if not name.startswith(".")}
         absent = {name for name in names - note.entries.keys() if _matches(note, name)}
-        has_code = note.path == str(self._root) or any(name.endswith(".py") for name in names)
-        if not note.pattern and (has_code or is_crowded(note.path, self._root)):
+        is_mixed = "__init__.py" in names or is_crowded(note.path, self._root)
+        if note.pattern == lookups.OF_IMPORTS or (is_mixed and not note.pattern):
             # Python's libraries list such folders too. A further `part-7.csv` beside `part-1.csv` still counts.
             series = {re.sub(r"\d+", "0", name) for name in note.entries if note.is_sent}
             absent = {name for name in absent if re.sub(r"\d+", "0", name) in series}

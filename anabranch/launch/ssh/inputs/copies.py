@@ -89,7 +89,8 @@ async def find(launch: LaunchContext, machine: Machine) -> OwnCopies:
     for named in inputs.paths:
         is_apart = not is_within(named.path, [str(launch.folder.root), *outputs])
         is_apart = is_apart and not any(is_within(output, [named.path]) for output in outputs)
-        if is_apart and (named.is_certain or named.is_approved) and named.spelling in ("absolute", "home"):
+        is_compared = is_apart and (named.is_certain or named.is_approved) and named.spelling in ("absolute", "home")
+        if is_compared or (named.is_output and named.path in launch.project.outside):
             by_home = "~" + named.path.removeprefix(str(Path.home()))
             asked[by_home if named.spelling == "home" else named.path] = named
     own = OwnCopies()
@@ -97,6 +98,13 @@ async def find(launch: LaunchContext, machine: Machine) -> OwnCopies:
     problems = {}
     for text, copy in found.items():
         named = asked[text]
+        if named.is_output:
+            if any(named.path + name not in launch.project.files for name in copy["files"]):
+                machine.notify(
+                    f"it has earlier outputs of its own in {text}, which the script does not see. To resume from "
+                    f"those, add `{option('--ignore', [named.path])}`"
+                )
+            continue
         difference = await _difference(machine, named, copy["actual"], copy["files"], inputs.accepted)
         if not difference:
             own.paths.append(named.path)

@@ -12,12 +12,13 @@ from itertools import islice
 from pathlib import Path
 
 from anabranch.launch.hook.file_stamps import files_in, stamp
-from anabranch.launch.hook.machine_paths import is_librarys_name
+from anabranch.launch.hook.machine_paths import is_librarys_name, is_weights
 from anabranch.launch.ssh import ownership
 from anabranch.launch.ssh.inputs.named_paths import NamedPath
-from anabranch.launch.ssh.launch_folder import LaunchFolder
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.outputs import returned
-from anabranch.launch.ssh.remote.finished_files import is_weights
+from anabranch.launch.ssh.plan.command import paths_in
+from anabranch.launch.ssh.plan.project_folders import ProjectFolders
 
 MAX_SEARCHED_FILES = 2000  # of each ignored folder
 
@@ -27,7 +28,7 @@ _OUTPUT_FOLDER = re.compile(
 )
 #: A script may download or compute these again, which a placeholder would prevent.
 _INPUT_FOLDER = re.compile(r"\.|.*(data|cache|pretrained|download|hub)")
-_CHECKPOINT = re.compile(r"(?<![a-z])(best|last|latest|final|checkpoint|ckpt|epoch|step)(?![a-z])")
+_CHECKPOINT = re.compile(r"(?<![a-z])(best|last|latest|final|checkpoint|ckpt|epoch|step)(?![a-z])|model\.pth?$")
 
 
 def find(root: Path, ignored: Collection[str]) -> Iterator[NamedPath]:
@@ -51,6 +52,23 @@ def approve_returned(root: Path, paths: Collection[NamedPath], machines: Collect
     for named in outputs:
         files = _stamps(root, os.path.relpath(named.path, root))
         named.is_approved = all(known.get(name) == its_stamp for name, its_stamp in files)
+
+
+def resumed_launches(folders: ProjectFolders, words: list[str]) -> list[LaunchPlan]:
+    """If a command names a checkpoint to resume from, return the launches that have written it, the newest first.
+
+    The list ends with the launch in which that training began.
+    """
+    names = [str(folders.absolute(path)).removeprefix(f"{folders.root}/") for path in paths_in(words)]
+    plans: list[LaunchPlan] = []
+    for launch_folder in LaunchFolder.all_in(folders.root):
+        if not any("resume" in word for word in (plans[-1].command if plans else words)):
+            break
+        plan = launch_folder.plan()
+        has_written = any(is_weights(name) and name in names for name in launch_folder.delivered())
+        if has_written and plan.subfolder == folders.subfolder and ownership.is_own(launch_folder, plan):
+            plans.append(plan)
+    return plans
 
 
 def _returned_from(root: Path, machines: Collection[str]) -> Mapping[str, list[int]]:

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import os
+import stat
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from anabranch._util.values import size_text
-from anabranch.launch.ssh.inputs.named_paths import NamedPath
+from anabranch.launch.hook.file_layout import is_within
+from anabranch.launch.hook.file_stamps import files_in
+from anabranch.launch.ssh.inputs.named_paths import NamedPath, topmost
 from anabranch.launch.ssh.launch_folder import LaunchPlan
-from anabranch.launch.ssh.phrases import counted, printable
+from anabranch.launch.ssh.phrases import counted, list_some, printable
 from anabranch.launch.ssh.plan.project import Project
 from anabranch.launch.ssh.remote.folder import ancestry
-from anabranch.launch.ssh.remote.sought import files_below
 
 
 def proposal_lines(
@@ -26,20 +28,35 @@ def proposal_lines(
             *(_describe(root, named) for named in paths if not named.is_output),
             *(f"the variable {name}={os.environ[name]}" for name in variables),
         ],
-        "the script's results would come back to these. An earlier file there travels if the script reads it:": [
-            _describe(root, named) for named in paths if named.is_output
-        ],
+        "the script's results would come back to these. Their small text files would travel, and any other that the "
+        "script reads:": [_describe(root, named) for named in paths if named.is_output],
     }
     return _report({f"anabranch: {heading}": entries for heading, entries in sections.items()})
 
 
 def _describe(root: Path, named: NamedPath) -> str:
-    sizes = [size for _, (size, _) in files_below(named.path)]
+    targets: set[str] = set()
+    sizes = list(_sizes_below(os.path.realpath(named.path), targets))
     shown = os.path.relpath(named.path) if Path(named.path).is_relative_to(root) else named.path
     if os.path.realpath(named.path) != named.path:
         shown += f", which is {os.path.realpath(named.path)}"
     amount = f"{counted(len(sizes), 'file')}, {size_text(sum(sizes))}" if sizes else "no files yet"
+    beyond = [path for path in topmost(list(targets)) if not is_within(path, [os.path.realpath(named.path)])]
+    if beyond:
+        amount += f", with links to {list_some(beyond, 3)}"
     return f"{shown} ({amount}), from {named.origin}"
+
+
+def _sizes_below(path: str, targets: set[str]) -> Iterator[int]:
+    """Yield the size of each file that may travel, and add the targets of all links on the way to `targets`."""
+    if os.path.isfile(path):
+        yield os.path.getsize(path)
+    for name, status in files_in(path):
+        if not stat.S_ISLNK(status.st_mode):
+            yield status.st_size
+        elif (target := os.path.realpath(f"{path}/{name}")) not in targets and not Path(path).is_relative_to(target):
+            targets.add(target)
+            yield from _sizes_below(target, targets)
 
 
 def _report(sections: dict[str, list[str]]) -> list[str]:

@@ -11,6 +11,7 @@ from collections import ChainMap, Counter, deque
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from pathlib import Path
 
@@ -68,6 +69,9 @@ def propose(
     search = _Search(folders, assigned, passed, ignored)
     search.run(words)
     inputs = search.inputs
+    for plan in earlier_outputs.resumed_launches(folders, words):  # A tool may take all settings from its checkpoint.
+        search.run(plan.command)
+        inputs.former_trees += plan.trees
     typed = [str(folders.absolute(os.path.expanduser(path))) for path in sent]
     sent_inside = [path for path in typed if is_within(path, [root]) and os.path.exists(path)]
     left_out = file_choice.choose(
@@ -99,17 +103,25 @@ def propose(
 def _merged(paths: list[NamedPath], root: Path) -> list[NamedPath]:
     """Replace many files by their folder, and leave out what another input or another output contains."""
     folders = Counter(os.path.dirname(path) for path in {named.path for named in paths} if os.path.isfile(path))
+    while len(folders) > MAX_FILES and any(not is_crowded(os.path.dirname(one), root) for one in folders):
+        folders = Counter(dict.fromkeys(map(partial(_folder_above, root), folders), MAX_SINGLE_FILES + 1))
+    wholes = {
+        folder for folder, count in folders.items() if count > MAX_SINGLE_FILES and not is_crowded(folder, root)
+    }
     by_role: dict[bool, dict[str, NamedPath]] = {False: {}, True: {}}
     for named in sorted(paths, key=lambda named: not named.is_certain):
-        folder = os.path.dirname(named.path)
-        if folders[folder] > MAX_SINGLE_FILES and not named.is_output and not is_crowded(folder, root):
-            named.path = folder
+        if not named.is_output:
+            named.path = next(filter(wholes.__contains__, ancestry(named.path)), named.path)
         by_role[named.is_output].setdefault(named.path, named)
     merged = [by_path[path] for by_path in by_role.values() for path in topmost(list(by_path))]
     for named in merged:
         if any(other.spelling != named.spelling and is_within(other.path, [named.path]) for other in paths):
             named.spelling = "any"
     return merged
+
+
+def _folder_above(root: Path, folder: str) -> str:
+    return folder if is_crowded(os.path.dirname(folder), root) else os.path.dirname(folder)
 
 
 class _Search:
@@ -139,7 +151,7 @@ class _Search:
             self._take(Value(key, value, value), _Source("the command", self._start))
         self._arguments.pop("", None)
         tools = ["torch", os.path.basename(words[0]).lower(), *_IMPORT.findall(text.lower())]
-        read = variables.read_in(text)
+        read = variables.read_in(text) | set(re.findall(r"""["']([A-Z_\d]+)["']""", text))
         for name in sorted(self._passed | self._exported):
             prefix = name.partition("_")[0].lower()  # as in nnUNet_raw for nnUNetv2_train
             is_tools = len(prefix) > 3 and any(re.match(rf"{re.escape(prefix)}(v?\d|_|-|$)", tool) for tool in tools)

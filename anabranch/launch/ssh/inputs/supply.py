@@ -79,6 +79,7 @@ class Supply:
                 for text, path in project.inputs.spellings.items()
                 if is_within(path, [root, *outside]) or path in project.inputs.bases
             },
+            "former_trees": project.inputs.former_trees,
             "bases": project.inputs.bases,
             "variables": plan.unsent_variables,
             "keeps_downloads": plan.keeps_downloads,

@@ -19,6 +19,7 @@ from typing import Any
 
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.launch.hook import marks
+from anabranch.launch.hook.machine_paths import is_weights
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines.subprocesses import read_report, write
 from anabranch.launch.ssh.outputs import collection, mirror_order, results
@@ -35,6 +36,7 @@ TURN_S = 0.25  # for which the link is used at a time, beyond its round trip
 MIN_INTERVAL_S = 2.0  # between two surveys of the worker's files
 MAX_INTERVAL_S = 10.0
 SURVEY_SHARE = 0.1  # of the time, at most. A survey looks at every file of the data too.
+CALL_S = 0.5  # that any call takes, which is mostly waiting
 SPARE_BYTES = 200e6  # of this machine's disk
 
 _ARRIVING = "mirror"  # in the launch's folder
@@ -74,7 +76,7 @@ class Mirror:
             try:
                 asked_at = time.monotonic()
                 await self._survey(worker)
-                pause_s = max(pause_s, (time.monotonic() - asked_at) / SURVEY_SHARE)
+                pause_s = max(pause_s, (time.monotonic() - asked_at - CALL_S) / SURVEY_SHARE)
                 await self._update(worker)
             except (ConnectionLost, asyncio.IncompleteReadError):
                 pass  # The worker notices that too.
@@ -94,7 +96,7 @@ class Mirror:
                 has_arrived=name in self._arrived,
             )
             for name, file in self._files.items()
-            if finished_files.is_weights(name) and not file.is_early
+            if is_weights(name) and not file.is_early
         ]
 
     def _choose(self, workers: list[RemoteWorker]) -> RemoteWorker | None:
@@ -131,17 +133,21 @@ class Mirror:
         for group in mirror_order.next_groups(self._files, self._files.keys() - self._arrived - self._held_back):
             await self._fetch(worker, group)
             self._note_arrivals()
-        saved = [group for group in mirror_order.checkpoints(self._files) if not self._files[group[0]].is_early]
-        # What the script has deleted may be the only checkpoint that is here.
-        if saved and self._arrived.issuperset(saved[0]):
-            self.remove_deleted(worker, self._files)
+        delivered = self._launch.folder.delivered()
+        deleted_ns = {name: delivered[name][1] for name in self._deleted(worker, self._files) if name in delivered}
+        self._remove(mirror_order.superseded(deleted_ns, self._files, self._arrived))
 
     def remove_deleted(self, worker: RemoteWorker, present: Collection[str]) -> None:
         """Delete the mirrored files that their script has deleted since, as to keep only a few checkpoints."""
-        launch = self._launch
+        self._remove(self._deleted(worker, present))
+
+    def _deleted(self, worker: RemoteWorker, present: Collection[str]) -> list[str]:
         origin = (worker, worker.folder_number)
-        gone = [name for name in self._origins.keys() - present if self._origins[name] == origin]
-        for name in launch.folder.untouched(gone) - launch.project.files.keys():
+        return [name for name in self._origins.keys() - present if self._origins[name] == origin]
+
+    def _remove(self, names: list[str]) -> None:
+        launch = self._launch
+        for name in launch.folder.untouched(names).difference(launch.project.files):
             del self._origins[name]
             results.remove(launch.folder.root, name, launch.project)
 

@@ -11,8 +11,10 @@ import re
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from itertools import pairwise
 
-from anabranch.launch.ssh.remote.finished_files import is_growing, is_weights
+from anabranch.launch.hook.machine_paths import is_weights
+from anabranch.launch.ssh.remote.finished_files import is_growing
 from anabranch.launch.ssh.remote.folder import ancestry
 
 #: A script may pause between two files of a checkpoint, as to copy the optimizer's state from the GPU. A checkpoint
@@ -21,11 +23,11 @@ QUIET_S = 0.5
 FOLDER_QUIET_S = 5.0
 WRITE_BYTES_PER_S = 100e6
 MAX_QUIET_S = 60.0
-OTHER_BYTES = 16e6  # of samples and logs between two checkpoints
+OTHER_BYTES = 16e6  # Once a round has so many of checkpoints, or of other files, it takes no more of them.
 
-_CHECKPOINT_FOLDER = re.compile(r"(checkpoint|ckpt|epoch|step|iter)\w*[-_=]?\d+|^\d+$|-state$")
+_CHECKPOINT_FOLDER = re.compile(r"(checkpoint|ckpt|epoch|step|iter)[-_=]?\d+(\.tmp)?$|-state$")
 _COMPANIONS = (".json", ".yaml", ".yml")
-_TEMPORARY = re.compile(r"(^|/)(\.|tmp[-_])|[._-](tmp|temp|part|partial|incomplete|lock)(\.\w+)?(/|$)")
+_TEMPORARY = re.compile(r"(^|/)(\.[^/]*$|tmp[-_]checkpoint)|\.(tmp|temp|part|partial|incomplete|lock)(\.\w+)?(/|$)")
 
 
 @dataclass(frozen=True)
@@ -45,37 +47,65 @@ def checkpoints(files: Mapping[str, WrittenFile]) -> list[list[str]]:
     groups: dict[tuple[str, int], list[str]] = defaultdict(list)
     versions: dict[tuple[str, str], int] = defaultdict(int)
     for name in sorted(files, key=lambda name: files[name].age_s):
-        folder = _checkpoint_folder(name)
+        folder = checkpoint_folder(name)
         if is_growing(name):
             continue
         if folder:
             groups[folder, 0].append(name)
-        elif is_weights(name) or name.endswith(_COMPANIONS):
+        elif is_weights(name) or (name.endswith(_COMPANIONS) and not files[name].is_open):
             folder, last_part = os.path.split(name)
             series = (folder, re.sub(r"\d+", "0", last_part))  # The newest `epoch_N.pt` goes with `last.pt`.
             groups[folder, versions[series]].append(name)
             versions[series] += 1
-    return [group for group in groups.values() if any(map(is_weights, group)) or _is_named_checkpoint(group[0])]
+    saves = [part for group in groups.values() for part in _split_by_time(files, group)]
+    saves.sort(key=lambda group: files[group[0]].age_s)
+    return [group for group in saves if any(map(is_weights, group)) or _is_named_checkpoint(group[0])]
 
 
-def _checkpoint_folder(name: str) -> str:
+def _split_by_time(files: Mapping[str, WrittenFile], group: list[str]) -> list[list[str]]:
+    """A `losses.pkl` that changes all the time must not hold back the `last.pt` beside it."""
+    parts = [[group[0]]]
+    for newer, name in pairwise(group):
+        writing_s = 10 * files[newer].size / WRITE_BYTES_PER_S  # even on a slow disk
+        if files[name].age_s - files[newer].age_s > MAX_QUIET_S + writing_s:
+            parts.append([])
+        parts[-1].append(name)
+    return parts
+
+
+def superseded(deleted_ns: Mapping[str, int], files: Mapping[str, WrittenFile], arrived: set[str]) -> list[str]:
+    """Return those of the script's deleted files, given with their times, that a later checkpoint here replaces."""
+    newest_ns: dict[str, int] = {}
+    for group in checkpoints(files):
+        if arrived.issuperset(group):
+            largest = max(group, key=lambda name: files[name].size)
+            newest_ns.setdefault(_home_of(largest), files[largest].mtime_ns)
+    return [name for name, mtime_ns in deleted_ns.items() if newest_ns.get(_home_of(name), 0) > mtime_ns]
+
+
+def _home_of(name: str) -> str:
+    return os.path.dirname(checkpoint_folder(name) or name)
+
+
+def checkpoint_folder(name: str) -> str:
     """Return the checkpoint's folder that has this file directly or in a subfolder, or ""."""
     folders = [folder for folder in ancestry(name)[-3:-1] if _CHECKPOINT_FOLDER.search(os.path.basename(folder))]
-    return folders[-1] if folders and not os.path.basename(folders[-1]).isdecimal() else ""
+    return folders[-1] if folders else ""
 
 
 def _is_named_checkpoint(name: str) -> bool:
-    return os.path.basename(_checkpoint_folder(name)).startswith("checkpoint")
+    return os.path.basename(checkpoint_folder(name)).startswith("checkpoint")
 
 
 def next_groups(files: Mapping[str, WrittenFile], absent: Collection[str]) -> list[list[str]]:
-    """Return the `absent` files of the newest finished checkpoint that has any, and then some samples and logs."""
+    """Return the `absent` files of the newest finished checkpoints, and then some samples and logs."""
     saved = checkpoints(files)
     groups = []
     for group in saved:
         wanted = [name for name in group if name in absent and not files[name].is_leftover]
         if wanted and _is_finished(files, group, saved[0]) and not all(map(_is_temporary, wanted)):
             groups.append([name for name in wanted if not _is_temporary(name)])
+        if sum(files[name].size for chosen in groups for name in chosen) >= OTHER_BYTES:
             break
     others = []
     size = 0
@@ -96,8 +126,8 @@ def _is_temporary(name: str) -> bool:
 def _is_finished(files: Mapping[str, WrittenFile], group: list[str], newest: list[str]) -> bool:
     if any(files[name].is_open and not name.endswith((".txt", ".csv", ".jsonl")) for name in group):
         return False
-    folder = _checkpoint_folder(group[0])
-    later = _checkpoint_folder(newest[0])
+    folder = checkpoint_folder(group[0])
+    later = checkpoint_folder(newest[0])
     if folder and later not in ("", folder) and os.path.dirname(later) == os.path.dirname(folder):
         return True  # The script has begun the next one.
     weights = [files[name] for name in group if is_weights(name)]

@@ -100,7 +100,7 @@ def move_into_project(
     the files that the same launch has put there earlier. Without `keeps_all`, those give way to their later versions.
     """
     delivery = Delivery(links=[name for name in sorted(names) if _leaves(fetched, name, project.outside)])
-    name_only = set(project.name_only)
+    placeholders = set(project.placeholders)
     for name in sorted({*names} - {*delivery.links}):
         source = fetched / project.nested(name)
         target = root / name
@@ -116,7 +116,7 @@ def move_into_project(
         if keeps_all and is_cut_short(source):
             delivery.cut_short.append(name)
             continue
-        was_seen = name in project.files and name not in name_only and not name.startswith("/")
+        was_seen = name in project.files and name not in placeholders and not name.startswith("/")
         target.parent.mkdir(parents=True, exist_ok=True)
         partial = target.with_name(f"{OURS}-part")
         shutil.move(source, partial)  # Between two disks, this is not atomic.

@@ -24,6 +24,7 @@ from anabranch.launch.ssh.remote.folder import ancestry, overlaps
 
 MAX_NAMES = 20_000  # of one output folder that is not approved. The check notices a script that needs more.
 
+_RECORDS = (".csv", ".tsv", ".json", ".jsonl", ".log", ".txt", ".yaml", ".yml")
 _UPWARD_PATH = re.compile(r"(?<![\w./])(?:\.\./)+\w[\w./-]*")
 
 
@@ -193,7 +194,9 @@ def _placeholders(root: Path, project: Project, earlier: Mapping[str, list[int]]
         if not (is_returned or f"{name}/".startswith(outputs)) or name in project.links:
             continue
         is_large = its_stamp[0] > MAX_COPIED_FILE_BYTES
+        # A script may extend a table of results at its very end, when starting it again would cost the whole job.
+        is_text = name.endswith(_RECORDS) or (name.endswith(".py") and not name.startswith("/"))
         is_needed = not needed_names.isdisjoint(ancestry(name)) or (root in needed and not name.startswith("/"))
-        if not is_needed and (is_large or (is_within(name, project.earlier_outputs) and not name.endswith(".py"))):
+        if not is_needed and (is_large or (is_within(name, project.earlier_outputs) and not is_text)):
             found.append(name)
     return sorted(found)

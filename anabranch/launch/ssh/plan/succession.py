@@ -208,6 +208,7 @@ def _inherit(plan: LaunchPlan, before: LaunchPlan) -> None:
     plan.state = before.state
     plan.sends_outputs = before.sends_outputs
     plan.sent_outputs = before.sent_outputs
+    plan.trees = before.trees
     plan.is_trained = before.is_trained
     plan.holdings = before.holdings
     if plan.chooses_host:

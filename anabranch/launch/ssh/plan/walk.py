@@ -61,6 +61,7 @@ class Walk:
         self._lists_files = lists_files
         self._in_command = wanted.named
         self._named = wanted.named | wanted.approved
+        self._approved = wanted.approved
         self._sent = wanted.sent
         self._singled_out = set(map(str, self._named | self._sent))
         self._on_the_way = {above for path in self._named | self._sent for above in path.parents}
@@ -90,7 +91,7 @@ class Walk:
         except OSError:
             self._project.unreadable.append(self._name_of(folder))
             return
-        entries = [entry for entry in entries if entry.name not in _NEVER]
+        entries = [entry for entry in entries if entry.name not in _NEVER and not self._is_declined(entry)]
         usual = {
             entry.name
             for entry in entries
@@ -110,6 +111,12 @@ class Walk:
                     is_named=is_named or path in self._named,
                     is_sent=is_sent or path in self._sent,
                 )
+
+    def _is_declined(self, entry: os.DirEntry[str]) -> bool:
+        """--ignore also keeps a part of an approved folder here."""
+        if entry.path not in self._project.inputs.accepted or self._approved.isdisjoint(Path(entry.path).parents):
+            return False
+        return self._rules.is_ignored(Path(entry.path), is_folder=entry.is_dir())
 
     def _name_of(self, path: Path) -> str:
         return str(path).removeprefix(f"{self._root}/")

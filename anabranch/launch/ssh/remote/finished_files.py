@@ -25,6 +25,7 @@ from typing import IO, Any
 from anabranch.launch.hook import marks
 from anabranch.launch.hook.file_layout import FileLayout
 from anabranch.launch.hook.file_stamps import is_unchanged, stamp
+from anabranch.launch.hook.machine_paths import is_weights
 from anabranch.launch.ssh.remote import folder, inventory
 from anabranch.launch.ssh.remote.store import digest_of, pieces, report
 
@@ -33,13 +34,7 @@ QUIET_S = 10.0  # Without /proc, a file counts as open for so long after its las
 ROOM_FACTOR = 3  # The copy must leave room for the script's next checkpoints.
 
 _GROWING = re.compile(r"\.tfevents\.|\.log$")
-_WEIGHTS = (".pt", ".pth", ".ckpt", ".safetensors", ".bin", ".pkl", ".npz", ".tar", ".distcp", ".onnx", ".gguf")
 _MAX_HEADER_BYTES = 1 << 27
-
-
-def is_weights(name: str) -> bool:
-    """Whether a file is named as models and checkpoints are."""
-    return name.endswith(_WEIGHTS)
 
 
 def is_growing(name: str) -> bool:
@@ -148,6 +143,5 @@ def send(place: str, known: dict[str, list[Any]]) -> None:
 
 if __name__ == "__main__":
     gc.disable()
-    os.nice(10)  # The script's loader needs the processor more.
     actions: dict[str, Any] = {"survey": survey, "send": send}
     sys.stdout.write(f"\n{json.dumps(actions[sys.argv[1]](**json.loads(sys.stdin.readline())))}\n")

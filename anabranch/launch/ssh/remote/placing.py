@@ -29,6 +29,8 @@ _OUR_LINK = re.compile(rf"/projects/[^/]+/\d+/[^/]+/{TREE}/")
 def arrange(place: str, layout: FileLayout, project: dict[str, Any]) -> dict[str, str]:
     """Complete the layout, and return the texts that must still be replaced, each with its replacement."""
     layout.shown = {path: path for path in layout.outside} | _in_this_home(layout, project)
+    for tree in set(project["former_trees"]) - {layout.tree}:  # A checkpoint may name its folder on that machine.
+        layout.shown |= {_add_alias(layout, tree + path, path): path for path in (layout.root, *layout.outside)}
     is_project_wanted = bool(layout.shown) or project["names_its_root"]
     if is_project_wanted and not has_own(layout.root):  # A clone here may hold an environment or data.
         layout.shown[layout.root] = layout.root
@@ -65,26 +67,29 @@ def _in_this_home(layout: FileLayout, project: dict[str, Any]) -> dict[str, str]
         if layout.outside:
             os.makedirs(f"{home}/.cache", exist_ok=True)
     aliases = {}
+    has_wrapper = any(name.endswith("sh") for name in project["settings"])
     for path in layout.outside:
         alias = home + path.removeprefix(layout.home)
         if path not in project["by_home"] or alias == path:
             continue
-        if not os.path.lexists(layout.tree + path) and not os.path.splitext(path)[1]:
-            os.mkdir(layout.tree + path)  # The script could not make a folder through a link.
-        if not os.path.lexists(layout.tree + alias):
-            os.makedirs(os.path.dirname(layout.tree + alias), exist_ok=True)
-            os.symlink(layout.tree + path, layout.tree + alias)
-        aliases[alias] = path
+        if has_wrapper and not os.path.lexists(layout.tree + path) and not os.path.splitext(path)[1][1:].isalpha():
+            os.mkdir(layout.tree + path)  # Unlike the script's Python, a shell cannot make a folder through a link.
+        aliases[_add_alias(layout, alias, path)] = path
     return aliases
+
+
+def _add_alias(layout: FileLayout, alias: str, path: str) -> str:
+    if not os.path.lexists(layout.tree + alias):
+        os.makedirs(os.path.dirname(layout.tree + alias), exist_ok=True)
+        os.symlink(layout.tree + path, layout.tree + alias)
+    return alias
 
 
 def _link(place: str, path: str, target: str) -> bool:
     """Return whether the path now leads to this launch's copy. A machine's workers share the first one's link."""
     with suppress(OSError):
-        if not os.path.exists(target):
-            return False
         if os.path.islink(path) and _OUR_LINK.search(os.readlink(path)):
-            if is_within(os.readlink(path), [os.path.dirname(place)]) and os.path.exists(path):
+            if is_within(os.readlink(path), [os.path.dirname(place)]):
                 return True
             os.unlink(path)
         os.makedirs(os.path.dirname(path), exist_ok=True)

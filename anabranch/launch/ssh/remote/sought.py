@@ -13,6 +13,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import islice
 from typing import Any
 
 from anabranch.launch.hook import lookups, marks
@@ -24,6 +25,7 @@ from anabranch.launch.ssh.remote.store import digest_of
 FOLDER = [-1, 0]  # in place of a file's size and modification time
 #: During its training, a script gets this time to write a file for which it has looked.
 CREATION_S = 5.0
+MAX_MADE_FILES = 2000  # that are compared, of a folder that the script has made itself
 
 
 def on_disk(layout: FileLayout, path: str) -> str:
@@ -69,7 +71,8 @@ def look(place: str, offset: int) -> dict[str, Any]:
     for (kind, path, pattern), is_early in notes.items():
         if kind in (lookups.MISSED, lookups.LISTED, lookups.READ) and "\0" not in path:
             paths.append(
-                {"kind": kind, "pattern": pattern, "is_early": is_early} | _describe(layout, kind, path, began_ns)
+                {"kind": kind, "pattern": pattern, "is_early": is_early}
+                | _describe(layout, kind, path, began_ns, joined_at)
             )
     return {
         "offset": offset,
@@ -81,7 +84,7 @@ def look(place: str, offset: int) -> dict[str, Any]:
     }
 
 
-def _describe(layout: FileLayout, kind: str, path: str, began_ns: int) -> dict[str, Any]:
+def _describe(layout: FileLayout, kind: str, path: str, began_ns: int, joined_at: float) -> dict[str, Any]:
     actual = on_disk(layout, path)
     is_sent = is_within(os.path.realpath(actual), [layout.tree + own for own in (layout.root, *layout.outside)])
     is_sent = is_sent or (not layout.has_view and is_within(path, layout.shown))
@@ -93,13 +96,17 @@ def _describe(layout: FileLayout, kind: str, path: str, began_ns: int) -> dict[s
     if kind == lookups.LISTED:
         with suppress(OSError):
             entries = {name: None if is_sent else _summary(f"{actual}/{name}") for name in os.listdir(actual)}
+            entries = {name: None if is_new(summary) else summary for name, summary in entries.items()}
+    elif kind == lookups.MISSED and os.path.isdir(actual):
+        made = islice(files_below(actual), MAX_MADE_FILES)
+        entries = {name: summary for name, summary in made if summary[1] <= 1e9 * joined_at}
     return {
         "path": _counterpart(layout, path),
         "actual": actual,
         "is_sent": is_sent,
         "found": _summary(actual),
         "is_new": is_new(_summary(actual)),
-        "entries": {name: None if is_new(summary) else summary for name, summary in entries.items()},
+        "entries": entries,
     }
 
 

@@ -157,7 +157,11 @@ class WorkerFolder:
         )
 
     def _note_placing(self, manifest: Manifest) -> None:
-        """Say what the user may notice on a machine without a view."""
+        """Record and say what differs on a machine without a view."""
+        plan = self._launch.plan
+        if self.project.startswith(self.tree) and self.tree not in plan.trees:
+            plan.trees.append(self.tree)
+            self._launch.store_plan()
         if self._placing["has_view"] or not manifest.fields["outside"]:
             return
         self._notify(

@@ -19,7 +19,8 @@ JOIN = "from anabranch.launch.hook import marks; marks.note_join(PLACE); import 
 def lab(worker):
     names = [f"set/{number}.{kind}" for number in range(40) for kind in ("png", "txt")]
     write(worker.root, *names, "data/rows.csv", "part-1.csv", "part-2.csv", "notes.csv", "local.py", "../more/1.png")
-    write(worker.root, ".gitignore", text="3?.txt\ndata\npart-2.csv\nnotes.csv\nlocal.py\nruns\n")
+    write(worker.root, ".gitignore", text="3?.txt\ndata\npart-2.csv\nnotes.csv\nlocal.py\n*runs\n")
+    write(worker.root, "set/prepare.py", "mlruns/1/last.pt", "../tries/1/net.pt")
     write(worker.root, ".env", text="RATE=0.1\n")
     write(worker.root, "local.py", text="RATE = 0.1\n")
     return worker.root
@@ -33,6 +34,15 @@ def lab(worker):
         ("glob.glob('**/*.txt', recursive=True)", "--send set"),
         ("list(Path('data').iterdir())", "--send data"),
         ("os.access('data/rows.csv', os.R_OK)", "--send data"),
+        ("os.listdir('set')", "--send set"),
+        ("glob.glob('s*/31.txt')", "--send set/31.txt"),
+        ("os.path.exists('mlruns/1/last.pt')", "--send mlruns"),
+        (
+            "os.path.isdir('../more') or (os.mkdir('../more'), open('../more/1.png', 'w').write('y'))",
+            "--send HOME/more/1.png",
+        ),
+        ("os.path.isdir('../tries/1') or os.makedirs('../tries/1')", "--send HOME/tries"),
+        ("import pyarrow.dataset; pyarrow.dataset.dataset('data', schema=pyarrow.schema([]))", "--send data"),
         ("os.listdir()", "--send part-2.csv"),
         ("list(os.walk('../more'))", "--send HOME/more/1.png"),
         ("try: import local\nexcept ImportError: pass", "--send local.py"),
@@ -65,6 +75,8 @@ list(importlib.metadata.distributions()), os.environ.copy(), os.path.exists('.en
 assert len(glob.glob('set/*.png')) == len(list(Path().rglob('*.png'))) == 40
 os.path.exists('data/rows.csv') or Path('data/rows.csv').write_text('x')
 os.makedirs('../more/logs/today'), os.path.exists('../.config/tool/Arial.ttf')
+Path('local.py').resolve(), shutil.copy('.gitignore', 'set/31.txt')
+import safetensors; safetensors.safe_open | None
 os.remove('part-1.csv'), os.path.exists('part-1.csv')
 assert pickle.loads(pickle.dumps([os.stat, open])) == [os.stat, open] and os.stat in os.supports_dir_fd
 {JOIN.replace("PLACE", repr(worker.place))}
@@ -101,10 +113,11 @@ def test_whatever_a_script_writes_outside_its_project_is_recorded(worker, tmp_pa
 os.chdir({str(tmp_path / "disk")!r})
 open('vocabulary.json', 'w').write('x')
 os.makedirs('run'); os.system('echo x >run/final.onnx')
+os.system(f'echo x >{{os.getcwd()}}/model.gguf')
 os.makedirs('.cache/torch'); open('.cache/torch/download', 'w').write('x')
 """)
     found = inventory.take(worker.place, "1", "", [])["outside"]
-    assert found == [f"{tmp_path}/disk/run/final.onnx", f"{tmp_path}/disk/vocabulary.json"]
+    assert found == [f"{tmp_path}/disk/{name}" for name in ("model.gguf", "run/final.onnx", "vocabulary.json")]
 
 
 @pytest.mark.parametrize(
@@ -141,4 +154,16 @@ def test_a_compiled_model_may_read_a_variable(worker):
     code += "scale = lambda x: x * float(os.environ.get('MY_SCALE', '2')) * len(os.getenv('HOME')[:1])\n"
     code += "print(torch.compile(scale, backend='eager', fullgraph=True)(torch.ones(1)).item())"
     assert worker.run(code) == "2.0\n"
+    assert worker.problem() == ""
+
+
+def test_what_anabranch_itself_reads_is_not_taken_for_the_scripts(worker, lab):
+    write(lab, "runs/best.pt")
+    write(lab, "job.json", text='{"unused": "data/rows.csv", "save_to": "runs/best.pt"}')
+    worker.start("1")
+    code = JOIN.replace("PLACE", repr(worker.place))
+    code += "from anabranch.identity import inputs; from anabranch.launch.hook.options import files_seen\n"
+    code += "open('job.json').read(); print(*map(os.path.basename, files_seen().read))\n"
+    code += "inputs.inputs_of([], ['unused', 'save_to'], {})"
+    assert worker.run(code) == "job.json\n"
     assert worker.problem() == ""

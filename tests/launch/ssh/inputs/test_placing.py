@@ -10,15 +10,16 @@ import pytest
 from anabranch.launch.ssh.remote import folder, placing
 from tests.support.documents import lines_of
 from tests.support.network.machines import ROOT
-from tests.support.planned_launch import write
+from tests.support.planned_launch import planned, write
 
 READS = """
 import json, os, subprocess, sys
 job_file = json.load(open(sys.argv[1]))
 sizes = [len(subprocess.check_output(["cat", os.path.expanduser(path) + "/1.bin"])) for path in job_file["folders"]]
 print("sizes", sizes, "in", os.getcwd())
-os.makedirs(job_file["output_dir"])
-open(job_file["output_dir"] + "/sample.txt", "w").write("early")
+os.makedirs(os.path.expanduser(job_file["output_dir"]))
+open("sample.txt", "w").write("early")
+os.replace("sample.txt", os.path.expanduser(job_file["output_dir"]) + "/sample.txt")
 """
 
 
@@ -32,7 +33,7 @@ def test_one_approval_brings_the_data_once_and_the_results_during_the_job(laptop
         folder_here.mkdir()
         (folder_here / "1.bin").write_bytes(os.urandom(size))
     write(machines.home("gpu1"), "set/1.bin", text="the machine's own")
-    job = {"folders": [str(top / "set"), "../beside", "~/set"], "output_dir": str(top / "run")}
+    job = {"folders": [str(top / "set"), "../beside", "~/set"], "output_dir": "~/rate0.1"}
     write(laptop.project, "job.json", text=json.dumps(job))
     write(laptop.project, "train.py", text=READS + (laptop.project / "train.py").read_text())
     preview, command = lines_of(ROOT / "docs/data.md")
@@ -40,7 +41,7 @@ def test_one_approval_brings_the_data_once_and_the_results_during_the_job(laptop
     launch = laptop.type(command.replace(" -- ", " --trust --host-on local -- "))
     laptop.joined("gpu1", "gpu2")
     between_machines = machines.sent_between("gpu1", "gpu2")
-    launch.until((top / "run/sample.txt").exists, "the sample is here")
+    launch.until((machines.home("laptop") / "rate0.1/sample.txt").exists, "the sample is here")
     laptop.pace.touch()
     said = launch.ends()
     laptop.result()
@@ -66,3 +67,12 @@ def test_without_a_view_only_the_sent_paths_are_replaced_in_the_workers_settings
         tree = f"{worker.place}/{folder.TREE}{home}"
         expected = [f"{tree}/größe/", f"{tree}/größe/*.png", f"{tree}/lab/rows.csv", *paths[3:]]
         assert json.loads((worker.project / "job.json").read_bytes())["paths"] == expected
+
+
+def test_a_checkpoint_that_names_its_folder_on_a_former_machine_leads_to_the_new_project(worker, tmp_path):
+    write(worker.root, "last.pt")
+    planned(worker.root, trees=[f"{tmp_path}/former"]).folder.add_delivered(["last.pt"])
+    worker.start("2", "--resume", "last.pt")
+    assert worker.project.samefile(f"{tmp_path}/former{worker.root}")
+    placing.remove_links(worker.place)
+    assert not os.path.lexists(f"{tmp_path}/former{worker.root}")

@@ -15,7 +15,7 @@ from anabranch.launch.ssh.inputs import proposal, settings_text
 from anabranch.launch.ssh.plan import file_choice, planning
 from anabranch.launch.ssh.plan.project_folders import ProjectFolders
 from anabranch.launch.ssh.plan.secret_files import WithheldSecrets
-from tests.support.planned_launch import write
+from tests.support.planned_launch import planned, write
 
 PICTURES = "Bilder/größe 1"
 
@@ -132,6 +132,28 @@ def test_an_output_that_the_command_replaces_is_not_proposed(home):
     assert proposed(home, "tool", "job.yaml", f"output_dir={home}/run") == {"run": True}
 
 
+def test_neither_an_ignored_part_nor_the_content_of_an_output_travels_with_an_approval(home):
+    write(home, "set/1.png", "set/private/1.png", "run/idea.py")
+    inputs = propose(home, "tool", "--data=~/set", "--output=~/run", ignored=["~/set/private"])
+    inputs.approve()
+    assert traveling(home, inputs) == {"train.py", "set/1.png"}
+
+
+def test_a_list_with_a_folder_for_each_example_proposes_the_folder_above(home, monkeypatch):
+    monkeypatch.setattr(proposal, "MAX_FILES", 5)
+    names = [f"set/{number}/scan.nii" for number in range(6)]
+    write(home, *names)
+    write(home, "lab/scans.txt", text="".join(f"~/{name}\n" for name in names))
+    assert proposed(home, "tool", "scans.txt") == {"set": False}
+
+
+def test_a_command_that_only_names_a_checkpoint_gets_the_inputs_of_its_launch(home):
+    write(home, "set/1.png", "lab/last.pt")
+    planned(home / "lab", ["python", "--data=~/set"]).folder.add_delivered(["last.pt"])
+    assert proposed(home, "python", "resume", "model=last.pt") == {"set": False}
+    assert proposed(home, "python", "model=last.pt") == {}
+
+
 def test_the_settings_of_ultralytics_lead_to_its_dataset_and_travel_without_the_login(home):
     write(home, "datasets/shoes/1.png", "datasets/private/1.png")
     settings = {"datasets_dir": str(home / "datasets"), "runs_dir": "runs", "api_key": "the login"}
@@ -199,6 +221,12 @@ def test_a_path_travels_only_to_the_machines_for_which_it_was_approved(launch, h
     (home / "set").rename(home / "private")
     (home / "set").symlink_to("private")
     assert not launch("--on=b")[1]
+
+
+def test_the_question_counts_hidden_files_and_names_where_links_lead(launch, home):
+    write(home, "taxes/1.pdf", text="x" * 1000)
+    (home / "set/.old").symlink_to(home / "taxes")
+    assert f"(3 files, 3 kB, with links to {home}/taxes)" in launch("--on=a")[0]
 
 
 def test_one_question_covers_the_saved_options_and_the_paths(launch, home, monkeypatch):

@@ -130,7 +130,7 @@ def test_a_script_resumes_on_a_new_machine_after_all_have_vanished(fleet):
     fleet.watch_closely()
     fleet.on_stage = vanish
     assert fleet.launch(on=["gpu1"]) == 2
-    assert "arrived here has last.pt" in fleet.said
+    assert "arrived here is last.pt" in fleet.said
     assert fleet.launch(on=["gpu2"], again=True) == 0
     assert fleet.first_epochs == [0, EPOCHS - 1]
 
@@ -159,6 +159,12 @@ def test_the_mirror_appends_to_logs_follows_deletions_and_spares_the_users_edit(
     fleet.before_training = lambda place: places.append(place) or write(place, "project/train.log", text="0")
     fleet.watch_closely()
     fleet.on_stage = save
+
+    def has_all_files():
+        log = fleet.project / "train.log"
+        return log.exists() and log.read_text() == (places[0] / "project/train.log").read_text()
+
+    fleet.has_mirrored_enough = has_all_files  # The log comes last in each round.
     assert fleet.launch(on=["gpu1"]) == 2
     assert [path.name for path in fleet.project.glob("epoch_*")] == [f"epoch_{EPOCHS - 1}.pt"]
     assert ((fleet.project / "train.log").read_text(), len(inodes)) == ("0123", 1)

@@ -1,0 +1,300 @@
+"""Wraps Python's functions for files and variables in a script of `launch --on`, to write the notes of `lookups.py`.
+
+The wrappers also hide what the script could notice of its worker's files: that they are hard links, and that its view
+consists of several mounts. This module runs at the start of Python, so it needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import builtins
+import errno
+import functools
+import glob
+import io
+import os
+import pathlib
+import re
+import shutil
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from types import ModuleType
+from typing import Any
+
+from anabranch.launch.hook import saves
+from anabranch.launch.hook.file_layout import FileLayout
+from anabranch.launch.hook.lookups import LISTED, MADE, MISSED, OF_IMPORTS, READ, UNSET, WROTE, Notes, path_of
+
+#: These functions open their first argument without Python. OpenCV does not even raise an error for a missing file.
+COMPILED_READERS = {
+    "cv2": "imread",
+    "safetensors.torch": "load_file",
+    "pyarrow.dataset": "dataset",
+    "pyarrow.parquet": "read_table",
+}
+#: These write to one of their first two arguments.
+COMPILED_WRITERS = {"cv2": "imwrite", "pyarrow.parquet": "write_table"}
+
+_PATH_IN_COMMAND = re.compile(r"""(?<![\w./:~-])~?/[^\s"';|&<>]+""")
+_ABSENT = (FileNotFoundError, NotADirectoryError, PermissionError)
+_WRITING_FLAGS = os.O_WRONLY | os.O_RDWR
+
+
+class _Wrapper:
+    """Like a built-in function, it does not become a method in a class, and it is pickled by its name."""
+
+    def __init__(self, module: Any, name: str, call: Callable[..., Any]) -> None:
+        original = getattr(module, name)
+        functools.update_wrapper(self, original, updated=())
+        self.__module__ = module.__name__
+        self._name = name
+        self._call = functools.partial(call, original)
+        for able in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks, os.supports_effective_ids):
+            if original in able:
+                able.add(self)
+
+    def __call__(self, *args: Any, **named: Any) -> Any:
+        return self._call(*args, **named)
+
+    def __reduce__(self) -> str:
+        return self._name
+
+
+class _Context(threading.local):
+    """What the current thread is looking for."""
+
+    pattern = ""
+    is_quiet = False
+
+
+class FileWrappers:
+    """The wrappers of one process. The start-up hook calls `watch` once."""
+
+    def __init__(self, own_folder: str) -> None:
+        layout = FileLayout.read(own_folder)
+        self._layout = layout
+        self._notes = Notes(own_folder, layout)
+        self._context = _Context()
+
+    def watch(self) -> None:
+        """Wrap the standard library's functions."""
+        calls: dict[str, Callable[..., Any]] = {
+            "stat": self._stat,
+            "lstat": self._stat_for_glob,
+            "access": self._access,
+            "listdir": self._list,
+            "scandir": self._list,
+            "open": self._open_with_flags,
+            "mkdir": self._make,
+            "system": self._run_program,
+            "rename": self._move,
+            "replace": self._move,
+        }
+        accessor = getattr(pathlib, "_NormalAccessor", None)  # Python 3.10 keeps the functions there.
+        for name, call in calls.items():
+            setattr(os, name, _Wrapper(os, name, call))
+        builtins.open = io.open = _Wrapper(io, "open", self._open)
+        if accessor is not None:
+            for name in calls:
+                setattr(accessor, name, getattr(io if name == "open" else os, name))
+        for name in ("copy", "copy2", "copyfile", "move"):
+            _wrap_function(shutil, name, self._quietly)
+        _wrap_function(os, "makedirs", self._quietly)
+        _wrap_function(pathlib.Path, "resolve", self._quietly)
+        _wrap_function(subprocess.Popen, "__init__", self._run_program)
+        self._watch_globs()
+        self._watch_variables()
+        sys.meta_path.append(self)
+
+    def watch_library(self, module: ModuleType) -> None:
+        """Wrap the functions of a module of `COMPILED_READERS`."""
+        for names, call in ((COMPILED_READERS, self._read_compiled), (COMPILED_WRITERS, self._write_compiled)):
+            name = names.get(module.__name__, "")
+            if name in vars(module):
+                setattr(module, name, _Wrapper(module, name, call))
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> None:
+        """No other finder has the module. A script may go on without one such as `local_settings`."""
+        for folder in path or sys.path:
+            file = f"{path_of(folder or '.')}/{name.rpartition('.')[2]}.py"
+            if self._notes.is_own(file) and self._notes.matters(MISSED, file):
+                self._notes.append(MISSED, file)
+
+    def invalidate_caches(self) -> None:
+        """Each finder needs this method."""
+
+    # --- the wrappers -------------------------------------------------------------------------------------
+
+    def _stat(self, stat: Any, path: Any, **options: Any) -> Any:
+        try:
+            return stat(path, **options)
+        except _ABSENT:
+            if options.get("dir_fd") is None and not self._context.is_quiet:
+                self._notes.add(MISSED, path)
+            raise
+
+    def _stat_for_glob(self, stat: Any, path: Any, **options: Any) -> Any:
+        """A glob lists no folder for a part without wildcards. Other callers of `lstat` only resolve links."""
+        return self._stat(stat, path, **options) if self._context.pattern else stat(path, **options)
+
+    def _access(self, access: Any, path: Any, mode: int, **options: Any) -> Any:
+        if not access(path, os.F_OK, **options):
+            self._notes.add(MISSED, path)
+        return access(path, mode, **options)
+
+    def _list(self, list_folder: Any, path: Any = None) -> Any:
+        folder = path_of("." if path is None else path)
+        is_for_imports = folder in sys.path or (folder == path_of(".") and "" in sys.path)
+        self._notes.add(LISTED, folder or None, self._context.pattern or (OF_IMPORTS if is_for_imports else ""))
+        return list_folder(path)
+
+    def _open(self, open_file: Any, file: Any, mode: str = "r", *args: Any, **named: Any) -> Any:
+        writes = "r" not in mode or "+" in mode
+        return self._opening(file, writes, functools.partial(open_file, file, mode, *args, **named))
+
+    def _open_with_flags(self, open_file: Any, path: Any, flags: int, *args: Any, **named: Any) -> Any:
+        opening = functools.partial(open_file, path, flags, *args, **named)
+        if named.get("dir_fd") is not None:
+            return opening()
+        return self._opening(path, bool(flags & _WRITING_FLAGS), opening)
+
+    def _opening(self, file: Any, writes: bool, open_file: Callable[[], Any]) -> Any:
+        if writes:
+            self.before_write(file)
+        try:
+            opened = open_file()
+        except _ABSENT:
+            self._notes.add(MISSED, file)
+            raise
+        self._notes.add(WROTE if writes else READ, file)
+        return opened
+
+    def before_write(self, file: Any) -> None:
+        """Give this worker its own copy of a file that it shares with the machine's store."""
+        path = path_of(file)
+        if self._notes.is_own(path):
+            saves.unshare(path)
+
+    def _read_compiled(self, read: Any, *args: Any, **named: Any) -> Any:
+        path = path_of(args[0] if args else named.get("filename"))
+        if os.path.isfile(path):
+            self._notes.add(READ, path)
+        elif os.path.isdir(path):
+            list(os.walk(path))  # This notes each folder.
+        return read(*args, **named)
+
+    def _write_compiled(self, write: Any, *args: Any, **named: Any) -> Any:
+        for argument in args[:2]:
+            if isinstance(argument, str | os.PathLike):
+                self.before_write(argument)
+                self._notes.add(WROTE, argument)
+        return write(*args, **named)
+
+    def _make(self, make: Any, path: Any, *args: Any, **named: Any) -> Any:
+        self._notes.add(MADE, path)
+        if path_of(path) in self._layout.shown and os.path.islink(path_of(path)):  # It stands for `~/NAME`.
+            path = os.readlink(path_of(path))
+        return make(path, *args, **named)
+
+    def _quietly(self, function: Any, *args: Any, **named: Any) -> Any:
+        """Such a function looks for its target, but the script does not care whether that exists."""
+        was_quiet = self._context.is_quiet
+        self._context.is_quiet = True
+        try:
+            return function(*args, **named)
+        finally:
+            self._context.is_quiet = was_quiet
+
+    def _move(self, move: Any, src: Any, dst: Any, **named: Any) -> None:
+        try:
+            move(src, dst, **named)
+        except OSError as error:
+            if not self._layout.has_view or named or error.errno not in (errno.EXDEV, errno.EBUSY):
+                raise
+            _move_between_mounts(move, path_of(src), path_of(dst))
+        self._notes.add(MADE if os.path.isdir(dst) else WROTE, dst)
+
+    def _run_program(self, run: Any, *args: Any, **named: Any) -> Any:
+        """Another program, such as a converter, may write to any path in its command."""
+        for command in (*args[:2], named.get("args")):
+            for word in command if isinstance(command, list | tuple) else [command]:
+                if isinstance(word, str | os.PathLike):
+                    for path in _PATH_IN_COMMAND.findall(os.fsdecode(word)):
+                        self._notes.add(MADE, os.path.expanduser(path))
+        return run(*args, **named)
+
+    def _watch_globs(self) -> None:
+        """A listing for `*.jpg` does not depend on the folder's other files."""
+
+        def find(iglob: Any, pathname: Any, **named: Any) -> Iterator[Any]:
+            return self._matching(os.fsdecode(pathname), lambda: iglob(pathname, **named))
+
+        def find_below(prefix: str, method: Any, folder: Any, pattern: Any, **named: Any) -> Iterator[Any]:
+            return self._matching(f"{prefix}{pattern}", lambda: method(folder, pattern, **named))
+
+        _wrap_function(glob, "iglob", find)
+        _wrap_function(pathlib.Path, "glob", functools.partial(find_below, ""))
+        _wrap_function(pathlib.Path, "rglob", functools.partial(find_below, "**/"))
+        globber = getattr(glob, "_StringGlobber", None)  # Python 3.13 keeps the functions there.
+        for name in ("scandir", "lstat"):
+            if getattr(globber, name, None) is getattr(os, name).__wrapped__:
+                setattr(globber, name, getattr(os, name))
+
+    def _matching(self, pattern: str, search: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+        """Yield the matches. The pattern holds only while the search runs, and not while the script uses one."""
+        matches = None
+        while True:
+            self._context.pattern = pattern
+            try:
+                matches = matches or iter(search())
+                match = next(matches, None)
+            finally:
+                self._context.pattern = ""
+            if match is None:
+                return
+            yield match
+
+    def _watch_variables(self) -> None:
+        """`torch.compile` traces this wrapper, so it does nothing but a test for any other variable."""
+        kind: Any = type(os.environ)
+        get = kind.__getitem__
+        watched = frozenset(self._layout.variables)
+
+        def get_and_note(environment: Any, name: Any) -> Any:
+            if name in watched and os.fsencode(name) not in os.environb:
+                self._notes.append(UNSET, name)
+            return get(environment, name)
+
+        if watched:
+            kind.__getitem__ = get_and_note
+
+
+def _wrap_function(owner: Any, name: str, call: Callable[..., Any]) -> None:
+    """Wrap a function or method that is written in Python. `call` gets the original before the arguments."""
+    original = getattr(owner, name)
+
+    @functools.wraps(original)
+    def wrapper(*args: Any, **named: Any) -> Any:
+        return call(original, *args, **named)
+
+    setattr(owner, name, wrapper)
+
+
+def _move_between_mounts(move: Any, source: str, target: str) -> None:
+    """Linux refuses to rename across mounts even on one disk, and to replace a file that is a mount itself."""
+    beside = os.path.join(os.path.dirname(target), f".anabranch-move-{os.urandom(4).hex()}")
+    if os.path.isdir(source) and not os.path.islink(source):
+        shutil.copytree(source, beside, symlinks=True)
+        move(beside, target)
+        shutil.rmtree(source)
+        return
+    shutil.copy2(source, beside, follow_symlinks=False)
+    try:
+        move(beside, target)
+    except OSError as error:
+        os.unlink(beside)
+        if error.errno != errno.EBUSY:
+            raise
+        shutil.copyfile(source, target)
+    os.unlink(source)
