@@ -393,7 +393,6 @@ class Fleet:
         """Let the launcher check and mirror during a job, which is otherwise over before it first does."""
         self.waits_for_mirror = True
         self._set_intervals(_TICK_S)
-        self._monkeypatch.setattr(mirror, "SURVEY_SHARE", 1.0)
 
     def _set_intervals(self, seconds: float) -> None:
         for module in (mirror, watcher):

@@ -71,13 +71,13 @@ class Distribution:
         self,
         machine: Machine,
         place: str,
-        wanted: Collection[str],
+        wanted: set[str],
         needed: Collection[str],
         bases: Bases,
         subject: str,
     ) -> None:
         """Bring the `needed` files into a machine's store, which has the other `wanted` ones."""
-        holder = _Holder(machine, place, set(wanted).difference(needed), set(needed), bases)
+        holder = _Holder(machine, place, wanted.difference(needed), set(needed), bases)
         self._holders[machine.name] = holder
         if not needed:
             return

@@ -57,13 +57,15 @@ class Supply:
         placeholders = names & {*on_demand, *project.name_only}
         outside = [path for path in project.outside if path not in own.paths]
         by_full_path = {named.path for named in project.inputs.paths if named.spelling in ("absolute", "relative")}
+        folders = [name for name in project.folders if not f"{name}/".startswith(left_out)]
         fields = project.model_dump(include={"links", "outputs", "unsent", "name_only", "names_its_root"}) | {
             "launch": plan.id,
             "root": root,
             "home": home,
             "unshared": unshared,
             "data_digest": manifest.digest_of(data),
-            "folders": [name for name in project.folders if not f"{name}/".startswith(left_out)],
+            "folders": folders,
+            "whole_folders": project.whole_among(folders),
             "placeholders": sorted(placeholders),
             "outside": outside,
             "by_home": [path for path in outside if is_within(path, [home]) and path not in by_full_path],
@@ -84,7 +86,7 @@ class Supply:
             "variables": plan.unsent_variables,
             "keeps_downloads": plan.keeps_downloads,
         }
-        return Manifest(fields, data, names - placeholders - project.links.keys())
+        return Manifest(fields, data, names.difference(placeholders, project.links))
 
     def _split(self, left_out: tuple[str, ...]) -> tuple[set[str], dict[str, list[int]], str]:
         """Return all names, the files of which each worker gets its own copy, and the packed rest."""

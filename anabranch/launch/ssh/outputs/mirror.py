@@ -35,8 +35,7 @@ LINK_SHARE = 0.25
 TURN_S = 0.25  # for which the link is used at a time, beyond its round trip
 MIN_INTERVAL_S = 2.0  # between two surveys of the worker's files
 MAX_INTERVAL_S = 10.0
-SURVEY_SHARE = 0.1  # of the time, at most. A survey looks at every file of the data too.
-CALL_S = 0.5  # that any call takes, which is mostly waiting
+INTERVAL_PER_FILE_S = 1e-4  # is added, because a survey looks at every file of the data too
 SPARE_BYTES = 200e6  # of this machine's disk
 
 _ARRIVING = "mirror"  # in the launch's folder
@@ -66,17 +65,15 @@ class Mirror:
     async def run(self, current_workers: Callable[[], list[RemoteWorker]]) -> None:
         """Run until cancelled."""
         began = time.monotonic()
-        pause_s = MIN_INTERVAL_S
         while True:
-            await asyncio.sleep(pause_s)
-            pause_s = min(max(MIN_INTERVAL_S, (time.monotonic() - began) / 100), MAX_INTERVAL_S)
+            await asyncio.sleep(min(max(MIN_INTERVAL_S, (time.monotonic() - began) / 100), MAX_INTERVAL_S))
+            if self._choose(current_workers()) is not None:
+                await asyncio.sleep(INTERVAL_PER_FILE_S * len(self._launch.project.files))
             worker = self._choose(current_workers())
             if worker is None:
                 continue
             try:
-                asked_at = time.monotonic()
                 await self._survey(worker)
-                pause_s = max(pause_s, (time.monotonic() - asked_at - CALL_S) / SURVEY_SHARE)
                 await self._update(worker)
             except (ConnectionLost, asyncio.IncompleteReadError):
                 pass  # The worker notices that too.

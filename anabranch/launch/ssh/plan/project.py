@@ -66,6 +66,12 @@ class Project(BaseModel):
     def is_output(self, name: str) -> bool:
         return is_within(name, self.outputs)
 
+    def whole_among(self, folders: Collection[str]) -> list[str]:
+        """Return those of the folders of which every entry travels, so that a listing needs no check."""
+        partial = {os.path.dirname(name) for name in (*self.ignored, *self.keys)}
+        ignored = tuple(name for name in self.ignored if name.endswith("/"))
+        return [name for name in folders if name not in partial and not name.startswith(ignored)]
+
     def defining_files(self) -> dict[str, list[int]]:
         """Return the stamps of the files whose change makes the project another one.
 

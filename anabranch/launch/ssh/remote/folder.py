@@ -56,9 +56,9 @@ def ancestry(name: str) -> list[str]:
     return ["/".join(parts[:length]) for length in range(1, len(parts) + 1)]
 
 
-def by_top(names: Iterable[str], sent: Iterable[str]) -> dict[str, list[str]]:
+def by_top(names: Collection[str], sent: Iterable[str]) -> dict[str, list[str]]:
     """Group files by their topmost folder that holds no `sent` file. Without such a folder, a file stands alone."""
-    parents = {name.rpartition("/")[0] for name in sent}
+    parents = {name.rpartition("/")[0] for name in sent} if names else set()
     sent_folders = {folder for parent in parents for folder in ancestry(parent)} | {""}
     groups = defaultdict(list)
     for name in names:

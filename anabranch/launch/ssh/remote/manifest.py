@@ -1,6 +1,6 @@
 """Keeps the launcher's description of the project in a worker's own folder, so that it crosses the link once.
 
-`workers/worker_folder.py` lists its fields. The stamps of the data are a part of their own, since they are many and
+`inputs/supply.py` lists its fields. The stamps of the data are a part of their own, since they are many and
 rarely change. The launcher names that part by its digest, and sends it only if the worker lacks it.
 """
 

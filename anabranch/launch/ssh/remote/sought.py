@@ -56,6 +56,7 @@ def look(place: str, offset: int) -> dict[str, Any]:
     While a script prepares its training, it may still be making what it has missed, so its notes wait.
     """
     layout = FileLayout.read(place)
+    project = manifest.read(place, with_data=False) if layout.tree else {"whole_folders": [], "placeholders": []}
     left = marks.read(place)
     joined_at = marks.first_joined_at(place)
     notes: dict[tuple[str, str, str], bool] = {}
@@ -68,7 +69,10 @@ def look(place: str, offset: int) -> dict[str, Any]:
         notes.setdefault((kind, path, pattern), is_early)
     paths = []
     began_ns = manifest.stored_ns(place) if notes else 0
+    whole_folders = {layout.path_of(name) for name in project["whole_folders"]}
     for (kind, path, pattern), is_early in notes.items():
+        if kind == lookups.LISTED and on_disk(layout, path) in whole_folders:
+            continue
         if kind in (lookups.MISSED, lookups.LISTED, lookups.READ) and "\0" not in path:
             paths.append(
                 {"kind": kind, "pattern": pattern, "is_early": is_early}
@@ -78,7 +82,7 @@ def look(place: str, offset: int) -> dict[str, Any]:
         "offset": offset,
         "paths": paths,
         "variables": [name for kind, name, _ in notes if kind == lookups.UNSET],
-        "placeholders": _read_placeholders(place, layout) if layout.tree else [],
+        "placeholders": _read_placeholders(layout, project["placeholders"]),
         "has_joined": joined_at < math.inf,
         "marks": sorted(left),
     }
@@ -120,10 +124,10 @@ def _summary(path: str) -> list[int] | None:
     return [status.st_size, status.st_mtime_ns] if stat.S_ISREG(status.st_mode) else None
 
 
-def _read_placeholders(place: str, layout: FileLayout) -> list[str]:
+def _read_placeholders(layout: FileLayout, placeholders: list[str]) -> list[str]:
     """The access time also shows what compiled code has read."""
     names = []
-    for name in manifest.read(place, with_data=False)["placeholders"]:
+    for name in placeholders:
         with suppress(OSError):
             is_read = os.lstat(layout.path_of(name)).st_atime_ns != marks.UNREAD_NS
             if is_read and marks.is_placeholder(layout.path_of(name)):
