@@ -134,7 +134,7 @@ class LoopWorker:
         stack = self._stack
         store = admitted.controls.store
         assert store is not None
-        self._parameters = store.parameters
+        self._store = store
         self.optimizers = ScaledSteps(
             trained.optimizers, admitted.responses, store.parameters, stack, scales_clipping=admitted.scales_clipping
         )
@@ -330,7 +330,7 @@ class LoopWorker:
             if self.optimizers.state is StepState.SUPPRESSED:  # This optimizer has an earlier batch's gradient.
                 self._end_step(is_between_batches=False)
         if event is LoopEvent.REHEARSE:
-            with writing_weights(self._parameters):
+            with writing_weights(self._store.tensors):
                 self._rehearsal.before_step()
         if trained is None or event is not LoopEvent.TRAIN:
             self.optimizers.leave_out(event)
@@ -387,7 +387,7 @@ class LoopWorker:
                 count()
             self._report()
         else:
-            with writing_weights(self._parameters) if self._has_several_steps_per_batch else nullcontext():
+            with writing_weights(self._store.tensors) if self._has_several_steps_per_batch else nullcontext():
                 count()
                 self._keep_pace()
         source = self._batches.source
@@ -565,7 +565,7 @@ class LoopWorker:
         """Move to the new host if the former one is lost, and return whether it has. The weights may change."""
         if not self._link.is_host_lost:
             return False
-        with writing_weights(self._parameters):
+        with writing_weights(self._store.tensors):
             if self._rehearsal.has_own_copy:
                 self._rehearsal.drop_copy()
             self._report()
@@ -585,7 +585,7 @@ class LoopWorker:
         assert store is not None
         # Without its merge, the base lacks the last steps, so the model's own weights stand for the job.
         weights = store.restoring_weights() if self._link.has_unmerged_work else store.global_weights()
-        with writing_weights(self._parameters), weights:
+        with writing_weights(self._store.tensors), weights:
             return self._follow_host()
 
     # --- the end ------------------------------------------------------------------------------------------

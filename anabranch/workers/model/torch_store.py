@@ -109,6 +109,11 @@ class TorchStore:
         return [part[1] for parts in self._parts for part in parts]
 
     @property
+    def tensors(self) -> list[torch.Tensor]:
+        """The synchronized parameters and buffers."""
+        return [*self.parameters, *(tensor for buffers in self._buffers for tensor in buffers.tensors)]
+
+    @property
     def accelerators(self) -> set[torch.device]:
         """The model's current devices other than the CPU, which may change after joining."""
         return accelerators(self.parameters)

@@ -192,9 +192,10 @@ def two_networks():
     first, optimizer, loader = usual()
     second = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 4))
     second_optimizer = torch.optim.Adam(second.parameters(), 1e-2)
+    first.register_buffer("blur", torch.ones(4))  # That graph holds this buffer too.
     for inputs, labels, numbers, _ in itertools.chain(loader, loader, loader):
         machine.train(numbers)
-        outputs = first(inputs)
+        outputs = first(inputs) * first.blur
         second_optimizer.zero_grad()
         nn.functional.mse_loss(second(outputs.detach()), labels).backward()
         second_optimizer.step()

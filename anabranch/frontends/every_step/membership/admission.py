@@ -68,7 +68,7 @@ def admit(
     if follows_lead:
         options |= {"can_init": False, "timeout_s": LEAD_TIMEOUT_S}
     note_unfinished(is_unfinished=True)
-    with writing_weights(trained.model.parameters()):
+    with writing_weights([*trained.model.parameters(), *trained.model.buffers()]):
         session = join_job(None, trained.model, trained.optimizers, script, **options)
         try:
             return _enter(session, trained, script, source, pace)

@@ -16,6 +16,7 @@ from contextlib import ExitStack, contextmanager
 
 import torch
 from torch.autograd.grad_mode import _unsafe_preserve_version_counter
+from torch.nn.parameter import is_lazy
 
 from anabranch.errors import AnabranchError
 from anabranch.frontends.every_step.membership.link import RunLink
@@ -31,14 +32,15 @@ _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # b
 
 
 @contextmanager
-def writing_weights(parameters: Iterable[torch.Tensor]) -> Iterator[None]:
+def writing_weights(tensors: Iterable[torch.Tensor]) -> Iterator[None]:
     """The script may be in inference mode, or hold a graph whose backward pass would notice the new weights."""
+    counted = tuple(tensor for tensor in tensors if not (is_lazy(tensor) or tensor.is_inference()))
     with torch.inference_mode(False), ExitStack() as stack:
         if has_torch((2, 7)):
-            stack.enter_context(_unsafe_preserve_version_counter(tuple(parameters)))
+            stack.enter_context(_unsafe_preserve_version_counter(counted))
         else:
-            for parameter in parameters:
-                stack.enter_context(_unsafe_preserve_version_counter(parameter))
+            for tensor in counted:
+                stack.enter_context(_unsafe_preserve_version_counter(tensor))
         yield
 
 
@@ -88,7 +90,7 @@ class Pauses:
         began = time.monotonic()
         self.is_paused = True
         self._account.begin_wait()
-        with writing_weights(self._store.parameters):
+        with writing_weights(self._store.tensors):
             may_keep_own = not is_last and self._has_precise_base
             keeps_own = may_keep_own and self._link.pauses_without_merge
             if not (self.is_merged or keeps_own or self._controls.weight_checks.script_has_replaced_weights()):
@@ -127,7 +129,7 @@ class Pauses:
     def end(self) -> None:
         self._account.end_pause()
         if self.is_merged:
-            with writing_weights(self._store.parameters):
+            with writing_weights(self._store.tensors):
                 self.show_base()
         self.is_paused = False
         self.is_merged = False
