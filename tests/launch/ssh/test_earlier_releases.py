@@ -10,7 +10,9 @@ from tests.support.releases import extract_release
 pytestmark = [pytest.mark.release, pytest.mark.timeout(600)]
 
 
-@pytest.mark.parametrize(("commit", "launch_format"), [("183aa5a", 1), ("c7d57375", 2), ("5c1c81e", 2)])
+@pytest.mark.parametrize(
+    ("commit", "launch_format"), [("183aa5a", 1), ("c7d57375", 2), ("5c1c81e", 2), ("cfc9c146", 3)]
+)
 def test_a_detached_launch_is_attached_and_finished_by_this_release(laptop, tmp_path, commit, launch_format):
     laptop.variables["PYTHONPATH"] = str(extract_release(commit, tmp_path / commit))
     laptop.launch("gpu1,gpu2", "--host-on", "gpu1", "--detach").ends()

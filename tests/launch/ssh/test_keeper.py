@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from anabranch.launch.ssh.display.screen import Screen
 from anabranch.launch.ssh.machines.remote_process import RemoteProcess, StartRequest
 from anabranch.launch.ssh.machines.subprocesses import started
 from anabranch.launch.ssh.remote import log_only
@@ -38,7 +39,10 @@ WORKER = "from anabranch.launch.hook import marks; marks.add_note('.', 'größe\
 async def run(folder, code, variables, **stop):
     """Return the program's exit, and the lines that the launcher would show. With `stop`, its first line ends it."""
     launch = SimpleNamespace(
-        folder=SimpleNamespace(log=lambda _: folder / "log"), plan=SimpleNamespace(id="1"), secrets=lambda: "secret"
+        folder=SimpleNamespace(log=lambda _: folder / "log"),
+        plan=SimpleNamespace(id="1"),
+        secrets=lambda: "secret",
+        screen=Screen(),
     )
     machine = SimpleNamespace(
         shell=SimpleNamespace(start=lambda script: started("sh", "-c", script)),

@@ -48,7 +48,7 @@ def test_one_command_trains_on_two_machines_and_a_second_sends_only_the_edit(lap
     (project / "large.bin").write_bytes(bytes(3 << 20))
     (project / ".gitignore").write_text("data/\ncache/\n")
     laptop.variables["HF_TOKEN"] = TOKEN
-    options = "--env", "HF_TOKEN", "--remote-dir", "~/a 'b' $(c) ü", *HOST_HERE
+    options = "--env", "HF_TOKEN", "--remote-dir", "~/a 'b' $(c) ü", "--ignore=cache", *HOST_HERE
     first = laptop.launch("gpu1,gpu2,nowhere.invalid,stranger", *options, arguments=[*ARGUMENTS, "--data=data"])
     laptop.joined("gpu1", "gpu2")
     lines = [one.info["line"] for one in laptop.machines.leftovers()]

@@ -49,6 +49,7 @@ from anabranch.launch.ssh.remote import (
     host_files,
     inventory,
     keeper,
+    moving_scripts,
     placing,
     sought,
     store,
@@ -461,6 +462,8 @@ class Fleet:
             if box.is_full and module == folder.__name__:
                 raise MachineFailed("its disk is full", is_disk_full=True)
             return json.dumps(getattr(programs[module], action)(**json.loads(data)))
+        if module == moving_scripts.__name__:  # No stand-in script survives its host.
+            return "{}"
         if AT_END in script:
             self.before_deleting(box.path)
             self.ended.append(address)

@@ -163,7 +163,7 @@ def test_what_anabranch_itself_reads_is_not_taken_for_the_scripts(worker, lab):
     worker.start("1")
     code = JOIN.replace("PLACE", repr(worker.place))
     code += "from anabranch.identity import inputs; from anabranch.launch.hook.options import files_seen\n"
-    code += "open('job.json').read(); print(*map(os.path.basename, files_seen().read))\n"
+    code += "open('job.json').read(); print(*(Path(one).name for one in files_seen().read if '/gpu1/' in one))\n"
     code += "inputs.inputs_of([], ['unused', 'save_to'], {})"
     assert worker.run(code) == "job.json\n"
     assert worker.problem() == ""

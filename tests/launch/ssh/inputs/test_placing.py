@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
+import sys
 
 import pytest
 
-from anabranch.launch.ssh.remote import folder, placing
+from anabranch.launch.hook.file_layout import FileLayout
+from anabranch.launch.ssh.remote import folder, placing, view
 from tests.support.documents import lines_of
 from tests.support.network.machines import ROOT
 from tests.support.planned_launch import planned, write
@@ -76,3 +79,19 @@ def test_a_checkpoint_that_names_its_folder_on_a_former_machine_leads_to_the_new
     assert worker.project.samefile(f"{tmp_path}/former{worker.root}")
     placing.remove_links(worker.place)
     assert not os.path.lexists(f"{tmp_path}/former{worker.root}")
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="a user may get no namespace here")
+def test_the_view_adds_the_folders_of_another_system_and_hides_nothing_else(tmp_path):
+    paths = ["/NoUsers/me/set", f"{tmp_path}/disk/set"]
+    layout = FileLayout(f"{tmp_path}/files", "/NoUsers/me/lab", shown=dict(zip(paths, paths, strict=True)))
+    layout.store(str(tmp_path))
+    write(tmp_path, *(f"files{path}/1" for path in paths), text="sent ")
+    write(tmp_path, "disk/set/1", "disk/other", text="own ")
+    script = f"cat {paths[0]}/1 {paths[1]}/1 {tmp_path}/disk/other && ls /proc/self/fd >/dev/null"
+    for ending in ("", f" && rm -r {paths[1]}"):
+        command = [sys.executable, "-m", view.__name__, str(tmp_path), script + ending]
+        assert subprocess.check_output(command, text=True) == "sent sent own "
+    assert (tmp_path / "disk/set/1").exists()
+    assert not os.path.exists("/NoUsers")
