@@ -48,6 +48,7 @@ RELEASES = [
     Release("dec11e6f", "0.16.0", 12),
     Release("005c5bc5", "0.17.0", 13),
     Release("f7ab30ee", "0.18.0", 14),
+    Release("cfc9c146", "0.19.0", 15),
 ]
 OLDEST, *BETWEEN, ADJACENT = RELEASES
 
