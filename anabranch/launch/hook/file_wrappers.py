@@ -35,6 +35,7 @@ COMPILED_READERS = {
 }
 #: These write to one of their first two arguments.
 COMPILED_WRITERS = {"cv2": "imwrite", "pyarrow.parquet": "write_table"}
+PACKAGE_SEARCHES = ("importlib.metadata", "importlib_metadata")
 
 _PATH_IN_COMMAND = re.compile(r"""(?<![\w./:~-])~?/[^\s"';|&<>]+""")
 _ABSENT = (FileNotFoundError, NotADirectoryError, PermissionError)
@@ -114,6 +115,11 @@ class FileWrappers:
             if name in vars(module):
                 setattr(module, name, _Wrapper(module, name, call))
 
+    def overlook_package_search(self, module: ModuleType) -> None:
+        """A module of `PACKAGE_SEARCHES` lists the script's folder, but only to find installed packages."""
+        if hasattr(getattr(module, "FastPath", None), "children"):
+            _wrap_function(module.FastPath, "children", self._quietly)
+
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> None:
         """No other finder has the module. A script may go on without one such as `local_settings`."""
         for folder in path or sys.path:
@@ -144,6 +150,8 @@ class FileWrappers:
         return access(path, mode, **options)
 
     def _list(self, list_folder: Any, path: Any = None) -> Any:
+        if self._context.is_quiet:
+            return list_folder(path)
         folder = path_of("." if path is None else path)
         is_for_imports = folder in sys.path or (folder == path_of(".") and "" in sys.path)
         self._notes.add(LISTED, folder or None, self._context.pattern or (OF_IMPORTS if is_for_imports else ""))

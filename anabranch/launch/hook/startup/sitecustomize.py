@@ -293,6 +293,8 @@ def _watch_files(launch: dict[str, Any], finder: Finder) -> None:
     wrappers.watch()
     for name in file_wrappers.COMPILED_READERS:
         finder.add(name, wrappers.watch_library)
+    for name in file_wrappers.PACKAGE_SEARCHES:
+        finder.add(name, wrappers.overlook_package_search)
     for name in saves.SAVERS:
         finder.add(name, functools.partial(saves.watch, launch["own_folder"], wrappers.before_write))
 

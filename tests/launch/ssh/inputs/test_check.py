@@ -67,7 +67,6 @@ def test_whatever_a_script_seeks_in_vain_gets_one_complete_remedy(worker, lab, h
 def test_habits_of_scripts_and_libraries_raise_no_alarm(worker, lab):
     write(lab, ".env", text="MY_TOKEN=0123456789\n")
     write(lab, "../.config/tool/Arial.ttf")
-    (lab / "part-2.csv").unlink()
     worker.start("1", unsent_variables=["MY_RATE"])
     worker.run(f"""
 import importlib.metadata, pickle, shutil
