@@ -63,6 +63,31 @@ REMARKS = {
     ("frontends/huggingface/checkpoints.py", "_lock_of"),  # the age of a file that stands in for a lock
     ("identity/names.py", "is_clock_reading"),  # whether a variable of the script holds this machine's time
     ("identity/trials/snapshot.py", "_read_clocks"),  # the same
+    # These tell a file's version by its time, or compare times of one machine and its disk, never of two machines.
+    ("launch/hook/file_layout.py", "files"),
+    ("launch/hook/file_stamps.py", "files_in"),
+    ("launch/hook/file_stamps.py", "is_unchanged"),
+    ("launch/hook/guards.py", "check_file"),
+    ("launch/hook/lookups.py", "append"),
+    ("launch/hook/marks.py", "first_joined_at"),
+    ("launch/hook/marks.py", "left_at"),
+    ("launch/ssh/inputs/check.py", "_earlier_files"),
+    ("launch/ssh/inputs/transfers.py", "_file_in_stream"),
+    ("launch/ssh/outputs/collection.py", "deliver_early"),
+    ("launch/ssh/plan/secret_files.py", "in_folder"),
+    ("launch/ssh/remote/finished_files.py", "_is_open"),
+    ("launch/ssh/remote/finished_files.py", "pack"),
+    ("launch/ssh/remote/finished_files.py", "survey"),
+    ("launch/ssh/remote/folder.py", "receive"),
+    ("launch/ssh/remote/inventory.py", "_without_downloads"),
+    ("launch/ssh/remote/manifest.py", "stored_ns"),
+    ("launch/ssh/remote/sought.py", "_summary"),
+    ("launch/ssh/remote/sought.py", "is_new"),
+    ("launch/ssh/remote/sought.py", "look"),
+    ("launch/ssh/remote/store.py", "add"),
+    ("launch/ssh/remote/store.py", "has"),
+    ("launch/ssh/remote/store.py", "is_due_for_pruning"),
+    ("launch/ssh/remote/store.py", "prune"),
 }
 WALL_CLOCKS = {
     "time": {"time", "time_ns", "localtime", "gmtime", "ctime", "asctime", "strftime", "clock_gettime"},
