@@ -14,15 +14,15 @@ from anabranch.job import selection
 from anabranch.launch.hook.startup.sitecustomize import FilesSeen
 
 
-def ask(_, outline):
-    Path("outline.json").write_text(Sealer(outline).outline.model_dump_json())
+def ask(url, name, choice, *, again):
+    Path("outline.json").write_text(Sealer(choice.outline).outline.model_dump_json())
     os._exit(0)
 
 
 if __name__ == "__main__":
     attach(transformers.trainer)
     attach(pytorch_lightning.trainer.trainer)
-    selection._HostInquiry.ask = ask
+    selection._ask = ask
     sys.argv.pop(0)
     FilesSeen().watch()
     sys.path.insert(0, os.getcwd())

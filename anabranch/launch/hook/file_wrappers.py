@@ -95,7 +95,8 @@ class FileWrappers:
         accessor = getattr(pathlib, "_NormalAccessor", None)  # Python 3.10 keeps the functions there.
         for name, call in calls.items():
             setattr(os, name, _Wrapper(os, name, call))
-        builtins.open = io.open = _Wrapper(io, "open", self._open)
+        io.open = _Wrapper(io, "open", self._open)
+        builtins.open = io.open
         if accessor is not None:
             for name in calls:
                 setattr(accessor, name, getattr(io if name == "open" else os, name))
