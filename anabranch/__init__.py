@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 from anabranch._version import VERSION as __version__
 
 if TYPE_CHECKING:
-    from anabranch.frontends.loop.interface import Loop
-    from anabranch.frontends.loop.share import share
     from anabranch.frontends.notebook import connect
+    from anabranch.frontends.share_loop.interface import Loop
+    from anabranch.frontends.share_loop.share import share
     from anabranch.job.job import Job
     from anabranch.workers.evaluator import evaluator
     from anabranch.workers.joining import Session, join
@@ -27,14 +27,14 @@ __all__ = ["Job", "Loop", "Muon", "Participation", "Session", "__version__", "co
 
 _MODULES = {
     "Job": "anabranch.job.job",
-    "Loop": "anabranch.frontends.loop.interface",
+    "Loop": "anabranch.frontends.share_loop.interface",
     "Muon": "anabranch.workers.muon",
     "Participation": "anabranch.workers.session.participation",
     "Session": "anabranch.workers.session",
     "connect": "anabranch.frontends.notebook",
     "evaluator": "anabranch.workers.evaluator",
     "join": "anabranch.workers.joining",
-    "share": "anabranch.frontends.loop.share",
+    "share": "anabranch.frontends.share_loop.share",
 }
 
 

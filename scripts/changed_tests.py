@@ -27,7 +27,7 @@ INDIRECT = {
     "anabranch/frontends/": ["tests/frontends/comparison", "tests/frontends/trainers", "tests/job/test_launch.py"],
     "anabranch/job/": ["tests/frontends/comparison"],
     "anabranch/launch/hook/": ["tests/launch/local", "tests/job/test_launch.py"],
-    "anabranch/frontends/loop/": ["tests/frontends/comparison", "tests/examples/test_shared_loops.py"],
+    "anabranch/frontends/share_loop/": ["tests/frontends/comparison", "tests/examples/test_shared_loops.py"],
     "anabranch/workers/member/": ["tests/fundamentals", "tests/promises"],
     "compose.yaml": ["tests/examples"],
     "constraints.txt": ["tests"],

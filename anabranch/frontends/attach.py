@@ -21,7 +21,7 @@ from anabranch.launch.hook.options import launched, note_start
 from anabranch.launch.hook.startup.sitecustomize import TRAINERS
 from anabranch.workers.common.patching import replace, wrap_class
 
-UNCHANGED_LOOPS = "anabranch.frontends.every_step.hooks"
+UNCHANGED_LOOPS = "anabranch.frontends.unchanged_loop.hooks"
 
 
 def attach(module: ModuleType) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 from anabranch.errors import UsageError
 from anabranch.frontends import ATTACH
 from anabranch.frontends.attach import attach
-from anabranch.frontends.loop.launched import abandon_open_loops
+from anabranch.frontends.share_loop.launched import abandon_open_loops
 from anabranch.job.selection import forget_jobs
 from anabranch.launch.hook.options import VARIABLE, LaunchOptions, connected
 from anabranch.launch.hook.startup.sitecustomize import TRAINERS, Finder

@@ -53,7 +53,7 @@ def outline_of(
     loader = plain_loader(script.loader)
     ranks = rank_and_size()[1]
     # An unchanged loop is compared only with the other workers of its job, and never gets an earlier job's result.
-    source = SourceCode(parsed_bytes=QUICKLY_PARSED_BYTES if script.is_sliced else PARSED_BYTES)
+    source = SourceCode(parsed_bytes=QUICKLY_PARSED_BYTES if script.is_unchanged_loop else PARSED_BYTES)
     micro = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None) or 1
     local = {"micro-batch": micro, "accumulation": script.accumulation, "loader processes": loader.num_workers}
     local["devices"] = ranks * script.devices
@@ -92,7 +92,7 @@ def _settings(script: Script, optimizers: Sequence[Any]) -> dict[str, str]:
     settings = optimizer_settings(optimizers) | dict(script.settings)
     if not script.start:  # A checkpoint has changed these.
         # An unchanged loop joins at the first step that its scaler allows, which differs between machines.
-        settings |= group_settings(optimizers, with_rates=not script.is_sliced)
+        settings |= group_settings(optimizers, with_rates=not script.is_unchanged_loop)
     for name, value in script.options.items():
         settings.setdefault(name, value)
     if script.is_seeded:
@@ -156,7 +156,9 @@ def _behavior(
     captured = CapturedValues(roots, without=[dataset, *model.parameters()])
     of_data = CapturedValues({"content": script.draws or dataset}, without=model.parameters())
     digests = captured.digests()
-    if script.is_sliced:  # Its first forward pass has changed buffers and caches, with this worker's augmentations.
+    if (
+        script.is_unchanged_loop
+    ):  # Its first forward pass has changed buffers and caches, with this worker's augmentations.
         digests = {key: digest for key, digest in digests.items() if not digest.startswith("~")}
     digests |= {f"the dataset's {key}": digest for key, digest in of_data.digests().items()}
     layers = [
@@ -174,7 +176,9 @@ def _behavior(
             summary.add(probed, Content(batches[:1]))
         unchecked.append("the whole stream")
     else:
-        is_quick = script.is_sliced and bool(launch.own_folder)  # One launcher has sent the project to all workers.
+        is_quick = script.is_unchanged_loop and bool(
+            launch.own_folder
+        )  # One launcher has sent the project to all workers.
         summary = summary_of(dataset, of_data, captured.arrays, is_drawn=script.draws is not None, is_quick=is_quick)
         order = BatchOrder(loader, 1)
         count = min(PROBED_EXAMPLES, order.micro)

@@ -26,7 +26,7 @@ class Script:
     limit: int | None = None  # micro-batches of an epoch, if the script does not use all of the loader's
     settings: Mapping[str, str] = field(default_factory=dict)  # compared with the first worker's
     groups: Groups | None = None  # if the trainer generates its examples from prompts
-    is_sliced: bool = False  # Every worker makes every step, so `steps` is 0.
+    is_unchanged_loop: bool = False  # Every worker makes every step, so `steps` is 0.
     strict: bool = False  # A difference from the job is an error, and not only a warning.
     # Only the comparison with a job uses these (`outline.py`):
     is_seeded: bool = True  # The seed is the same in every process.

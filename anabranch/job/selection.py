@@ -110,7 +110,7 @@ def join_job(
         if is_rank_0():
             choice.outline = outline_of(script, model, optimizers_of(optimizer), _first_batches(script, choice))
             # Such a script must make all steps itself, so a job that has ended or has no workers is of no use to it.
-            answer = _ask(url, options.get("name"), choice, again=script.is_sliced)
+            answer = _ask(url, options.get("name"), choice, again=script.is_unchanged_loop)
     except AnabranchError as error:  # The other ranks must hear of it.
         answer = error
     answer = answer if ranks is None else ranks.broadcast_object(answer)
@@ -118,7 +118,11 @@ def join_job(
         raise answer
     assert answer is not None
     # The collectives of further ranks could time out while an evaluation waits for the upload.
-    options |= {"name": answer.name, "head_start": ranks is None and not script.is_sliced, "exact_tensors": True}
+    options |= {
+        "name": answer.name,
+        "head_start": ranks is None and not script.is_unchanged_loop,
+        "exact_tensors": True,
+    }
     session = start_session(answer.url, model, optimizer, **options)
     _choices[session] = choice
     return session

@@ -79,14 +79,14 @@ FACTS: dict[str, Content] = {
     "writer at .+|worker that carries the state": "own",  # a worker's name
     r"lasting settings \d+|fewer micro-batches": "own",  # `loop/guards/settings.py`, `loop/normalization.py`
     "schedulers that count steps": "numbers",
-    # `every_step/guards.py`:
+    # `unchanged_loop/guards.py`:
     "skipped slices|schedule that counts examples|harm of repetitions": "numbers",
-    "reason against repetitions": "numbers",  # `every_step/evidence/obstacles.py`
-    # `every_step/membership/course.py`:
+    "reason against repetitions": "numbers",  # `unchanged_loop/evidence/obstacles.py`
+    # `unchanged_loop/membership/course.py`:
     "reason to start again|early end at a repetition|skipped batches": "numbers",
     r"(end|missed pauses) of worker \d+|position after \d+ trained batches \d+": "numbers",
-    "reason for whole batches|kind of loss is confirmed": "numbers",  # `every_step/slicing/slice_check.py`
-    "checksum of the last weights": "numbers",  # `every_step/membership/ending.py`
+    "reason for whole batches|kind of loss is confirmed": "numbers",  # `unchanged_loop/slicing/slice_check.py`
+    "checksum of the last weights": "numbers",  # `unchanged_loop/membership/ending.py`
     r"(rates|skipped steps) at batch \d+": "numbers",  # of the lead worker (`job/optimizer/rate_checks.py`)
 }
 _EVENTS = frozenset({"on_log", "on_evaluate", "result"})  # of the `Trainer`, which come with its metrics

@@ -22,7 +22,7 @@ itself, stop it, and launch it with --loss mean or --loss sum (docs/unchanged-lo
 def watch(optimizers: ModuleType, *, is_declared: bool) -> None:
     """Check at the first optimizer step. `optimizers` is the module `torch.optim.optimizer`.
 
-    A loop whose loss `is_declared` gets other messages (`frontends/every_step/`).
+    A loop whose loss `is_declared` gets other messages (`frontends/unchanged_loop/`).
     """
     has_checked = False
 

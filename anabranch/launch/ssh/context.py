@@ -59,11 +59,13 @@ class LaunchContext:
         job = status.get("job") or {}
         if not (progress or job.get("step")) or plan.state not in ("starting", "training"):
             return
-        before = (plan.state, plan.is_sliced, plan.is_trained)
+        before = (plan.state, plan.is_unchanged_loop, plan.is_trained)
         plan.state = "training"
-        plan.is_sliced = plan.is_sliced or progress is None  # Only an unchanged loop has steps but no length.
+        plan.is_unchanged_loop = (
+            plan.is_unchanged_loop or progress is None
+        )  # Only an unchanged loop has steps but no length.
         plan.is_trained = (progress or 0) >= 1
-        if before != (plan.state, plan.is_sliced, plan.is_trained):
+        if before != (plan.state, plan.is_unchanged_loop, plan.is_trained):
             self.store_plan()
 
     def hold(self, holding: MachineHolding) -> None:

@@ -42,7 +42,7 @@ def report(launch: LaunchContext) -> None:
     if plan.state != "training" or plan.missing_inputs:
         return
     _name_checkpoint(launch)
-    if plan.is_sliced:
+    if plan.is_unchanged_loop:
         notify("the job is over. To continue it, resume the script from a checkpoint of its own")
     elif plan.is_trained:
         problem = "the script has failed after its training" if plan.has_script_failed else "its files are missing"

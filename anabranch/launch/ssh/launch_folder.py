@@ -19,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal, TypeVar
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel, Field, ValidationError
 
 from anabranch._util import locks
 from anabranch.errors import UsageError
@@ -83,7 +83,8 @@ class LaunchPlan(BaseModel):
     state: LaunchStage = "starting"
 
     holdings: list[MachineHolding] = []
-    is_sliced: bool = False  # Its script is an unchanged loop, which continues only from its own checkpoints.
+    #: Such a script continues only from its own checkpoints. The alias is the name in `launch.json`.
+    is_unchanged_loop: bool = Field(default=False, alias="is_sliced")
     is_trained: bool = False  # The host has had the job's final model.
     has_script_failed: bool = False
     exit_status: int | None = None  # once it has finished or failed, and not if it was interrupted
@@ -106,11 +107,11 @@ class LaunchPlan(BaseModel):
     @property
     def can_continue(self) -> bool:
         """Whether the launch's own host holds a job with which the same command can go on."""
-        return self.state == "training" and not (self.url or self.is_sliced or self.missing_inputs)
+        return self.state == "training" and not (self.url or self.is_unchanged_loop or self.missing_inputs)
 
     def assume_holdings(self) -> None:
         """Complete a plan of format 1 or 2, whose release kept no record. Any of its machines may hold anything."""
-        self.is_sliced = any(option.startswith("--loss") for option in self.options)
+        self.is_unchanged_loop = any(option.startswith("--loss") for option in self.options)
         self.is_trained = self.state == "collecting"
         self.holdings = []
         for name, address in self.machines.items():
@@ -233,7 +234,7 @@ class LaunchFolder:
         else:
             name = "project.json"
         try:
-            RunDirectory(self.path).write(name, json.dumps(content.model_dump(), default=sorted))
+            RunDirectory(self.path).write(name, json.dumps(content.model_dump(by_alias=True), default=sorted))
         except UsageError as error:  # Its advice is for `anabranch up`.
             reason = getattr(error.__context__, "strerror", "")
             raise UsageError(f"{self} cannot be written on this machine ({reason}): make room there") from None

@@ -107,7 +107,7 @@ class Merge(Instruction):
     parts: tuple[tuple[Offer, float], ...]  # with token weights, in a fixed order by worker
     last: bool = False  # The result may be final, and should need no further download (`merge/version_parts.py`).
     averaged: bool = False  # as in `JobRecipe`
-    share: float = 1.0  # of a sliced job's batch that the senders train, by which the outer step is scaled
+    share: float = 1.0  # of an unchanged loop's batch that the senders train, by which the outer step is scaled
 
     @property
     def flags(self) -> list[bool | float]:

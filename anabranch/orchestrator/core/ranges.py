@@ -80,7 +80,11 @@ def _refusal(state: State, data: DataQueue, request: RangeRequest) -> str:
         else:
             trains = "a shared dataset without a script's job"
         return f"the run already trains {trains}: start a new run (`anabranch up --dir NEW`) for this worker"
-    if state.job is not None and request.recipe is not None and request.recipe.sliced != state.job.recipe.sliced:
+    if (
+        state.job is not None
+        and request.recipe is not None
+        and request.recipe.is_unchanged_loop != state.job.recipe.is_unchanged_loop
+    ):
         return "either this script or the job's is an unchanged loop: start a new run (`anabranch up --dir NEW`)"
     if state.job is not None:
         items = state.job.dataset_items

@@ -126,14 +126,14 @@ class JobState:
     @property
     def expected_steps(self) -> int:
         """A job of unknown length is assumed to be half done."""
-        if self.recipe.sliced:
+        if self.recipe.is_unchanged_loop:
             return max(ASSUMED_STEPS, 2 * int(self.done / self.recipe.batch))
         return self.recipe.steps
 
 
 @dataclass
 class Stall:
-    """A worker of a sliced job has stayed at one position."""
+    """A worker of an unchanged loop has stayed at one position."""
 
     position: int
     since: float
@@ -144,7 +144,7 @@ class Stall:
 
 @dataclass
 class Slicing:
-    """The timers of a sliced job (`job/slices.py`), and what was last announced about it."""
+    """The timers of an unchanged loop (`job/unchanged_loop.py`), and what was last announced about it."""
 
     stalls: dict[int, Stall] = field(default_factory=dict)  # by incarnation
     turns: dict[int, int] = field(default_factory=dict)  # by incarnation, if they take turns (`job/turns.py`)

@@ -160,23 +160,30 @@ TunedRates = Annotated[list[Rate], Field(max_length=MAX_TUNED_RATES)]  # Prodigy
 class JobRecipe(_Extended):
     """A job as one machine would train it. An item is an example, or a micro-batch of a custom batch sampler."""
 
-    steps: Annotated[int, Field(ge=0, le=2**31)]  # 0 for a task, whose length is `data.epochs`, and if `sliced`
+    steps: Annotated[int, Field(ge=0, le=2**31)]  # 0 for a task, whose length is `data.epochs`, or an unchanged loop
     batch: Items
     epoch_steps: Count = 0  # 0 for a stream
     start: Count = 0  # the step at which the first worker resumed from its own checkpoint
     seed: Count = 0  # of the data order
     averaged: Later[bool] = False  # from schema 8: the workers scale their steps for a plain mean of the updates
-    sliced: Later[bool] = False  # from schema 11: every worker makes every step, and nobody knows how many there are
+    sliced: Later[bool] = False  # from schema 11: the stored name of `is_unchanged_loop`
     response: Later[Response] = ""  # from schema 14; "" if the optimizers were not tried
 
     @property
+    def is_unchanged_loop(self) -> bool:
+        """Whether every worker makes every step, and nobody knows how many there are."""
+        return self.sliced
+
+    @property
     def is_of_a_script(self) -> bool:
-        return self.steps > 0 or self.sliced
+        return self.steps > 0 or self.is_unchanged_loop
 
     @model_validator(mode="after")
     def _fits_a_lease(self) -> Self:
-        # A sliced job has a start only on the moved host of a `launch --on`, whose workers all have its release.
-        if max(self.steps, self.start) * self.batch > 2**44 or (self.start > self.steps and not self.sliced):
+        # An unchanged loop has a start only on the moved host of a `launch --on`, whose workers have its release.
+        if max(self.steps, self.start) * self.batch > 2**44 or (
+            self.start > self.steps and not self.is_unchanged_loop
+        ):
             raise ValueError("expected at most 2⁴⁴ items, and a start within the job")
         return self
 
@@ -196,7 +203,7 @@ class LoopTimes(_Body):
 
 
 class ScriptPace(_Extended):
-    """Where a worker of a sliced job is in its script. A position counts the script's training batches."""
+    """Where a worker of an unchanged loop is in its script. A position counts the script's training batches."""
 
     position: Count
     missed: Count = 0  # batches that it has passed without training them
@@ -215,7 +222,7 @@ class Capacity(_Extended):
     items_per_s: Rate = 0.0  # 0 before its first measurement
     alone_per_s: Rate = 0.0  # with the recipe's whole batch
     noise: Later[Rate] = 0.0  # from schema 9: the items whose mean gradient is half noise; 0 if unknown
-    pace: Later[ScriptPace | None] = None  # from schema 11: in a sliced job
+    pace: Later[ScriptPace | None] = None  # from schema 11: in an unchanged loop
     tuned_rates: Later[TunedRates] = []  # from schema 14
     scale_invariant: Later[bool] = False  # from schema 14: normalizations keep the steps of its SGD stable
     damps_stride: Later[bool] = False  # from schema 15: it also protects that model's other tensors
@@ -624,15 +631,20 @@ JobStage = Literal["training", "stopping", "closing", "trained"]  # see `orchest
 
 
 class Positions(_Extended):
-    """Where the workers of a sliced job are."""
+    """Where the workers of an unchanged loop are."""
 
     workers: list[int]  # the position of each of the job's `incarnations`
-    decider: Count  # the incarnation whose decisions and files count; 0: none
+    decider: Count  # the stored name of `lead`
     merged: int  # Every worker that trains has passed this position, or is there and has no unmerged work.
     versions: list[Count]  # of the fragments
     turns: Later[list[Count]] = []  # from schema 12: each one's batches of a cycle, if they take whole ones in turn
     passes: Later[Rate] = 0.0  # from schema 12: the batches that they then train for each of the script's
     own_weights: Later[bool] = False  # from schema 15: the only worker that trains pauses without a merge
+
+    @property
+    def lead(self) -> int:
+        """The incarnation of the lead worker, whose decisions and files count, or 0 if there is none."""
+        return self.decider
 
 
 class JobStatus(Message, _Extended):
@@ -649,7 +661,7 @@ class JobStatus(Message, _Extended):
     best: Claim | None = None  # after a request: a msgpack list with the best model's claim for each fragment
     no_best: Text = ""  # or why there is none
     initial: Later[Digest | None] = None  # from schema 10: a worker with this model may join the head start
-    positions: Later[Positions | None] = None  # from schema 11: in a sliced job
+    positions: Later[Positions | None] = None  # from schema 11: in an unchanged loop
     tuned_rates: Later[TunedRates] = []  # from schema 14: those that the workers agree on
     setbacks: Later[Count] = 0  # from schema 14: whenever this grows, the workers drop their unmerged work
 

@@ -16,8 +16,8 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from anabranch.frontends.every_step.stepping.strides import Strides
-from anabranch.frontends.every_step.turns.dealing import Dealer, Turns, turns_of
+from anabranch.frontends.unchanged_loop.stepping.strides import Strides
+from anabranch.frontends.unchanged_loop.turns.dealing import Dealer, Turns, turns_of
 from anabranch.job.optimizer.response import RESPONSE_SCHEMA, response_of, summarize
 from anabranch.job.optimizer.step import OptimizerStep
 from anabranch.merge.fragments import Fragment

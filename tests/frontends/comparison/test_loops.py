@@ -1,6 +1,6 @@
 """A plain loop with `anabranch.share` does what it did before: exactly without a run, and in essence within one.
 
-No assertion depends on how a fleet's workers interleave. `tests/frontends/loop/` scripts particular interleavings.
+No assertion depends on how a fleet's workers interleave. `tests/frontends/share_loop/` scripts particular orders.
 """
 
 import signal

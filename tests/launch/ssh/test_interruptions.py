@@ -22,9 +22,11 @@ class Trial:
         self.random = random.Random(f"{stage} {fault} {seed}")
         names = ("gpu1", "gpu2")[: 2 if stage == "pull" else self.random.choice([1, 2])]
         self.fleet = Fleet(tmp_path, monkeypatch, names)
-        self.fleet.is_sliced = self.random.random() < 0.5
+        self.fleet.is_unchanged_loop = self.random.random() < 0.5
         self.fleet.fails_after_training = stage == "host copy" or self.random.random() < 0.25
-        if stage == "deliver" and not self.fleet.is_sliced:  # A failed script's files would not go to the project.
+        if (
+            stage == "deliver" and not self.fleet.is_unchanged_loop
+        ):  # A failed script's files would not go to the project.
             self.fleet.fails_after_training = False
         host_on = "gpu1" if stage == "host copy" else self.random.choice(["", "gpu1"])
         self.options = {"host_on": host_on, "at_end": AT_END}
@@ -107,7 +109,7 @@ def interrupt(tmp_path, monkeypatch, stage, fault, seed):
         fleet.fails_after_training = False
         status = fleet.launch(**trial.options)
         trial.check(status)
-        if fleet.is_sliced:
+        if fleet.is_unchanged_loop:
             assert set(fleet.first_epochs) <= {saved}, fleet.said
         if status and are_all_up:  # Only the files of a finished job make the same command stop.
             assert "`anabranch attach 1` fetches that" in fleet.said

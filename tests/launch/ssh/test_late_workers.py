@@ -17,7 +17,7 @@ class LateFleet(Fleet):
 
     def __init__(self, *arguments):
         super().__init__(*arguments)
-        self.is_sliced = True
+        self.is_unchanged_loop = True
         self.commands = {}
         self._have_saved = set()
 

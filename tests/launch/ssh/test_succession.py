@@ -97,14 +97,14 @@ def test_a_continued_launch_does_not_clean_the_folder_that_a_later_one_holds(fle
 
 
 def test_an_unchanged_loop_resumes_from_the_checkpoint_of_a_killed_launcher(fleet):
-    fleet.is_sliced = True
+    fleet.is_unchanged_loop = True
     assert interrupt(fleet, fleet.kill_launcher) == KILLED
     assert fleet.launch("--resume") == 0
     assert fleet.first_epochs == [2]
 
 
 def test_it_resumes_also_if_a_later_launch_has_finished_meanwhile(fleet):
-    fleet.is_sliced = True
+    fleet.is_unchanged_loop = True
     interrupt(fleet, fleet.kill_launcher)
     [first] = LaunchFolder.all_in(fleet.project)
     second = LaunchFolder.create(fleet.project)
@@ -123,7 +123,7 @@ def test_a_detached_launch_does_not_pretend_to_continue_a_job_that_its_machine_h
 
 
 def test_an_unchanged_loop_does_not_start_over_while_its_checkpoint_cannot_be_fetched(fleet):
-    fleet.is_sliced = True
+    fleet.is_unchanged_loop = True
     interrupt(fleet, fleet.kill_launcher)
     fleet.boxes["gpu1"].is_up = False
     assert fleet.launch("--resume", on=["gpu2"]) == 2
@@ -186,7 +186,7 @@ def test_a_script_that_has_failed_in_its_training_can_be_corrected_without_an_op
 
 
 def test_the_checkpoint_of_a_killed_launcher_of_format_2_is_fetched(fleet):
-    fleet.is_sliced = True
+    fleet.is_unchanged_loop = True
     interrupt(fleet, fleet.kill_launcher, options=["--loss=mean"])
     file = fleet.project / ".anabranch/1/launch.json"
     stored = json.loads(file.read_text())

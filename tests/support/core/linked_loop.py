@@ -6,7 +6,7 @@ The other workers share that link in each direction. The script evaluates after 
 from collections import deque
 from dataclasses import dataclass, field
 
-from anabranch.frontends.every_step.membership.time_account import TimeAccount
+from anabranch.frontends.unchanged_loop.membership.time_account import TimeAccount
 from anabranch.orchestrator.core.instructions import Merge
 from anabranch.orchestrator.core.job import progress
 from anabranch.queue.protocol.messages import ANY_DATASET, Call, Capacity, JobRecipe, Merged, RangeRequest, ScriptPace

@@ -116,7 +116,7 @@ class Fleet:
         self.project.mkdir()
         (self.project / "train.py").write_text("pass")
         self.boxes = {name: Box(tmp_path / name) for name in names}
-        self.is_sliced = False  # The script is an unchanged loop, which resumes from `last.pt`.
+        self.is_unchanged_loop = False  # The script is an unchanged loop, which resumes from `last.pt`.
         self.fails_after_training = False
         self.fails_now = False
         self.outside = None  # a folder of the machines to which the script also saves
@@ -505,7 +505,7 @@ class Fleet:
 
     async def _status(self, url):
         epoch = newest_epoch(self._host_run, "*.host")
-        progress = None if self.is_sliced and epoch < EPOCHS else epoch / EPOCHS
+        progress = None if self.is_unchanged_loop and epoch < EPOCHS else epoch / EPOCHS
         ledger = [{"name": name, "applied": epoch} for name in self.boxes]
         return {"progress": progress, "job": {"step": epoch}, "tokens": epoch, "live": 0, "ledger": ledger}
 
@@ -562,7 +562,7 @@ class Fleet:
         if status:
             return {"status": status}
         marks.note_join(str(place))
-        if self.is_sliced:
+        if self.is_unchanged_loop:
             marks.add(str(place), marks.OWN_CHECKPOINTS)
             if self.waits_for_mirror:
                 marks.add(str(place), marks.DECIDES)

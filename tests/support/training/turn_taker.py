@@ -5,13 +5,13 @@ from collections import Counter
 import torch
 from torch import nn
 
-from anabranch.frontends.every_step.evidence.examination import Examination
-from anabranch.frontends.every_step.evidence.obstacles import Evidence
-from anabranch.frontends.every_step.patches.backward import watch_backward
-from anabranch.frontends.every_step.patches.operations import unobserved
-from anabranch.frontends.every_step.repetition.replay import Replay
-from anabranch.frontends.every_step.states import TrackedBatch
-from anabranch.frontends.every_step.turns.draws import RandomStates
+from anabranch.frontends.unchanged_loop.evidence.examination import Examination
+from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence
+from anabranch.frontends.unchanged_loop.patches.backward import watch_backward
+from anabranch.frontends.unchanged_loop.patches.operations import unobserved
+from anabranch.frontends.unchanged_loop.repetition.replay import Replay
+from anabranch.frontends.unchanged_loop.states import TrackedBatch
+from anabranch.frontends.unchanged_loop.turns.draws import RandomStates
 
 BATCH = 3
 _calls = Counter()  # A module that counted them itself would never be repeated.

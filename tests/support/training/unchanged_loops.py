@@ -21,7 +21,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
-from anabranch.frontends.every_step.membership import link
+from anabranch.frontends.unchanged_loop.membership import link
 from anabranch.job import step_clock
 
 BATCH = 32

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from anabranch.errors import UsageError
-from anabranch.frontends.every_step.membership.pauses import writing_weights
+from anabranch.frontends.unchanged_loop.membership.pauses import writing_weights
 from anabranch.workers.common.torch_versions import require_torch, without_compilation
 
 

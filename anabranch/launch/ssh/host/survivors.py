@@ -1,6 +1,6 @@
 """The scripts that keep running when the host moves. They are unchanged loops, which no checkpoint can continue.
 
-`frontends/every_step/membership/moving.py` is the scripts' side.
+`frontends/unchanged_loop/membership/moving.py` is the scripts' side.
 """
 
 from __future__ import annotations

@@ -215,7 +215,7 @@ class Retrieval:
         """A short job may have ended between two polls of its status, and a killed launcher has seen nothing."""
         left = {mark for found in inventories for mark in found.marks}
         if marks.OWN_CHECKPOINTS in left:
-            self._plan.is_sliced = True
+            self._plan.is_unchanged_loop = True
         if marks.TRAINED in left:
             self._plan.is_trained = True
         if self._plan.is_trained or self._plan.state == "collecting":
@@ -253,7 +253,7 @@ class Retrieval:
         elif self._plan.missing_inputs:
             results.move_aside(names, incoming, launch_folder.path / "results")
             self._notify(f"the files that the script wrote without all its inputs are in {launch_folder}/results")
-        elif self._plan.has_script_failed and not self._plan.is_sliced:
+        elif self._plan.has_script_failed and not self._plan.is_unchanged_loop:
             results.move_aside(names, incoming, launch_folder.path / "results")
             self._notify(f"the files that the script wrote before it failed are in {launch_folder}/results")
         else:

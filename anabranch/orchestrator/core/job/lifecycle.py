@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from anabranch.orchestrator.core import ending, evaluations, ranges
 from anabranch.orchestrator.core.events import Received
 from anabranch.orchestrator.core.instructions import Consume, Instruction, Note
-from anabranch.orchestrator.core.job import progress, scores, slices, spares, strides
+from anabranch.orchestrator.core.job import progress, scores, spares, strides, unchanged_loop
 from anabranch.orchestrator.core.rounds import eligibility, outcomes
 from anabranch.orchestrator.core.state import DataQueue, JobState, Member, State
 from anabranch.queue.protocol.messages import JobReport
@@ -33,10 +33,10 @@ def reported(state: State, event: Received, report: JobReport) -> Iterator[Instr
             yield from scores.begun(state, job, member, report.step)
         case "evaluated":
             yield from scores.measured(state, member, report)
-        case "stop" if job.recipe.sliced:
+        case "stop" if job.recipe.is_unchanged_loop:
             yield from strides.stop_if_diverged(state, job)
             if job.stability is None or not state.stopped:
-                slices.end(state, job, member)
+                unchanged_loop.end(state, job, member)
         case "stop":
             yield from _stop_early(state, job, f"{member.name} stopped the job early: {report.reason}")
         case "best" if job.stage == "trained":
@@ -58,8 +58,8 @@ def review(state: State, now: float) -> Iterator[Instruction]:
     if job.stage == "trained":
         yield from _close(state, job, now)
         return
-    if job.recipe.sliced:
-        yield from slices.review(state, now, rebalances=True)
+    if job.recipe.is_unchanged_loop:
+        yield from unchanged_loop.review(state, now, rebalances=True)
         return
     yield from spares.review(state, job, lambda member: _hangs(member, state, now), now)
     yield from progress.announce(state, job)
@@ -110,7 +110,7 @@ def finish_training(state: State, now: float) -> Iterator[Instruction]:
     data = state.data
     if job is None or data is None or not data.in_order or job.stage == "trained" or not state.initialized:
         return
-    if job.recipe.sliced:  # Only its script knows when it ends.
+    if job.recipe.is_unchanged_loop:  # Only its script knows when it ends.
         return
     if job.stage != "closing" and not _is_merged(state, data, job, now):
         return

@@ -30,7 +30,7 @@ def announce(
     )
     last = slicing.announced
     is_urgent = always or last is None or positions.own_weights != last.own_weights
-    if last is not None and not is_urgent and positions.decider == last.decider:
+    if last is not None and not is_urgent and positions.lead == last.lead:
         waiting = (pace.position for number, pace in paces.items() if state.members[number].idle)
         if links.has_slow_spares(state, job):  # Each step would end a spare's wait.
             waiting = (paces[number].position for number in job.batches if state.members[number].idle)

@@ -50,7 +50,7 @@ def declare_script(state: State, member: Member, request: RangeRequest, recipe: 
     if state.revision >= 14:
         state.job.stability = Stability()
     state.initial = None if state.initialized else request.initial
-    if recipe.sliced:
+    if recipe.is_unchanged_loop:
         declared = f"{member.name} declared the job: the steps of an unchanged loop"
     else:
         declared = f"{member.name} declared the job: {recipe.steps:,} steps"
@@ -76,7 +76,7 @@ def admit(state: State, data: DataQueue, member: Member, request: RangeRequest) 
         state.job = JobState(request.recipe, data.items, before, before)
     member.capacity = request.capacity
     state.changed.add(member.incarnation)
-    if not state.job.recipe.sliced:  # `slices.review` announces those.
+    if not state.job.recipe.is_unchanged_loop:  # `unchanged_loop.review` announces those.
         yield from announce(state, state.job, always=True)
 
 
@@ -91,7 +91,7 @@ def _training(state: State, job: JobState) -> dict[int, Capacity]:
 
 def length(state: State, job: JobState) -> int | None:
     """Return the job's work in items, or None if no end is known."""
-    if job.recipe.sliced:
+    if job.recipe.is_unchanged_loop:
         return None
     if job.recipe.steps:
         return job.recipe.steps * job.recipe.batch
@@ -125,7 +125,7 @@ def may_lease(state: State, data: DataQueue, member: Member) -> bool:
     capacity = member.capacity
     if job is None or capacity is None or job.stage != "training" or member.incarnation in job.spares:
         return False
-    if job.recipe.sliced:
+    if job.recipe.is_unchanged_loop:
         return False
     part = job.batches.get(member.incarnation, capacity.most)
     remaining = (data.items - job.done) * min(1.0, part / max(1, sum(job.batches.values())))

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from anabranch.orchestrator.core import evaluations, ranges, timelines
 from anabranch.orchestrator.core.instructions import Instruction, Note
-from anabranch.orchestrator.core.job import head_start, lifecycle, slices
+from anabranch.orchestrator.core.job import head_start, lifecycle, unchanged_loop
 from anabranch.orchestrator.core.ledger import imbalance
 from anabranch.orchestrator.core.members import deferral, joining, leaving
 from anabranch.orchestrator.core.rounds import credit, eligibility, opening, outcomes
@@ -52,7 +52,7 @@ def progressed(state: State, sender: str, message: Progress, now: float) -> Iter
         if _able(member, state, now) != could:
             yield from opening.became_able(state, member, now)
         if member.capacity is not None and member.capacity.pace is not None:
-            yield from slices.review(state, now)
+            yield from unchanged_loop.review(state, now)
         if member.idle:
             yield from lifecycle.finish_training(state, now)
         if fetched and not joining.is_fetching(member, now):
@@ -124,7 +124,7 @@ def _take_steps(state: State, member: Member, message: Progress, before: float, 
 
 
 def _waits_for_others(state: State, member: Member) -> bool:
-    is_in_loop = state.revision >= 14 and state.job is not None and state.job.recipe.sliced
+    is_in_loop = state.revision >= 14 and state.job is not None and state.job.recipe.is_unchanged_loop
     is_in_job = state.revision >= 15 and state.job is not None and state.job.recipe.is_of_a_script
     return member.idle and (is_in_loop or is_in_job or state.is_spare(member))
 

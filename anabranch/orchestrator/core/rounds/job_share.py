@@ -21,7 +21,11 @@ Parts = Sequence[tuple[Offer, float]]  # each with its merge weight
 def weight(state: State, offer: Offer) -> float:
     """Return an update's merge weight in a job whose workers expect the plain mean."""
     job = state.job
-    if job is None or not job.recipe.sliced or _has_new_workers(state, job, state.fragments[offer.message.fragment]):
+    if (
+        job is None
+        or not job.recipe.is_unchanged_loop
+        or _has_new_workers(state, job, state.fragments[offer.message.fragment])
+    ):
         return float(offer.tokens)
     if state.slicing.turns or _has_one_worker(state, job):
         return _part(state, job, offer.message.incarnation)
@@ -34,7 +38,7 @@ def of_round(state: State, fragment: FragmentState, parts: Parts) -> float:
     counted = [(offer, weight) for offer, weight in parts if weight]
     if job is None or not counted or _has_new_workers(state, job, fragment):
         return 1.0
-    if job.recipe.sliced:
+    if job.recipe.is_unchanged_loop:
         return _of_slices(state, job, counted)
     if job.recipe.averaged and state.revision >= 13:
         return _of_parts(state, job, counted)

@@ -64,7 +64,7 @@ def _is_about_to_answer(member: Member, fragment: FragmentState, state: State, n
     if merged_at is None or eligibility.has_work_for(member, fragment) or now - merged_at > patience_s(state, member):
         return False
     if member.evaluating:  # In an unchanged loop, the others cannot get far without it.
-        return state.job is not None and state.job.recipe.sliced
+        return state.job is not None and state.job.recipe.is_unchanged_loop
     if not (member.idle or eligibility.advances(member, state, now)):
         return False
     if member.downloading:
@@ -98,7 +98,7 @@ def awaits_arrivals(state: State, now: float) -> bool:
 
 def is_joiner(state: State, member: Member) -> bool:
     """Whether this worker has yet to enter an unchanged loop's job. It has no work, and may download for minutes."""
-    is_loop = state.revision >= 14 and state.job is not None and state.job.recipe.sliced
+    is_loop = state.revision >= 14 and state.job is not None and state.job.recipe.is_unchanged_loop
     return is_loop and member.is_worker and member.capacity is None
 
 
@@ -119,7 +119,7 @@ def is_remainder_needed(state: State) -> bool:
     A worker that is ahead of another only waits for that one. Merging its few steps would cost a whole exchange.
     """
     job = state.job
-    if state.revision < 14 or job is None or not job.recipe.sliced:
+    if state.revision < 14 or job is None or not job.recipe.is_unchanged_loop:
         return True
     positions = {}
     for number in job.batches:

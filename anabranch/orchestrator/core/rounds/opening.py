@@ -179,7 +179,7 @@ def _open_for_what_is_left(state: State, now: float) -> Iterator[Instruction]:
         needed = state.spec.rounds.quorum
     verifying = {fragment for _, fragment in state.verifying}
     in_flight = state.spec.rounds.in_flight
-    if state.job is not None and state.job.recipe.sliced:  # Its scripts wait for this at every evaluation.
+    if state.job is not None and state.job.recipe.is_unchanged_loop:  # Its scripts wait for this at every evaluation.
         in_flight = len(state.fragments)
     for fragment in state.fragments:
         if len(state.rounds) >= in_flight:

@@ -13,7 +13,7 @@ def rare_merges(state: State, now: float) -> Finding | None:
     job = state.job
     if job is None or not job.recipe.is_of_a_script or job.stage != "training" or state.merges < len(state.fragments):
         return None
-    if job.recipe.sliced and state.merges < tuning.H_SETTLING_PERIODS * len(state.fragments):
+    if job.recipe.is_unchanged_loop and state.merges < tuning.H_SETTLING_PERIODS * len(state.fragments):
         return None  # The first rounds are slow, and may raise H for a moment.
     fleet = {n: worker for n, worker in progress.workers(state).items() if n in job.batches and worker.items_per_s}
     if len(fleet) < 2 or (job.larger_parts is False and larger_parts.are_needed(state, job, fleet)):
@@ -23,7 +23,7 @@ def rare_merges(state: State, now: float) -> Finding | None:
     steps = job.expected_steps
     if not larger_parts.reaches(tuning.HARMFUL_DRIFT, job.recipe.batch / usual, state.inner_steps, steps):
         return None
-    length = "" if job.recipe.sliced else f", in a job of {steps:,} steps"
+    length = "" if job.recipe.is_unchanged_loop else f", in a job of {steps:,} steps"
     if state.spec.rounds.adaptive:
         rounds = ""
     else:

@@ -202,7 +202,7 @@ def _progress(state: State) -> float | None:
     job = state.job
     if job is not None and (length := progress.length(state, job)):
         return min(1.0, job.done / length)
-    if job is not None and job.recipe.sliced:
+    if job is not None and job.recipe.is_unchanged_loop:
         return 1.0 if job.stage == "trained" else None
     data = state.data
     if data is None or (epochs := state.spec.data.epochs) is None:
@@ -219,7 +219,7 @@ def _job(state: State) -> dict[str, Any] | None:
     recipe = job.recipe
     members = state.members
     step = int((job.done + 0.5) / recipe.batch)
-    if not recipe.sliced:
+    if not recipe.is_unchanged_loop:
         step = min(recipe.steps, step)
     return {
         "stage": job.stage,
@@ -238,7 +238,7 @@ def _job(state: State) -> dict[str, Any] | None:
 def _shares(state: State, job: JobState) -> dict[str, float]:
     """Return the part of an unchanged loop's examples that each worker has trained. Further batches count too."""
     done = job.done - job.recipe.start * job.recipe.batch  # A host that has moved knows only the later work.
-    if not job.recipe.sliced or done <= 0:
+    if not job.recipe.is_unchanged_loop or done <= 0:
         return {}
     trained = Counter[str]()
     everyone: list[Member | Departed] = [*state.members.values(), *state.departed]

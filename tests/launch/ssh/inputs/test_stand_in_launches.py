@@ -126,7 +126,7 @@ def test_a_script_resumes_on_a_new_machine_after_all_have_vanished(fleet):
             [shown] = fleet._controller._mirror.checkpoints()
             assert (shown.name, shown.has_arrived) == ("last.pt", True)
 
-    fleet.is_sliced = True
+    fleet.is_unchanged_loop = True
     fleet.watch_closely()
     fleet.on_stage = vanish
     assert fleet.launch(on=["gpu1"]) == 2

@@ -6,7 +6,7 @@ from anabranch.orchestrator.core.rounds import standstill
 from anabranch.orchestrator.core.status.view import view
 from tests.support.core.bench import notes
 from tests.support.core.linked_loop import BATCH_S, FRAGMENTS, LinkedLoop
-from tests.support.core.sliced_job import BATCH, SlicedJob
+from tests.support.core.loop_job import BATCH, LoopJob
 
 
 def reasons(loop, what):
@@ -87,7 +87,7 @@ def test_a_joiners_long_download_holds_up_no_pause_and_is_not_outrun_by_the_merg
 
 
 def test_a_worker_gets_turns_only_once_it_has_nearly_the_current_versions():
-    job = SlicedJob("a", least=BATCH, accumulation=1)
+    job = LoopJob("a", least=BATCH, accumulation=1)
     job.bench.state.fragments[0].version = 9
     job.bench.puppets["a"].adopted[0] = 9
     job.join("b", downloading=True)
@@ -104,7 +104,7 @@ def test_a_worker_gets_turns_only_once_it_has_nearly_the_current_versions():
     ids=["waits for a download", "starts a loader", "hangs while its other thread downloads"],
 )
 def test_a_worker_that_waits_for_a_good_reason_is_not_hung(report, keeps_its_turns):
-    job = SlicedJob("a", "b", least=BATCH, accumulation=1)
+    job = LoopJob("a", "b", least=BATCH, accumulation=1)
     job.speeds = {"a": 640.0, "b": 640.0}
     job.run(1, "a", "b")
     job.report("b", **report)

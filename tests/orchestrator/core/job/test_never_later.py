@@ -9,7 +9,7 @@ from anabranch.orchestrator.core.rounds import link_waits, standstill
 from anabranch.queue.protocol.messages import SLOW_PAUSE_S, LoopTimes
 from tests.support.core.bench import notes
 from tests.support.core.linked_loop import BATCH_S, FRAGMENTS, LinkedLoop
-from tests.support.core.sliced_job import BATCH, SlicedJob
+from tests.support.core.loop_job import BATCH, LoopJob
 
 
 @pytest.mark.parametrize("workers", [2, 4])
@@ -81,7 +81,7 @@ def test_faster_workers_need_no_trial():
 
 
 def test_the_last_steps_of_a_new_spare_do_not_halve_the_progress_of_the_other():
-    job = SlicedJob("a", "b", least=BATCH)
+    job = LoopJob("a", "b", least=BATCH)
     job.run(1, "a", "b")
     assert job.slices == {"a": BATCH}
     job.settle()
@@ -89,7 +89,7 @@ def test_the_last_steps_of_a_new_spare_do_not_halve_the_progress_of_the_other():
 
 
 def test_a_worker_that_joins_again_gets_no_turns_before_it_has_the_model():
-    job = SlicedJob("a", least=BATCH, accumulation=1)
+    job = LoopJob("a", least=BATCH, accumulation=1)
     fragments = len(job.bench.state.fragments)
     job.run(2, "a")
     job.join("b", adopted=[-1] * fragments)
@@ -102,7 +102,7 @@ def test_a_worker_that_joins_again_gets_no_turns_before_it_has_the_model():
 
 
 def test_a_spare_whose_download_delays_its_heartbeats_stays_in_the_job():
-    job = SlicedJob("a", "b", least=BATCH)
+    job = LoopJob("a", "b", least=BATCH)
     job.report("b", downloading=True)
     spare = job.bench.puppets["b"]
     member = job.bench.state.members[spare.incarnation]

@@ -10,11 +10,11 @@ from anabranch.orchestrator.core.job.earned_stride import LOSS_WINDOW, EarnedStr
 from anabranch.queue.protocol.messages import Capacity, JobReport, Stop
 from tests.support.core.bench import only, told
 from tests.support.core.job_fleet import Fleet
-from tests.support.core.sliced_job import BATCH, RECIPE, SlicedJob
+from tests.support.core.loop_job import BATCH, RECIPE, LoopJob
 
 
 def robust_job(*names):
-    job = SlicedJob(*names, least=BATCH, accumulation=1, recipe=RECIPE.model_copy(update={"response": "normalized"}))
+    job = LoopJob(*names, least=BATCH, accumulation=1, recipe=RECIPE.model_copy(update={"response": "normalized"}))
     job.noise = 300.0
     return job
 
@@ -70,7 +70,7 @@ def test_eight_workers_lengthen_the_stride_of_sgd_no_more_than_four():
 
 
 def test_sgd_earns_a_longer_stride_only_while_a_worker_shows_that_the_model_is_scale_invariant():
-    job = SlicedJob("a", "b", least=BATCH, accumulation=1, recipe=RECIPE.model_copy(update={"response": "linear"}))
+    job = LoopJob("a", "b", least=BATCH, accumulation=1, recipe=RECIPE.model_copy(update={"response": "linear"}))
     job.noise = 20.0
     job.run(6, "a", "b")
     assert stride(job) == pytest.approx(1.42, abs=0.05)

@@ -5,11 +5,11 @@ import pytest
 from anabranch.orchestrator.core import stored_state
 from anabranch.orchestrator.core.job import division
 from anabranch.orchestrator.core.status.view import view
-from tests.support.core.sliced_job import BATCH, RECIPE, SlicedJob
+from tests.support.core.loop_job import BATCH, RECIPE, LoopJob
 
 
 def whole_batches(*names, accumulation=1, **options):
-    return SlicedJob(*names, least=BATCH, accumulation=accumulation, **options)
+    return LoopJob(*names, least=BATCH, accumulation=accumulation, **options)
 
 
 def test_turns_follow_the_speeds_but_not_their_noise():
@@ -51,7 +51,7 @@ def test_without_scaled_rates_only_the_accumulation_is_dealt_out():
     [(1, 0.0, False), (1, 8.0, False), (1, 999.0, True), (2, 0.0, True)],
 )
 def test_slices_are_kept_unless_turns_are_clearly_faster_or_keep_the_recipe_too(accumulation, overhead, takes_turns):
-    job = SlicedJob("a", "b", accumulation=accumulation)
+    job = LoopJob("a", "b", accumulation=accumulation)
     job.speeds = {"a": 400.0, "b": 400.0}
     job.overhead = overhead
     job.noise = 300.0

@@ -1,0 +1,124 @@
+"""Finds out how a step with fewer micro-batches gets the gradient that the script has alone.
+
+| the script | treatment |
+| --- | --- |
+| divides each loss by a constant | `scale`: the gradient is multiplied up |
+| divides by what the step really had, such as its tokens | `keep`: the gradient is right as it is |
+| sets its rate or clears its gradients at a step's first index | `fill`: micro-batches are repeated |
+
+Two rehearsals tell these apart: one with a micro-batch, and one with that micro-batch twice. Their gradients are made
+so small that no clipping changes them. Until they have given an answer, `fill` is the safe treatment.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import torch
+
+from anabranch.frontends.share_loop.step import LoopStep
+from anabranch.job.worker import JobWorker
+from anabranch.workers.common.notes import show
+
+FACT = "fewer micro-batches"
+FILLED_STEPS_BEFORE_NOTICE = 20  # filled steps before the user is told
+FIRST_FACTOR = 2.0**-18
+FACTOR_RATIO = 4  # the second rehearsal's factor over the first's. A gradient that ignores it proves nothing.
+# The ratio of the norms is 1 or 2. Dropout that differs between the two copies lowers it by up to √2.
+CONSTANT_RATIOS = (0.65, 1.2)
+DOUBLED_RATIOS = (1.3, 2.3)
+
+
+class _Measurement(NamedTuple):
+    norm: float
+    cleared_gradients: bool
+    set_rates: bool
+
+
+class NormalizationProbe:
+    """`StepMonitor` runs the rehearsals that `probes` yields, and calls `measure` in each of them."""
+
+    def __init__(self, worker: JobWorker) -> None:
+        self._worker = worker
+        self._answer: str | None = None
+        self._measurements: dict[int, _Measurement] = {}  # by the number of micro-batches
+        self._planted: tuple[torch.Tensor, torch.Tensor] | None = None  # a parameter, and the gradient that it got
+        self._chances = 0
+        self._filled_steps = 0
+
+    @property
+    def treatment(self) -> str:
+        return self._answer or "fill"
+
+    def probes(self, step: LoopStep, *, may_rehearse: bool) -> Iterator[LoopStep]:
+        """Yield the rehearsals that should precede a step with fewer micro-batches."""
+        self._answer = self._answer or self._worker.known(FACT)
+        if may_rehearse:
+            self._chances += 1
+        # After an unclear result, as with a gradient scaler's overflow, the attempts come at growing intervals.
+        if self._answer is None and may_rehearse and self._chances.bit_count() == 1:
+            self._measurements.clear()
+            for count, factor in ((1, FIRST_FACTOR), (2, FIRST_FACTOR * FACTOR_RATIO)):
+                self._plant()
+                yield replace(step, advances=False, is_rehearsal=True, micro_batches=count, probe_factor=factor)
+            self._clear()
+            answer = self._worker.on_rank_0(self._conclude)
+            if answer is not None:
+                self._answer = self._worker.agree(FACT, answer)
+        if self.treatment != "fill":
+            return
+        self._filled_steps += 1
+        if self._filled_steps == FILLED_STEPS_BEFORE_NOTICE:
+            show(
+                "this worker repeats its micro-batches, which costs time, because the script seems to need all of a "
+                "step's. Set the rate and clear the gradients beside optimizer.step(), not at the step's first index"
+            )
+
+    def _clear(self) -> None:
+        self._planted = None
+        for parameter in self._worker.optimizer_step.parameters():
+            parameter.grad = None
+
+    def _plant(self) -> None:
+        self._clear()
+        trained = (parameter for parameter in self._worker.optimizer_step.parameters() if parameter.requires_grad)
+        parameter = min(trained, key=torch.numel)
+        parameter.grad = torch.zeros_like(parameter)
+        self._planted = parameter, parameter.grad
+
+    def measure(self, step: LoopStep, optimizer: Any, *, has_set_rates: bool) -> None:
+        """Call this before each optimizer's step in one of the rehearsals."""
+        assert self._planted is not None
+        gradients = [
+            parameter.grad
+            for group in optimizer.param_groups
+            for parameter in group["params"]
+            if parameter.grad is not None
+        ]
+        norms = [
+            torch.linalg.vector_norm(gradient.coalesce().values() if gradient.is_sparse else gradient)
+            for gradient in gradients
+        ]
+        parameter, planted_gradient = self._planted
+        is_cleared = parameter.grad is not planted_gradient
+        self._measurements.setdefault(
+            step.micro_batches, _Measurement(sum(map(float, norms)), is_cleared, has_set_rates)
+        )
+
+    def _conclude(self) -> str | None:
+        if len(self._measurements) < 2:
+            return None
+        single = self._measurements[1]
+        double = self._measurements[2]
+        if double.set_rates or double.cleared_gradients != single.cleared_gradients:
+            return "fill"
+        if not single.norm:
+            return None
+        ratio = double.norm / FACTOR_RATIO / single.norm
+        if DOUBLED_RATIOS[0] < ratio < DOUBLED_RATIOS[1]:
+            return "scale"
+        if CONSTANT_RATIOS[0] < ratio < CONSTANT_RATIOS[1]:
+            return "keep"
+        return None

@@ -1,0 +1,214 @@
+"""Accompanies the script's own code through one step, checks that it makes that step, and counts it for the run."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, nullcontext
+from typing import Any
+
+from anabranch.errors import UsageError
+from anabranch.frontends.share_loop.accumulation import AccelerateLoader, GradientWatch
+from anabranch.frontends.share_loop.data import same_draws
+from anabranch.frontends.share_loop.guards.optimizers import OptimizerGuard
+from anabranch.frontends.share_loop.guards.settings import SettingsGuard
+from anabranch.frontends.share_loop.guards.weights import WeightsGuard
+from anabranch.frontends.share_loop.losses import LossRecorder
+from anabranch.frontends.share_loop.normalization import NormalizationProbe
+from anabranch.frontends.share_loop.plan import LoopPlan
+from anabranch.frontends.share_loop.samples import preserved
+from anabranch.frontends.share_loop.schedules import Schedules
+from anabranch.frontends.share_loop.state.inventory import TensorInventory
+from anabranch.frontends.share_loop.step import LoopStep
+from anabranch.job.worker import JobWorker
+from anabranch.workers.common.notes import rank_and_size
+from anabranch.workers.session.participation import Participation
+
+MAX_IDLE_STEPS = 20  # in a row without an optimizer step, after which the loop does not seem to train
+_BY_THE_INDEX = (
+    "pass the loop's number of micro-batches per step to share as accumulation=, take their indices from "
+    "job.batches(numbered=True), and step when (index + 1) % accumulation == 0 or the epoch ends"
+)
+
+
+class StepMonitor:
+    """`LaunchedLoop` calls `begin`, lets the script iterate over `batches`, and calls `end` and `count`.
+
+    In between, the script's `optimizer.step()` runs `_before_optimizer` and `_after_optimizer` for each optimizer,
+    and `_after_optimizers` once.
+
+    Attributes:
+        weights: Notices weights that the script replaces.
+        optimizers: Notices optimizers and parameters that the run does not know.
+    """
+
+    _step: LoopStep
+    _gradients: GradientWatch
+    _accelerate: AccelerateLoader
+
+    def __init__(
+        self,
+        plan: LoopPlan,
+        session: Participation,
+        worker: JobWorker,
+        schedules: Schedules,
+        settings: SettingsGuard,
+        inventory: TensorInventory,
+        stepped: Callable[[LoopStep], None],
+        stack: ExitStack,
+    ) -> None:
+        """`stepped` is called within the script's last `optimizer.step()` of a step."""
+        self._plan = plan
+        self._session = session
+        self._worker = worker
+        self._schedules = schedules
+        self._settings = settings
+        self._inventory = inventory
+        self._stepped = stepped
+        self._optimizer_step = worker.optimizer_step
+        self._optimizer_step.watch(stack, self._after_optimizers, self._before_optimizer, self._after_optimizer)
+        self.weights = WeightsGuard(self._optimizer_step, stack)
+        self._losses = LossRecorder(stack)
+        self.optimizers = OptimizerGuard(plan.model, worker, lambda: schedules.step, stack)
+        self._normalization = NormalizationProbe(worker)
+        self._step_hooks = stack.enter_context(ExitStack())
+        self._batches: list[tuple[int, Any]] = []  # that the script has yet to take
+        self._is_running = False
+        self._is_uncounted = False
+        self._has_shown_averages = False  # A rehearsal can protect only those that an ordinary step has changed.
+        self._idle_steps = 0
+        self._restore_buffers: Callable[[], None] = lambda: None
+
+    def probes(self, step: LoopStep, size: int) -> Iterator[LoopStep]:
+        """Yield the rehearsals that must precede a step that has `size` micro-batches alone."""
+        is_ordinary = not step.is_marked or (self._plan.every or 0) <= 2
+        if not step.is_rehearsal and step.micro_batches < size:
+            # A rehearsal would repeat an evaluation, or drop the gradients that the last step has carried over.
+            may_rehearse = is_ordinary and self._has_shown_averages and not self._idle_steps
+            yield from self._normalization.probes(step, may_rehearse=may_rehearse)
+        if is_ordinary:
+            self._has_shown_averages = True
+
+    def begin(self, step: LoopStep, batches: list[Any], indices: range, *, ends_epoch: bool) -> None:
+        """Give these batches some of the `indices` that the step has alone: the last, and if possible the first."""
+        optimizer_step = self._optimizer_step
+        stack = self._step_hooks
+        treatment = self._normalization.treatment
+        if treatment == "fill" and not step.is_rehearsal:
+            missing = len(indices) - len(batches)
+            batches = batches + [copy.deepcopy(batches[number % len(batches)]) for number in range(missing)]
+        numbers = list(indices[-len(batches) :])
+        if len(batches) > 1:
+            numbers[0] = indices[0]
+        self._step = step
+        self._batches = list(zip(numbers, batches, strict=True))
+        self._is_short = len(indices) < self._plan.accumulation
+        self._ends_loader = ends_epoch or len(batches) < self._plan.accumulation
+        self._is_running = True
+        self._is_uncounted = not step.is_rehearsal
+        self.weights.note(thoroughly=step.is_marked)
+        self._settings.begin(step)
+        self._rates_at_start = optimizer_step.rates()
+        self._has_set_rates = False
+        self._gradients = GradientWatch(optimizer_step.parameters())
+        self._accelerate = AccelerateLoader(self._plan.optimizers, stack)
+        self._schedules.begin(step, stack)
+        if step.is_rehearsal:
+            optimizer_step.begin()
+            self.freeze()
+        if treatment == "scale" and not step.is_rehearsal:
+            factor = len(indices) / len(batches)
+        else:
+            factor = 1.0
+        optimizer_step.scale_backward(step.probe_factor or factor)
+        self._losses.begin(len(batches), factor)
+        if step.is_marked or step.is_rehearsal:
+            self._worker.discard_step_time()
+
+    def batches(self) -> Iterator[tuple[int, Any]]:
+        while self._batches:
+            self._accelerate.end_of_dataloader = self._ends_loader and len(self._batches) == 1
+            with same_draws(0) if self._step.probe_factor else nullcontext():
+                yield self._batches.pop(0)
+
+    def freeze(self) -> None:
+        """Keep the model and its averages as they are now, whatever the rest of this step does."""
+        self._optimizer_step.make_no_op()
+        self._restore_buffers = preserved(self._plan.model.buffers())
+        self._step_hooks.callback(self._restore_buffers)
+        self._step_hooks.callback(self._inventory.preserved())
+
+    def _before_optimizer(self, optimizer: Any) -> None:
+        if not self._is_running:
+            raise UsageError(
+                "the optimizer steps outside the job's batches: call share just before the loop, make every step "
+                "inside it, and do not read job.batches() ahead"
+            )
+        draws_itself = self._plan.draws and self._plan.accumulation == 1
+        if self._batches and not draws_itself:
+            raise UsageError(f"the optimizer steps before the step's last micro-batch: {_BY_THE_INDEX}")
+        self._settings.collect()
+        if not self._optimizer_step.made and not self._worker.finished:
+            self.weights.check_in_step(self._step.number)
+        if self._step.probe_factor:
+            self._normalization.measure(self._step, optimizer, has_set_rates=self._settings.has_set_anew)
+
+    def _after_optimizer(self) -> None:
+        self._settings.after_optimizer()
+        self.weights.note(thoroughly=self._step.is_marked, has_stepped=True)
+
+    def _after_optimizers(self) -> None:
+        if self._is_running:
+            rates = zip(self._optimizer_step.rates(), self._rates_at_start, strict=False)
+            self._has_set_rates = any(now is not before for now, before in rates)
+            if self._optimizer_step.is_no_op:
+                self._restore_buffers()
+            self._stepped(self._step)
+
+    def close(self) -> None:
+        """Remove what this step has installed. It involves no other rank."""
+        self._is_running = False
+        self._optimizer_step.end()
+        self._step_hooks.close()
+
+    def end(self) -> None:
+        self.close()
+        optimizer_step = self._optimizer_step
+        step = self._step
+        if optimizer_step.tried:
+            self._idle_steps = 0
+            if optimizer_step.made == optimizer_step.tried and step.number < self._plan.steps - 1:
+                self._schedules.check(step)
+            has_changed_parameters = self._settings.end(step)
+            if has_changed_parameters:
+                self.optimizers.check_parameters()
+        else:
+            self._idle_steps += 1
+            self._check_idle_step()
+        if not self._worker.finished:
+            self.weights.end_step(step.number, is_marked=step.is_marked)
+
+    def _check_idle_step(self) -> None:
+        # Many loops let an epoch's last few micro-batches join the next step. No scheduler must count them as one.
+        carries_over = self._is_short and not self._schedules.count_steps
+        if self._gradients.have_grown() and not carries_over:
+            raise UsageError(f"step {self._step.number:,} has ended without an optimizer step: {_BY_THE_INDEX}")
+        if self._idle_steps >= min(MAX_IDLE_STEPS, self._plan.steps):
+            raise UsageError(
+                f"the optimizer has made none of the last {self._idle_steps} steps. Pass share the optimizer that "
+                "the loop steps, without a wrapper such as Lookahead. To resume, pass start= and skip no batches"
+            )
+
+    def count(self) -> None:
+        """Report the step to the run, once. Global updates may change the weights here."""
+        if not self._is_uncounted:
+            return
+        self._is_uncounted = False
+        step = self._step
+        if not self._optimizer_step.made:
+            self._session.skip()
+            return
+        # A script that sets its rate for the next step has an old one after this worker has skipped some.
+        if step.advances and (step.follows or self._has_set_rates):
+            self._worker.compare_rates(step.number)
+        self._session.step(max(1, self._worker.step_items // rank_and_size()[1]), self._losses.total())

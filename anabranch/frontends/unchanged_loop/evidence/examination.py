@@ -1,0 +1,239 @@
+"""Examines a script before it gets its first repetition, and again from time to time.
+
+Every worker trains a job's first batches, and watches what the script keeps of them and what its modules change.
+A script may begin such habits later, so a few batches are watched again in each epoch. One that keeps tensors of its
+batches is traced throughout, since it may train on them at any time.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections import Counter
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+
+from anabranch.frontends.unchanged_loop.evidence.module_state import ModuleState
+from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence, Obstacle
+from anabranch.frontends.unchanged_loop.evidence.origins import (
+    NO_SOURCES,
+    Origins,
+    Period,
+    SourceKind,
+    TensorSource,
+    ended,
+    kinds_of,
+)
+from anabranch.frontends.unchanged_loop.evidence.tracing import Tracer
+from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass
+from anabranch.frontends.unchanged_loop.patches.module_calls import Interceptor
+from anabranch.frontends.unchanged_loop.patches.operations import observe_operations
+from anabranch.frontends.unchanged_loop.states import Shortcuts, TrackedBatch
+from anabranch.frontends.unchanged_loop.tracking.graphs import leaves_of
+from anabranch.frontends.unchanged_loop.tracking.structures import is_dense, tensors_in
+from anabranch.workers.common.notes import show
+
+WINDOW_BATCHES = 5  # A window of watched batches has at least so many,
+WINDOW_STEPS = 2  # and so many steps.
+STORED_BATCHES = 4  # A script that holds the inputs of so many batches stores them.
+KEPT_AGE = 2  # The script's variables may still hold a tensor for so many batches.
+MIN_INTERVAL = 48  # A new pass begins a window after so many batches. The second pass always does.
+MAX_INTERVAL = 256  # After so many, one begins anywhere.
+MAX_CHANGES = 3  # A cache may grow in a few calls, but not in so many in a row.
+
+
+class Examination:
+    """The training thread reports the script's actions in the order in which the methods stand here.
+
+    Attributes:
+        is_complete: Whether the first batches have been watched.
+        passes_gradients_on: Whether a backward pass starts from the gradients of an earlier one.
+    """
+
+    def __init__(self, evidence: Evidence, parameters: list[torch.Tensor], batch_size: int, stack: ExitStack) -> None:
+        self.evidence = evidence
+        self.is_complete = False
+        self.passes_gradients_on = False
+        self._parameters = parameters
+        self._origins = Origins(batch_size)
+        self._tracer = Tracer(self._origins, evidence)
+        self._batches = 0
+        self._steps = 0
+        self._passes = 0
+        self._window: tuple[int, int] | None = (0, 0)  # the batch and the step at which it has begun
+        self._last_window = 0
+        self._keeps_tensors = False
+        self._upcoming: list[tuple[TrackedBatch, Period]] = []  # The script has got these, and not begun them.
+        self._gradients = Period()
+        self._exported_inputs: set[Period] = set()
+        self._changes: Counter[Interceptor] = Counter()  # the calls in a row that have changed each module
+        self._checked: Counter[Interceptor] = Counter()  # the calls of each in this window
+        self._has_shown_pool = False
+        self._tracer.note_weights(parameters)
+        stack.callback(observe_operations, None)
+
+    @property
+    def is_tracing(self) -> bool:
+        return self._window is not None or (self._keeps_tensors and self.evidence.obstacle is None)
+
+    @property
+    def is_in_window(self) -> bool:
+        return self._window is not None
+
+    # --- batches ------------------------------------------------------------------------------------------
+
+    def begin_pass(self) -> None:
+        self._passes += 1
+        self._open_window(0 if self._passes == 1 else MIN_INTERVAL)
+
+    def _open_window(self, interval: int) -> None:
+        is_due = self._window is None and self._batches - self._last_window >= interval
+        if is_due and self.evidence.repetitions and self.evidence.obstacle is None:
+            self._window = (self._batches, self._steps)
+            self._checked.clear()
+            self._exported_inputs.clear()
+            self._tracer.note_weights(self._parameters)
+
+    def receive(self, batch: TrackedBatch, data: Any) -> None:
+        """The script gets this data from a loader whose batches may be replaced."""
+        if not self.is_tracing:
+            return
+        period = Period()
+        self._upcoming = [*self._upcoming[-WINDOW_BATCHES:], (batch, period)]
+        tensors = sorted(tensors_in(data), key=lambda tensor: -tensor.numel())
+        for tensor in reversed(tensors):
+            kind = SourceKind.INPUTS if tensor is tensors[0] else SourceKind.LABELS
+            if _are_indices(tensor, batch.indices):
+                kind = SourceKind.INDICES
+            self._origins.set(tensor, frozenset([TensorSource(kind, period)]))
+        observe_operations(self._tracer.on_operation)
+
+    def begin_batch(self, batch: TrackedBatch) -> None:
+        period = next((period for upcoming, period in self._upcoming if upcoming is batch), None)
+        self._batches += 1
+        self._tracer.period.end = self._batches
+        self._tracer.has_marked_data = period is not None
+        self._tracer.begin_batch(period or Period())
+        self._open_window(MAX_INTERVAL)
+        observe_operations(self._tracer.on_operation if self.is_tracing else None)
+
+    # --- calls of modules ---------------------------------------------------------------------------------
+
+    def state_before(self, token: Interceptor, module: torch.nn.Module) -> ModuleState | None:
+        """Call this before a real call in a training batch, and pass any result to `is_unchanged` afterwards."""
+        due_calls = MAX_CHANGES if self.evidence.shortcuts is Shortcuts.UNPROVEN else 1
+        is_due = self._checked[token] < due_calls or 0 < self._changes[token] < MAX_CHANGES
+        if not is_due or self.evidence.obstacle is not None:
+            return None
+        self._checked[token] += 1
+        return ModuleState(module)
+
+    def is_unchanged(self, token: Interceptor, module: torch.nn.Module, before: ModuleState, *, trains: bool) -> bool:
+        """A changing module that takes no part in the training, such as a metric, just runs for every batch.
+
+        So does a loss that only counts. A queue or a table within a loss would fill with repeated examples.
+        """
+        changes = ModuleState(module).changes_since(before)
+        self._changes[token] = self._changes[token] + 1 if changes else 0
+        if self._changes[token] >= MAX_CHANGES:
+            token.has_side_effects = True
+            if trains and (token.size or before.vectors.intersection(changes)):
+                self.evidence.refuse(Obstacle.CHANGING_MODULE, f"`{changes[0]}`")
+        return not changes
+
+    def after_call(self, token: Interceptor | None, arguments: Any, output: Any, nodes: range) -> None:
+        if self.is_tracing:
+            self._tracer.on_call(token, tensors_in(arguments), tensors_in(output), nodes)
+
+    # --- backward passes and steps ------------------------------------------------------------------------
+
+    def before_backward(self, backward: BackwardPass) -> None:
+        if not self.is_tracing:
+            return
+        given = NO_SOURCES.union(*map(self._origins.of, tensors_in(backward.gradients)))
+        self.passes_gradients_on |= SourceKind.GRADIENTS in kinds_of(given)
+        self._tracer.check_leaks(backward.roots)
+        sources = given.union(*map(self._origins.of, backward.roots))
+        if ended(sources):
+            self._note_carried(kinds_of(ended(sources)), is_paired=SourceKind.PAIRING in kinds_of(sources))
+
+    def _note_carried(self, kinds: set[SourceKind], *, is_paired: bool) -> None:
+        """The loss depends on tensors of an earlier batch."""
+        evidence = self.evidence
+        is_data = not kinds & {SourceKind.OUTPUTS, SourceKind.GRADIENTS}
+        if is_data and not evidence.repetitions:
+            self._note_stored_batches()
+        elif not evidence.repetitions:
+            evidence.refuse(Obstacle.CARRIED_STATE)
+        elif is_paired:
+            evidence.refuse(Obstacle.CARRIED_STATE)
+            evidence.harm = Obstacle.CARRIED_STATE
+        elif not self._has_shown_pool:
+            self._has_shown_pool = True
+            show(
+                "the script trains on samples from its earlier batches, as from a GAN's pool of pictures. On each "
+                "worker, they come only from that worker's batches, and some occur twice"
+            )
+
+    def _note_stored_batches(self) -> None:
+        self.evidence.stores_batches = True
+        self._origins.forget({SourceKind.INPUTS, SourceKind.LABELS, SourceKind.INDICES, SourceKind.PAIRING})
+
+    def after_backward(self, backward: BackwardPass) -> None:
+        if self._gradients.end is not None:
+            self._gradients = Period()
+        if self._window is None:
+            return
+        sources = frozenset([TensorSource(SourceKind.GRADIENTS, self._gradients)])
+        others = leaves_of(backward.roots) if self.evidence.shortcuts is Shortcuts.UNPROVEN else []
+        for leaf in [*self._parameters, *others]:
+            if leaf.grad is not None:
+                self._origins.set(leaf.grad, sources)
+
+    def end_step(self) -> None:
+        self._steps += 1
+        self._gradients.end = self._batches
+
+    def end_batch(self) -> None:
+        self._tracer.has_marked_data = False
+        if self._window is None:
+            return
+        exported = self._tracer.exported
+        self._exported_inputs |= {source.period for source in exported if source.kind is SourceKind.INPUTS}
+        first_batch, first_step = self._window
+        if self._batches - first_batch < WINDOW_BATCHES:
+            return
+        if not self.is_complete:
+            self.is_complete = True
+            if self._stores_inputs():
+                self._note_stored_batches()
+            self.evidence.allow()
+        if self._steps - first_step >= WINDOW_STEPS:
+            self._close_window()
+
+    def _stores_inputs(self) -> bool:
+        def stored_batches() -> int:
+            periods = {source.period for source in self._origins.alive() if source.kind is SourceKind.INPUTS}
+            periods |= self._exported_inputs
+            return sum(period.end is not None or period is self._tracer.period for period in periods)
+
+        if stored_batches() >= STORED_BATCHES:
+            gc.collect()  # A batch may be part of a cycle of references.
+        return stored_batches() >= STORED_BATCHES
+
+    def _close_window(self) -> None:
+        self._origins.forget({SourceKind.GRADIENTS})
+        ends = {source.period.end or 0 for source in ended(self._origins.alive())}
+        self._keeps_tensors |= self._tracer.exports_outputs or any(end <= self._batches - KEPT_AGE for end in ends)
+        if not self._keeps_tensors:
+            self._origins.forget(set(SourceKind))
+        self._window = None
+        self._last_window = self._batches
+
+
+def _are_indices(tensor: torch.Tensor, indices: Any) -> bool:
+    """A single label may equal its example's number by chance."""
+    if not isinstance(indices, list) or len(indices) < 2 or not is_dense(tensor) or not tensor.is_cpu:
+        return False
+    return tensor.numel() == len(indices) and tensor.flatten().tolist() == indices

@@ -1,0 +1,177 @@
+"""Joins the job of an unchanged loop, in the middle of its first optimizer step."""
+
+from __future__ import annotations
+
+from collections.abc import Sized
+from dataclasses import replace
+from typing import Any, NamedTuple, NoReturn
+
+import torch
+from torch.utils.data import DataLoader
+
+from anabranch.errors import UsageError
+from anabranch.frontends.unchanged_loop.membership.link import RunLink
+from anabranch.frontends.unchanged_loop.membership.pauses import writing_weights
+from anabranch.frontends.unchanged_loop.patches.loaders import LoaderPass
+from anabranch.frontends.unchanged_loop.slicing.slices import SliceLimits, limits_for
+from anabranch.frontends.unchanged_loop.tracking.registry import Trained, parameters_of
+from anabranch.identity.script import Script
+from anabranch.job.departure import UNFINISHED
+from anabranch.job.facts import JobFacts
+from anabranch.job.optimizer.response import OptimizerResponse, response_of, summarize
+from anabranch.job.selection import JobChoice, choice_of, join_job
+from anabranch.job.verification import check_joined
+from anabranch.launch.hook.options import note_unfinished, with_launch_options
+from anabranch.queue.protocol.messages import Capacity, JobRecipe, ScriptPace
+from anabranch.workers.common.notes import rank_and_size, show
+from anabranch.workers.model.selection import declared_names
+from anabranch.workers.session.controls import Controls
+from anabranch.workers.session.participation import Participation
+
+LEAD_TIMEOUT_S = 3600.0  # The lead worker's model may have to cross a slow link.
+
+
+class Admitted(NamedTuple):
+    """A worker's place in an unchanged loop. `responses` is None if the job scales its steps by fixed factors."""
+
+    session: Participation
+    controls: Controls
+    link: RunLink
+    facts: JobFacts
+    limits: SliceLimits
+    responses: list[OptimizerResponse | None] | None
+    scales_clipping: bool
+    seed: int  # the same on all workers
+    choice: JobChoice
+    examples: int  # of its dataset
+
+
+def admit(
+    trained: Trained, source: LoaderPass | None, batch: int, loss: str, pace: ScriptPace, *, follows_lead: bool
+) -> Admitted:
+    """Join the script's job.
+
+    `source` is None for a loop without a loader, and `loss` is "" unless the batches may be sliced. A worker
+    `follows_lead` if its script has loaded other weights than the lead worker's, with which the job must begin.
+
+    Raises `UsageError` if the script cannot be a worker, and `SystemExit` if it comes too late.
+    """
+    if rank_and_size()[1] > 1:
+        raise UsageError(
+            "the script has started several ranks, but each worker of an unchanged loop is one process: start it for "
+            "one GPU, and let `anabranch launch --on` or --per-gpu start a worker on each"
+        )
+    if with_launch_options(own_data=False)["own_data"]:
+        raise UsageError("--own-data: all workers of an unchanged loop need the same data, so use `anabranch.share`")
+    script = replace(_script_of(trained, source, batch, loss), has_own_weights=not follows_lead)
+    options: dict[str, Any] = {"also_sync": _frozen_for_now(trained), "float32_base": True}
+    if follows_lead:
+        options |= {"can_init": False, "timeout_s": LEAD_TIMEOUT_S}
+    note_unfinished(is_unfinished=True)
+    with writing_weights([*trained.model.parameters(), *trained.model.buffers()]):
+        session = join_job(None, trained.model, trained.optimizers, script, **options)
+        try:
+            return _enter(session, trained, script, source, pace)
+        except BaseException as error:
+            session.__exit__(type(error), error, None)
+            raise
+
+
+def _script_of(trained: Trained, source: LoaderPass | None, batch: int, loss: str) -> Script:
+    loader = _loader_to_describe(source, batch)
+    seed = torch.initial_seed()
+    # Positions count from the script's start, so a worker that has resumed does not fit in with one that has not.
+    has_resumed = any(optimizer.state for optimizer in trained.optimizers)
+    return Script(
+        loader,
+        steps=0,
+        seed=seed % 2**31,
+        is_seeded=seed < 2**32,
+        is_unchanged_loop=True,
+        strict=True,
+        options={"loss_type": loss} if loss else {},
+        configuration={"the optimizer's state at the first step": "loaded" if has_resumed else "empty"},
+    )
+
+
+def _loader_to_describe(source: LoaderPass | None, batch: int) -> DataLoader[Any]:
+    """The script's own loader may be gone, or may hold a running iterator, which differs between machines.
+
+    Reading a stream would consume it, and a stream that is being read has the state of this machine.
+    """
+    if source is None or source.is_stream or not isinstance(source.dataset, Sized):
+        nothing: Any = [0]
+        return DataLoader(nothing, batch)
+    dataset: Any = source.dataset
+    loader = DataLoader(dataset, batch, collate_fn=source.collate_fn)
+    loader.num_workers = source.processes
+    return loader
+
+
+def _frozen_for_now(trained: Trained) -> list[Any]:
+    """A GAN may freeze one network while the other steps. The user's own patterns are kept."""
+    frozen: list[Any] = list(declared_names(trained.model, None))
+    in_model = set(map(id, trained.model.parameters()))
+    for optimizer in trained.optimizers:
+        parameters = parameters_of(optimizer)
+        if not any(parameter.requires_grad for parameter in parameters):
+            frozen += [parameter for parameter in parameters if id(parameter) in in_model]
+    return frozen
+
+
+def _enter(
+    session: Participation, trained: Trained, script: Script, source: LoaderPass | None, pace: ScriptPace
+) -> Admitted:
+    batch = script.loader.batch_size
+    controls = session._on_rank_0(lambda controls: controls)
+    incarnation = controls.client.current
+    if incarnation is None:
+        _give_up(session.stopped)
+    settings = incarnation.settings
+    limits = limits_for(
+        batch,
+        trained.model,
+        settings.job.micro_batch,
+        has_known_loss=bool(script.options),
+        has_own_batches=source is not None and source.has_own_batches,
+    )
+    responses = [response_of(optimizer) for optimizer in trained.optimizers]
+    is_averaged = settings.measures_rates and all(responses)
+    summary = summarize(responses, incarnation.record.schema) if settings.measures_rates else ""
+    own = JobRecipe(steps=0, batch=batch, seed=script.seed, averaged=is_averaged, sliced=True, response=summary)
+    link = RunLink(controls)
+    if not link.can_take_turns:
+        pace = ScriptPace(position=pace.position)
+    capacity = Capacity(least=limits.least, most=batch, grain=limits.grain, pace=pace)
+    examples = max(1, len(script.loader.dataset))
+    link.enter(own, capacity, examples)
+    status = controls.client.job
+    if status is None or session.stopped or status.stage != "training":
+        _give_up(session.stopped)
+    if status.recipe.batch != batch:
+        raise UsageError(f"the batch is {batch:,} here and {status.recipe.batch:,} in the job: they must be equal")
+    if settings.measures_rates and not all(responses):
+        uncorrected = trained.optimizers[responses.index(None)]
+        show(
+            f"the steps of {type(uncorrected).__name__} cannot be scaled, so the workers can only divide each step's "
+            "examples, by accumulation or with --loss. They may learn more slowly per step than one. Compare the loss"
+        )
+    if any(getattr(module, "sparse", False) is True for module in trained.model.modules()):
+        show(
+            "the noise of sparse gradients is not measured, so an optimizer such as Adagrad gets no correction for "
+            "a share of each step's examples. The workers may learn more slowly per step than one. Compare the loss"
+        )
+    facts = JobFacts(controls)
+    choice = choice_of(session)
+    check_joined(session, script, choice, facts, own, status, {})
+    measured = responses if status.recipe.averaged else None
+    scales_clipping = settings.job.scale_clipping
+    return Admitted(
+        session, controls, link, facts, limits, measured, scales_clipping, status.recipe.seed, choice, examples
+    )
+
+
+def _give_up(reason: str | None) -> NoReturn:
+    """The job's model would not help, since the script would go on to train it for all of its steps."""
+    show(f"this script comes too late ({reason or 'the job is finished'}). The other workers have the job's files")
+    raise SystemExit(UNFINISHED)

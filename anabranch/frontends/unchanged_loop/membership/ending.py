@@ -1,0 +1,248 @@
+"""Ends a worker's part in the job of an unchanged loop. The job is over when the scripts that train it are."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import NoReturn
+
+from anabranch.frontends.unchanged_loop.evidence.obstacles import Obstacle
+from anabranch.frontends.unchanged_loop.membership.admission import Admitted
+from anabranch.frontends.unchanged_loop.membership.catching_up import CatchUp
+from anabranch.frontends.unchanged_loop.membership.course import Course
+from anabranch.frontends.unchanged_loop.membership.pauses import Pauses
+from anabranch.frontends.unchanged_loop.states import TrackedBatch
+from anabranch.frontends.unchanged_loop.tracking.interruptions import Interruptions
+from anabranch.job.departure import UNFINISHED
+from anabranch.job.selection import note_finish
+from anabranch.launch.hook.options import ask_to_start_again, note_about_files, note_lead, note_unfinished
+from anabranch.workers.common.notes import show
+from anabranch.workers.model.comparison import ALLOW_VARIABLE, allowed
+
+ASK_AGAIN_S = 3.0
+MAX_FINAL_LAG = 8  # A worker still makes so many batches after the job has ended.
+_LAST_POSITION_FACT = "last step"
+_LAST_WEIGHTS_FACT = "checksum of the last weights"
+LEAD_FACTS = (_LAST_POSITION_FACT, _LAST_WEIGHTS_FACT)
+
+
+class JobEnding:
+    """Closes the session and `stack`, in one of `finish`, `leave`, `abandon` and `close`.
+
+    Attributes:
+        is_open: Whether the worker is still in its job.
+        has_other_weights_than_lead: Whether its script has finished with other weights than the lead worker's.
+    """
+
+    def __init__(
+        self,
+        admitted: Admitted,
+        catch_up: CatchUp,
+        pauses: Pauses,
+        course: Course,
+        follow_host: Callable[[], bool],
+        stack: ExitStack,
+    ) -> None:
+        """`follow_host` moves the worker if its host is lost, and returns whether it has done so."""
+        self.is_open = True
+        self.has_other_weights_than_lead = False
+        self._session = admitted.session
+        self._link = admitted.link
+        self._facts = admitted.facts
+        self._catch_up = catch_up
+        self._pauses = pauses
+        self._course = course
+        self._follow_host = follow_host
+        self._stack = stack
+        self.interruptions = Interruptions(admitted.session.notice, stack)
+
+    @property
+    def signal_name(self) -> str | None:
+        return self.interruptions.signal_name
+
+    def reason_to_leave(self, position: int) -> str:
+        """Say why the script must not train on from this position, or return ""."""
+        if self._link.status.stage == "training":
+            return self._session.stopped or ""
+        last = self._facts.known(_LAST_POSITION_FACT)
+        if last is None or not 0 <= last - position <= MAX_FINAL_LAG:
+            return _ended_elsewhere(last)
+        return ""
+
+    def finish(
+        self,
+        position: int,
+        move_to: Callable[[int], None],
+        *,
+        has_seen_result: bool,
+        is_at_repetition: bool,
+        problem_of_files: str,
+    ) -> None:
+        """Wait for the job's end, after the script has made its last step and its work is merged.
+
+        `move_to` reports a later position, at which another worker has made the same steps.
+
+        Raises:
+            SystemExit: The job does not end here, or the script's files are not its result.
+        """
+        if position < self._link.status.position:
+            self.start_again_if_last(f"it has ended after {position:,} batches, as by an early stop")
+        checksum = self._pauses.checksum()
+        workers = 1 + len(self._link.status.others)
+        doubt = self._await_end(move_to, checksum, is_at_repetition=is_at_repetition)
+        position = self._course.furthest_equal_position()
+        problem = doubt or self._other_end(position, is_at_repetition=is_at_repetition)
+        self.start_again_if_asked()
+        if problem:
+            self.leave(self._session.stopped or problem, contribute=False)
+        note_lead(is_lead=self._link.status.is_lead)
+        if problem_of_files and not allowed(False):
+            show(f"{problem_of_files}. To accept such a checkpoint, set {ALLOW_VARIABLE}=1")
+            self.leave("its last checkpoint may be outdated, but the host has the final model", contribute=False)
+        self.has_other_weights_than_lead = self._facts.known(_LAST_WEIGHTS_FACT) not in (None, checksum)
+        self._catch_up.expected_workers = workers
+        self._announce_end(position, has_seen_result=has_seen_result)
+        self.close("done", contribute=False)
+        note_finish()
+        note_unfinished(is_unfinished=False)
+
+    def _await_end(self, move_to: Callable[[int], None], checksum: int, *, is_at_repetition: bool) -> str:
+        """Wait until the job ends or passes this script. Return any doubt for which the lead worker must not end it.
+
+        Any other worker waits for the lead worker, because it takes over if that one fails.
+        """
+        link = self._link
+        course = self._course
+        asked_at = -math.inf
+        doubt = ""
+
+        def is_decided() -> bool:
+            nonlocal asked_at, doubt
+            position = course.furthest_equal_position()
+            move_to(position)
+            if link.status.stage != "training" or course.reason_to_start_again() or course.is_outlasted():
+                return True
+            if not link.status.is_lead:
+                return False
+            doubt = self._doubt(is_at_repetition=is_at_repetition)
+            if not doubt and course.have_all_ended() and time.monotonic() - asked_at > ASK_AGAIN_S:
+                self._facts.propose(_LAST_WEIGHTS_FACT, checksum)
+                self._facts.agree(_LAST_POSITION_FACT, position)
+                link.ask_to_end()
+                asked_at = time.monotonic()
+            return bool(doubt)
+
+        if not link.wait_without_training(is_decided) and self._follow_host():
+            link.wait_without_training(is_decided)
+        if not doubt:
+            return ""
+        show(
+            f"{doubt}, so it may have stopped earlier than alone. If it has made all of its steps, its last "
+            f"files are right. To accept such an end, set {ALLOW_VARIABLE}=1"
+        )
+        return "it may have stopped too early"
+
+    def _doubt(self, *, is_at_repetition: bool) -> str:
+        if allowed(False):
+            return ""
+        if self._catch_up.may_have_stopped_early:
+            return (
+                "the script has ended just after this worker had caught up. Its evaluations of that time have shown "
+                "no progress"
+            )
+        if is_at_repetition and self._course.has_misled_end:
+            return "the script has ended at another step on each worker, whenever it got its last loss a second time"
+        return ""
+
+    def _other_end(self, position: int, *, is_at_repetition: bool) -> str:
+        """Say why the job has not ended at this position, or return ""."""
+        if self._link.status.stage == "training":
+            is_misled = is_at_repetition and self._course.is_outlasted() and not self._course.has_missed_earlier
+            if is_misled and not self._course.ask_to_start_again(Obstacle.OTHER_COURSE):
+                self._course.note_misled_end()
+            if self._course.is_outlasted():
+                note_lead(is_lead=False)
+            return f"this script has ended after {position:,} batches, and the job continues"
+        last = self._facts.known(_LAST_POSITION_FACT)
+        if last != position:
+            return _ended_elsewhere(last)
+        return ""
+
+    def _announce_end(self, position: int, *, has_seen_result: bool) -> None:
+        message = f"the job is finished at batch {position:,}"
+        if not has_seen_result:
+            message += ". The script has neither evaluated nor saved its model since its last step"
+        if self.has_other_weights_than_lead:
+            message += ". This script has then loaded other weights than the lead worker's, which count"
+        if self._catch_up.missed_pauses:
+            message += (
+                ". This worker has missed evaluations or saves while it caught up. Its logs of that time are not "
+                "the job's, and any best checkpoint is only the best of the later ones"
+            )
+            note_about_files(message)
+        show(message)
+
+    def start_again_if_last(self, decision: str) -> None:
+        """Call this when the script departs from the job. If its missed pauses may explain that, and no other worker
+        can finish the job, only training from the beginning gives the script's own result.
+
+        Raises:
+            SystemExit: The launcher will start the script again.
+        """
+        if not self._catch_up.missed_pauses:
+            return
+        link = self._link
+        before = link.status.position
+
+        def is_clear() -> bool:
+            status = link.status
+            return status.stage != "training" or not status.others or status.position > before
+
+        if link.wait_without_training(is_clear) and link.status.stage == "training" and not link.status.others:
+            ask_to_start_again()
+            self.leave(
+                f"{decision}. It has seen later weights than alone while it caught up, and no other worker is left, "
+                "so the job is trained again. To use the script's own option for resuming instead, press Ctrl-C",
+                contribute=False,
+            )
+
+    def start_again_if_asked(self) -> None:
+        """Raises `SystemExit` if a worker has found that repetitions have misled the script."""
+        obstacle = self._course.reason_to_start_again()
+        if obstacle is not None:
+            ask_to_start_again(obstacle.name)
+            self.leave(f"it {obstacle.value}, so all workers start it again without repetitions", contribute=False)
+
+    def abandon(self, reason: str, batch: TrackedBatch | None, *, is_repeating: bool) -> None:
+        """Leave after an error or a signal, and say how the current batch may have caused an error."""
+        message = f"this worker leaves the job ({reason})"
+        has_failed = not self.signal_name
+        if has_failed and batch is not None and batch.size < batch.whole:
+            message += (
+                f". Its last batch had {batch.size:,} of the {batch.whole:,} examples that the script has alone"
+            )
+        elif has_failed and is_repeating:
+            message += (
+                ". It was passing through another worker's batch, for which its modules return recorded outputs. "
+                "If the script cannot do that, use `anabranch.share`"
+            )
+        self.close(reason, contribute=False)
+        show(message)
+
+    def leave(self, reason: str, *, contribute: bool) -> NoReturn:
+        show(f"this script ends without the job's result ({reason})")
+        self.close(reason, contribute=contribute)
+        raise SystemExit(UNFINISHED)
+
+    def close(self, reason: str, *, contribute: bool) -> None:
+        if self.is_open:
+            self.is_open = False
+            self._stack.close()
+            self._session.close(reason, contribute=contribute, final_s=0)
+
+
+def _ended_elsewhere(last: int | None) -> str:
+    after = "" if last is None else f" after {last:,} batches"
+    return f"the lead worker has ended the job{after}, and has its files"

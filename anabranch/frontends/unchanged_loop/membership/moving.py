@@ -1,0 +1,148 @@
+"""Takes a running script to a new host, after `launch --on` has lost the machine of the former one.
+
+A script cannot go back, so no checkpoint of the former host is used. The new one begins empty. The worker whose
+weights have come furthest supplies the model, and declares the job at their position. The others then join it
+(`launch/ssh/host/survivors.py`). No worker trains between the launcher's question and its own arrival.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from contextlib import ExitStack, suppress
+
+from anabranch.errors import MemberRefused
+from anabranch.frontends.unchanged_loop.membership.admission import Admitted
+from anabranch.frontends.unchanged_loop.membership.course import WORKER_FACTS
+from anabranch.frontends.unchanged_loop.membership.ending import LEAD_FACTS
+from anabranch.frontends.unchanged_loop.membership.link import POLL_S, LoopStatus, RunLink
+from anabranch.job.history import own_folder
+from anabranch.job.selection import ask_moved_host
+from anabranch.launch.hook import host_move
+from anabranch.launch.hook.host_move import Destination, WeightsReport
+from anabranch.workers.common.notes import show
+
+LISTEN_S = 0.25
+GATHER_S = 15.0  # for the other workers, in addition to twice the time of this one's transfer
+MAX_LOST_BATCHES = 64  # A script goes on without the training of so many batches, by which a worker may lead anyway,
+MAX_LOST_SHARE = 0.01  # or of this share of its batches so far.
+MAX_AWAITED_STATUSES = 1024
+_LEFT_BEHIND = (*WORKER_FACTS, *LEAD_FACTS)  # The workers get other numbers, and another one may lead.
+
+
+class WeightsPosition:
+    """Knows up to which batch the weights are trained. Only on a worker that trains is that the script's position.
+
+    A spare that catches up has later weights, and one with a slow link has earlier ones.
+    """
+
+    def __init__(self, link: RunLink) -> None:
+        self.report = WeightsReport(link.status.position, is_training=False)
+        self._link = link
+        self._awaited: deque[LoopStatus] = deque(maxlen=MAX_AWAITED_STATUSES)  # Their versions have not arrived yet.
+
+    def update(self, position: int) -> None:
+        link = self._link
+        if not link.has_weights:
+            return
+        status = link.status
+        if status.part:
+            self._awaited.clear()
+            self.report = WeightsReport(max(position, status.position), is_training=True)
+            return
+        if not self._awaited or self._awaited[-1] is not status:
+            self._awaited.append(status)
+        while self._awaited and link.has_versions(self._awaited[0].versions):
+            reached = self._awaited.popleft().position
+            if reached > self.report.position:
+                self.report = WeightsReport(reached, is_training=False)
+
+
+def check_lost_batches(position: int, trained: int) -> None:
+    """Raise `MemberRefused` if a script must not continue from weights that are `trained` up to that batch."""
+    if position - trained > max(MAX_LOST_BATCHES, MAX_LOST_SHARE * position):
+        raise MemberRefused(
+            f"the script is at batch {position:,}, but the weights that are left are those of batch {trained:,}, "
+            "and it cannot go back. Launch it again with its own option for resuming"
+        )
+
+
+class HostMove:
+    """Update `weights` after each step. Once the link `is_host_lost`, call `follow` when the weights may change.
+
+    A thread answers the launcher, because the script may be in a long evaluation. It touches no tensor.
+    """
+
+    def __init__(self, admitted: Admitted, stack: ExitStack) -> None:
+        self.weights = WeightsPosition(admitted.link)
+        self._admitted = admitted
+        self._link = admitted.link
+        self._own_folder = own_folder()
+        self._is_closed = threading.Event()
+        stack.callback(self._is_closed.set)
+        if self._own_folder and host_move.destination(self._own_folder) is None:
+            threading.Thread(target=self._answer_launcher, name="anabranch host move", daemon=True).start()
+
+    def _answer_launcher(self) -> None:
+        former_client = self._admitted.controls.client
+        while not self._is_closed.wait(LISTEN_S):
+            with suppress(OSError):  # The launcher ends a script that does not answer.
+                if host_move.is_asked(self._own_folder):
+                    former_client.is_host_lost = True
+                    host_move.answer(self._own_folder, self.weights.report)
+
+    def follow(self, position: int) -> bool:
+        """Join the new host. Return False if the worker must stop before it knows that host.
+
+        Raises:
+            AnabranchError: The worker has left the former host, and cannot continue on the new one.
+        """
+        while (destination := host_move.destination(self._own_folder)) is None:
+            if self._admitted.session.stopped:
+                return False
+            time.sleep(10 * POLL_S)
+        began = time.monotonic()
+        facts = self._admitted.controls.client.facts.copy()
+        self._join(destination, position)
+        self._admitted.facts.carry_over({key: facts[key] for key in facts if not key.startswith(_LEFT_BEHIND)})
+        whose = "this worker's" if destination.supplies_model else "another worker's"
+        show(f"the script continues on the new host at batch {position:,}, with {whose} weights")
+        self._await_others(destination.workers, position, GATHER_S + 2 * (time.monotonic() - began))
+        return True
+
+    def _join(self, destination: Destination, position: int) -> None:
+        admitted = self._admitted
+        controls = admitted.controls
+        link = self._link
+        job = link.job
+        capacity = controls.client.vitals.capacity
+        assert job is not None
+        assert capacity is not None
+        assert capacity.pace is not None
+        # From these times on, the host would measure the move as slow training, and leave the job to one worker.
+        capacity = capacity.model_copy(update={"pace": capacity.pace.model_copy(update={"times": None})})
+        trained = self.weights.report.position
+        if destination.supplies_model:
+            check_lost_batches(position, trained)
+        controls.move(ask_moved_host(admitted.choice, admitted.session.name), destination.supplies_model)
+        if not destination.supplies_model and link.wait(lambda: link.job is not None):
+            check_lost_batches(position, link.status.position)
+        if not admitted.session.stopped:
+            link.enter(job.recipe.model_copy(update={"start": max(position, trained)}), capacity, admitted.examples)
+        if admitted.session.stopped or link.status.stage != "training":
+            raise MemberRefused(admitted.session.stopped or "the other workers have finished the job meanwhile")
+
+    def _await_others(self, workers: int, position: int, within_s: float) -> None:
+        """A worker that is left behind here might miss a pause."""
+        link = self._link
+        deadline = time.monotonic() + within_s
+
+        def have_arrived() -> bool:
+            status = link.status
+            if status.stage != "training" or time.monotonic() > deadline:
+                return True
+            are_all_here = 1 + len(status.others) + len(status.spares) >= workers
+            return are_all_here and all(at >= position for at in status.spares.values())
+
+        link.wait(have_arrived)

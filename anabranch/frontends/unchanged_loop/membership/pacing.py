@@ -1,0 +1,139 @@
+"""Reports a worker's position and speed, and keeps it from getting too far ahead of the others."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+
+import torch
+
+from anabranch.frontends.unchanged_loop.membership.catching_up import CatchUp
+from anabranch.frontends.unchanged_loop.membership.link import LoopStatus, RunLink
+from anabranch.frontends.unchanged_loop.membership.speed import BatchTimes
+from anabranch.frontends.unchanged_loop.membership.time_account import TimeAccount
+from anabranch.frontends.unchanged_loop.slicing.slices import SliceLimits
+from anabranch.frontends.unchanged_loop.states import TrackedBatch
+from anabranch.frontends.unchanged_loop.stepping.steps import ScaledSteps
+from anabranch.job.step_clock import StepClock
+from anabranch.queue.protocol.messages import Capacity, ScriptPace
+
+MIN_LEAD_STEPS = 4  # A worker may lead the others by so many of its own steps.
+REPORT_DELAY_S = 0.5  # It may also lead by the batches of this time, in which it hears of the others.
+MAX_REPORT_BATCHES = 48  # At most so many of those batches count.
+RETRY_S = 20.0  # A spare's speed is measured again after this time, which doubles with each attempt.
+
+
+class Pacing:
+    """Call `begin_step` and `end_step` around each step, and then `report` and `await_others`."""
+
+    def __init__(
+        self,
+        link: RunLink,
+        limits: SliceLimits,
+        steps: ScaledSteps,
+        catch_up: CatchUp,
+        account: TimeAccount,
+        accelerators: Iterable[torch.device],
+    ) -> None:
+        self.speed = BatchTimes(limits.batch)
+        self._catch_up = catch_up
+        self._account = account
+        self._link = link
+        self._limits = limits
+        self._steps = steps
+        self._clock = StepClock(accelerators)
+        self._timed: deque[tuple[int, int]] = deque()  # the trained and all batches of each step that the clock holds
+        self._step_length = 1  # by which the last step has advanced the position
+        self._trained_at = time.monotonic()
+        self._retry_s = RETRY_S
+
+    def begin_step(self) -> None:
+        self._clock.begin(is_compared=self.speed.comparison is None and self._is_slicing)
+
+    @property
+    def _is_slicing(self) -> bool:
+        status = self._link.status
+        return bool(status.others) and status.turns is None
+
+    def discard_step_time(self) -> None:
+        self._clock.discard()
+
+    def end_step(self, batches: list[TrackedBatch], step_length: int, *, has_trained: bool) -> None:
+        """`step_length` is the number by which the step has advanced the position."""
+        self._step_length = step_length or self._step_length
+        trained = [batch for batch in batches if batch.is_own]
+        self._note_role(step_length, has_trained=has_trained)
+        examples = sum(batch.size for batch in trained) / max(1, sum(batch.whole for batch in trained))
+        if self._is_slicing and any(batch.size == batch.whole != self._limits.batch for batch in trained):
+            self._clock.discard()  # An epoch's short last batch would distort the comparison of sizes.
+        if self._clock.end(max(1, round(examples * self._limits.batch))):
+            self._timed.append((len(trained), len(batches)))
+        for size, seconds in self._clock.read():
+            trained_count, count = self._timed.popleft()
+            if trained_count:
+                self.speed.record(size, seconds / trained_count)
+            else:
+                self.speed.record_repetition(seconds / count)
+
+    def _note_role(self, step_length: int, *, has_trained: bool) -> None:
+        now = time.monotonic()
+        if has_trained or self._link.status.part:
+            self._trained_at = now
+            return
+        self._catch_up.missed_batches += step_length
+        if now - self._trained_at > self._retry_s:
+            self.speed.forget()
+            self._trained_at = now
+            self._retry_s *= 2
+
+    def report(self, position: int, *, can_slice: bool, can_repeat: bool) -> None:
+        limits = self._limits
+        speed = self.speed
+        part = self._link.status.part or limits.least
+        pace = ScriptPace(position=position, missed=self._catch_up.missed_batches, overhead=speed.overhead)
+        if self._link.can_take_turns and can_repeat:
+            pace = pace.model_copy(
+                update={"accumulation": self._steps.strides.accumulation, "repeat_s": speed.repeat_s}
+            )
+        if self._link.reports_times:
+            pace = pace.model_copy(update={"times": self._account.times(position)})
+        capacity = Capacity(
+            least=limits.least if can_slice else limits.batch,
+            most=limits.batch,
+            grain=limits.grain,
+            items_per_s=speed.batch_s and part / speed.seconds(part),
+            alone_per_s=speed.batch_s and limits.batch / speed.batch_s,
+            noise=self._steps.strides.noise * limits.batch,
+            pace=pace,
+        )
+        if self._link.reports_safeguards:
+            capacity = self._steps.strides.with_safeguards(capacity)
+            capacity = capacity.model_copy(update={"expected_workers": self._catch_up.expected_workers})
+        self._link.report(self._steps.strides.exchange(self._link.job, capacity))
+
+    def await_others(self, position: int, awaits_our_end: Callable[[int], bool], *, rehearses: bool) -> None:
+        """The run stops waiting for a worker that hangs or has died, which ends this wait too."""
+        link = self._link
+
+        def may_continue() -> bool:
+            status = link.status
+            if status.stage != "training" or (status.part and not status.others):
+                return True
+            lead = self._allowed_lead(status, rehearses=rehearses)
+            if not status.others:
+                return status.position >= position - lead
+            return all(at >= position - lead or awaits_our_end(number) for number, at in status.others.items())
+
+        if not may_continue():
+            link.wait(may_continue)
+
+    def _allowed_lead(self, status: LoopStatus, *, rehearses: bool) -> float:
+        if not status.part:  # A spare would pass the batches that it may soon be asked to train.
+            return self._step_length if rehearses else 0
+        share = 1.0 if status.turns is None else status.turns.own_share
+        own_step = self._step_length * max(1.0, 1 / share / self._steps.strides.accumulation)
+        report_batches: float = MAX_REPORT_BATCHES
+        if self.speed.batch_s:
+            report_batches = min(report_batches, REPORT_DELAY_S / self.speed.seconds(status.part) / share)
+        return MIN_LEAD_STEPS * own_step + report_batches

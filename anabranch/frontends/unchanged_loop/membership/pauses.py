@@ -1,0 +1,202 @@
+"""Gives the model the merged weights whenever the script evaluates or saves, since any such moment may be its last.
+
+The worker waits until all others have reached the same position and their work is merged. That takes one ordinary
+exchange, because its base is as precise as its parameters. Only a model that mixes bfloat16 with other types, or the
+run of an earlier release, trains on rounded weights. Its worker then downloads the rest of their bits.
+
+A worker that trains alone has the script's weights already. It waits for a slow merge only at the job's end.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+
+import torch
+from torch.autograd.grad_mode import _unsafe_preserve_version_counter
+from torch.nn.parameter import is_lazy
+
+from anabranch.errors import AnabranchError
+from anabranch.frontends.unchanged_loop.membership.link import RunLink
+from anabranch.frontends.unchanged_loop.membership.time_account import TimeAccount
+from anabranch.job.host_client import RESULT_TIMEOUT_S
+from anabranch.workers.common.torch_versions import has_torch
+from anabranch.workers.session.controls import Controls
+
+log = logging.getLogger("anabranch.worker")
+
+SILENCE_S = 300.0  # After so long without an announcement, the script continues with its own weights.
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by their bytes
+
+
+@contextmanager
+def writing_weights(tensors: Iterable[torch.Tensor]) -> Iterator[None]:
+    """The script may be in inference mode, or hold a graph whose backward pass would notice the new weights."""
+    counted = tuple(tensor for tensor in tensors if not (is_lazy(tensor) or tensor.is_inference()))
+    with torch.inference_mode(False), ExitStack() as stack:
+        if has_torch((2, 7)):
+            stack.enter_context(_unsafe_preserve_version_counter(counted))
+        else:
+            for tensor in counted:
+                stack.enter_context(_unsafe_preserve_version_counter(tensor))
+        yield
+
+
+class Pauses:
+    """Call `begin` at each trigger, and `end` before the next optimizer step.
+
+    Attributes:
+        is_paused: Whether a pause has begun, and not ended.
+        is_merged: Whether the model has got the merged weights in this pause.
+        is_missed: Whether the job had passed this pause already, so that those weights are later ones.
+        waited_s: The time that all pauses have taken from the script.
+    """
+
+    def __init__(
+        self,
+        controls: Controls,
+        link: RunLink,
+        account: TimeAccount,
+        follow_host: Callable[[], bool],
+        *,
+        swaps_weights: bool,
+    ) -> None:
+        """An optimizer that `swaps_weights` for an evaluation, as a schedule-free one does, rounds them.
+
+        `follow_host` moves the worker if its host is lost, and returns whether it has done so.
+        """
+        assert controls.store is not None
+        assert controls.layout is not None
+        self.is_paused = False
+        self.is_merged = False
+        self.is_missed = False
+        self.waited_s = 0.0
+        self._controls = controls
+        self._link = link
+        self._account = account
+        self._follow_host = follow_host
+        self._swaps_weights = swaps_weights
+        self._store = controls.store
+        self._fragments = range(len(controls.layout.fragments))
+        self._has_precise_base = controls.has_precise_base()
+        self._is_exact = False
+        self._written: list[int] = []  # the checksums of the weights that this pause has written
+        self._unmerged: int | None = None  # that of the weights before
+
+    def begin(self, position: int, *, exact: bool, is_last: bool = False) -> None:
+        """Merge the workers' work into the model, unless the script has put other weights there, as an average."""
+        began = time.monotonic()
+        self.is_paused = True
+        self._account.begin_wait()
+        with writing_weights(self._store.tensors):
+            may_keep_own = not is_last and self._has_precise_base
+            keeps_own = may_keep_own and self._link.pauses_without_merge
+            if not (self.is_merged or keeps_own or self._controls.weight_checks.script_has_replaced_weights()):
+                self._link.set_evaluating(is_evaluating=False)
+                self._unmerged = self.checksum()
+                self._merge(position, may_keep_own=may_keep_own)
+                if not self.is_merged and self._follow_host():
+                    began = time.monotonic()  # The outage says nothing about the cost of a pause.
+                    self._merge(position, may_keep_own=may_keep_own)
+            self.is_missed = self.is_missed or (not self._is_exact and self._link.status.position > position)
+            if self.is_merged:
+                self._show_merged(exact=exact and not self.is_missed)
+        self._link.set_evaluating(is_evaluating=True)
+        waited_s = time.monotonic() - began
+        self.waited_s += waited_s
+        self._account.end_wait(position, waited_s, is_training=self._link.status.part > 0 and not keeps_own)
+
+    def _show_merged(self, *, exact: bool) -> None:
+        checksum = self.checksum()
+        if checksum == self._unmerged and checksum not in self._written:  # The script has restored a backup.
+            self._is_exact = False
+            self.show_base()
+        elif checksum not in self._written:
+            return
+        if exact and not self._is_exact:
+            self._is_exact = True
+            if not self._has_precise_base:
+                self._show_exact()
+
+    def has_other_weights(self) -> bool:
+        """Whether the script has replaced the merged weights, other than by a backup from just before the merge."""
+        if not self.is_merged or self.checksum() in (self._unmerged, *self._written):
+            return False
+        return not self._swaps_weights or self._controls.weight_checks.script_has_replaced_weights()
+
+    def end(self) -> None:
+        self._account.end_pause()
+        if self.is_merged:
+            with writing_weights(self._store.tensors):
+                self.show_base()
+        self.is_paused = False
+        self.is_merged = False
+        self.is_missed = False
+        self._is_exact = False
+        self._written.clear()
+        self._link.set_evaluating(is_evaluating=False)
+
+    def show_base(self) -> None:
+        """Drop whatever sets this model apart from the global one. It must have no unmerged work."""
+        for fragment in self._fragments:
+            self._store.reset(fragment)
+        self._controls.weight_checks.after_adoption()
+
+    def _merge(self, position: int, *, may_keep_own: bool) -> None:
+        link = self._link
+        latest = link.status
+        heard_at = time.monotonic()
+
+        def is_silent() -> bool:
+            return time.monotonic() - heard_at > SILENCE_S
+
+        def is_merged_or_futile() -> bool:
+            nonlocal latest, heard_at
+            status = link.status
+            if status is not latest:
+                latest = status
+                heard_at = time.monotonic()
+            is_reached = status.merged >= position or status.position > position or status.lead_position is None
+            if link.has_weights and (status.stage == "trained" or (is_reached and not link.has_unmerged_work)):
+                return True
+            return self._controls.client.paused or is_silent()
+
+        def is_passed() -> bool:
+            """A spare on a slow link would fall further behind if it waited for weights that no longer count."""
+            return not link.status.part and link.status.position > position
+
+        def is_left_alone() -> bool:
+            return may_keep_own and link.status.own_weights and link.pauses_without_merge
+
+        link.wait(lambda: is_merged_or_futile() or is_left_alone())
+        if is_left_alone() or link.is_host_lost:
+            return
+        if link.has_unmerged_work or not link.has_weights:
+            log.warning("the run has not merged the last steps, so the script continues with its own weights")
+            return
+        link.wait(lambda: link.has_versions(latest.versions) or is_passed() or is_silent())
+        if self._link.is_host_lost:
+            return
+        self.show_base()
+        self.is_merged = True
+        self._written.append(self.checksum())
+
+    def _show_exact(self) -> None:
+        try:
+            self._controls.show_exact(RESULT_TIMEOUT_S)
+        except AnabranchError as error:
+            log.warning("the script gets the merged weights rounded to bfloat16, because %s", error)
+            self.show_base()
+        self._controls.weight_checks.after_adoption()
+        self._written.append(self.checksum())
+
+    @torch.no_grad()
+    def checksum(self) -> int:
+        """Sum the bits as integers, which gives the same result after the script has moved its model to the CPU."""
+        sums = []
+        for parameter in self._store.parameters:
+            integers = _INTEGERS[min(8, parameter.element_size())]
+            sums.append(parameter.view(integers).sum(dtype=integers).long())
+        return hash(tuple(torch.stack([one.to(sums[0].device) for one in sums]).tolist()))

@@ -1,0 +1,140 @@
+"""Intercepts the calls of the outermost modules, such as the model and its frozen encoders. Inner ones get no hook.
+
+Torch calls a module's `_compiled_call_impl` instead of its usual code if that is set, and neither copies nor pickles
+it. To find the modules that need one, `Module.__call__` is replaced during a few batches.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+import torch
+from torch.nn.parameter import is_lazy
+
+from anabranch.frontends.unchanged_loop.patches.backward import script_thread
+from anabranch.frontends.unchanged_loop.patches.eager import is_in_backward, outside_graphs
+from anabranch.frontends.unchanged_loop.patches.operations import unobserved
+
+_SLOT = "_compiled_call_impl"
+#: The forward hooks of these packages produce nothing that the script reads.
+_HARMLESS_HOOKS = ("torch.", "transformers.", "peft.", "diffusers.", "accelerate.", "wandb.")
+
+#: It gets the module's interceptor, the module, the function that makes the call, and the call's arguments.
+OnCall = Callable[["Interceptor", torch.nn.Module, Callable[[], Any], Any], Any]
+
+
+class Interceptor:
+    """Takes the place of one module's `_compiled_call_impl`.
+
+    Attributes:
+        size: The number of the module's parameters, which stands for the cost of a call.
+        has_side_effects: Whether the script needs more from a call than its output, so that it must always run.
+    """
+
+    def __init__(self, module: torch.nn.Module, dispatch: Callable[..., Any]) -> None:
+        self.module = weakref.ref(module)  # The script may delete a module to free its memory.
+        self.compiled = vars(module).get(_SLOT)
+        self.size = sum(parameter.numel() for parameter in module.parameters() if not is_lazy(parameter))
+        self.has_side_effects = False
+        self._dispatch = dispatch
+
+    def __call__(self, *args: Any, **named: Any) -> Any:
+        module = self.module()
+        assert module is not None
+        call = self.compiled or module._call_impl
+        if torch.compiler.is_compiling():
+            return call(*args, **named)
+        return self._dispatch(self, module, call, args, named)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """The wrapper that `torch.compile` returns does copy this attribute, and its copy must get None."""
+        return type(None), ()
+
+
+class ModuleCalls:
+    """Passes each outermost call in the current thread to `on_call`, once `search` has found its module.
+
+    Attributes:
+        is_inside: Whether such a call is running.
+    """
+
+    def __init__(self, on_call: OnCall, stack: ExitStack) -> None:
+        self.is_inside = False
+        self._on_call = on_call
+        self._thread = script_thread().ident
+        self._interceptors: list[Interceptor] = []
+        self._usual_call: Any = None  # `Module.__call__`, during a search
+        self._dispatch_eagerly = outside_graphs(self._dispatch, recursive=False)
+        stack.callback(self._remove)
+
+    def search(self) -> None:
+        """Find the outermost modules that are called from now on, until `end_search`."""
+        if self._usual_call is not None:
+            return
+        usual_call = torch.nn.Module.__call__
+
+        def searching_call(module: torch.nn.Module, *args: Any, **named: Any) -> Any:
+            if torch.compiler.is_compiling() or not self._is_outermost():
+                return usual_call(module, *args, **named)
+            with unobserved():
+                self._intercept(module)
+            was_searching = self.end_search()  # Inner modules and the compiler must see the usual method.
+            try:
+                return usual_call(module, *args, **named)
+            finally:
+                if was_searching:
+                    self.search()
+
+        self._usual_call = usual_call
+        torch.nn.Module.__call__ = searching_call  # type: ignore[method-assign]
+
+    def end_search(self) -> bool:
+        """Return whether a search was running."""
+        usual_call = self._usual_call
+        self._usual_call = None
+        if usual_call is not None:
+            torch.nn.Module.__call__ = usual_call  # type: ignore[method-assign]
+        return usual_call is not None
+
+    def _is_outermost(self) -> bool:
+        return not self.is_inside and threading.get_ident() == self._thread and not is_in_backward()
+
+    def _intercept(self, module: torch.nn.Module) -> None:
+        if not isinstance(vars(module).get(_SLOT), Interceptor):
+            interceptor = Interceptor(module, self._dispatch_eagerly)
+            vars(module)[_SLOT] = interceptor
+            self._interceptors = [*(one for one in self._interceptors if one.module() is not None), interceptor]
+        if _has_hooks_of_the_script(module):  # They may collect activations.
+            vars(module)[_SLOT].has_side_effects = True
+
+    def _dispatch(
+        self, token: Interceptor, module: torch.nn.Module, call: Callable[..., Any], args: Any, named: Any
+    ) -> Any:
+        if is_in_backward():  # An activation checkpoint expects the tensors that the first call has saved.
+            token.has_side_effects = True
+        if not self._is_outermost() or torch._C._are_functorch_transforms_active():
+            return call(*args, **named)
+        self.is_inside = True
+        try:
+            with unobserved():
+                return self._on_call(token, module, partial(call, *args, **named), (args, named))
+        finally:
+            self.is_inside = False
+
+    def _remove(self) -> None:
+        self.end_search()
+        for interceptor in self._interceptors:
+            module = interceptor.module()
+            if module is not None and vars(module).get(_SLOT) is interceptor:
+                vars(module)[_SLOT] = interceptor.compiled
+
+
+def _has_hooks_of_the_script(module: torch.nn.Module) -> bool:
+    hooks = (hook for inner in module.modules() for hook in inner._forward_hooks.values())
+    packages = (getattr(getattr(hook, "func", hook), "__module__", None) or "" for hook in hooks)
+    return not all(package.startswith(_HARMLESS_HOOKS) for package in packages)

@@ -1,0 +1,58 @@
+"""Keeps a loader's last real batch, which the script gets again in place of another worker's batch."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from typing import Any
+
+import torch
+
+from anabranch.frontends.unchanged_loop.tracking.structures import tensors_in, version_of, with_tensors
+
+log = logging.getLogger("anabranch.worker")
+
+WATCHED_BATCHES = 2  # A script that reads ahead changes a batch only after it has got the next one.
+
+
+class StandIn:
+    """Call `keep` with a real batch, and `copy` for each batch that it stands in for.
+
+    A copy has new containers. It shares the tensors' memory, unless the script was seen to write into a batch.
+    """
+
+    def __init__(self) -> None:
+        self._batch: Any = None
+        self._is_written = False
+        self._watched: deque[list[tuple[torch.Tensor, int]]] = deque(maxlen=WATCHED_BATCHES)  # with their versions
+
+    @property
+    def is_ready(self) -> bool:
+        return self._batch is not None
+
+    def keep(self, batch: Any) -> bool:
+        """Return whether the batch can be copied."""
+        if batch is None:  # A collator may mark a damaged batch like this, for the script to skip.
+            return False
+        try:
+            self._batch = self._copied(batch)
+        except Exception as error:  # A batch may hold anything.
+            log.debug("cannot copy a batch: %r", error)
+            return False
+        self._watched.append([(tensor, version_of(tensor)) for tensor in tensors_in(self._batch)])
+        return True
+
+    def copy(self) -> Any:
+        return self._copied(self._batch)
+
+    def _copied(self, batch: Any) -> Any:
+        self._is_written |= any(version_of(tensor) != version for one in self._watched for tensor, version in one)
+        return with_tensors(batch, cloned if self._is_written else _aliased)
+
+
+def cloned(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().clone().requires_grad_(tensor.requires_grad)
+
+
+def _aliased(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().requires_grad_(tensor.requires_grad)

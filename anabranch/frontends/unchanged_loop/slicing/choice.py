@@ -1,0 +1,57 @@
+"""Gives this worker its slice of a batch, if all checks allow one."""
+
+from __future__ import annotations
+
+import threading
+from typing import Any
+
+from anabranch.frontends.unchanged_loop.evidence.examination import Examination
+from anabranch.frontends.unchanged_loop.membership.link import LoopStatus
+from anabranch.frontends.unchanged_loop.patches.loaders import LoaderPass
+from anabranch.frontends.unchanged_loop.slicing.slice_check import SliceCheck, SliceObstacle
+from anabranch.frontends.unchanged_loop.slicing.slices import SliceLimits, Slicer
+from anabranch.frontends.unchanged_loop.states import TrackedBatch
+from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
+
+
+class SliceChoice:
+    """Any thread may call `choose`. The training thread calls `exchange` after each step."""
+
+    def __init__(
+        self, limits: SliceLimits, check: SliceCheck, batches: BatchTracker, examination: Examination
+    ) -> None:
+        self.check = check
+        self._limits = limits
+        self._slicer = Slicer(limits)
+        self._batches = batches
+        self._examination = examination
+        self._evidence = examination.evidence
+
+    @property
+    def is_allowed(self) -> bool:
+        return self.check.allows_slices and self._evidence.allows_slices and not self._batches.combines_loaders
+
+    def choose(self, source: LoaderPass, indices: Any, batch: TrackedBatch, status: LoopStatus) -> Any:
+        """Return the indices to load."""
+        batch.take()
+        if not status.others or not self._may_slice(source, batch) or self.check.wants_whole_batch():
+            return indices
+        own = indices[self._slicer.slice_of(batch.whole, status.offset, status.part)]
+        batch.size = len(own)
+        return own
+
+    def _may_slice(self, source: LoaderPass, batch: TrackedBatch) -> bool:
+        drops_batches = self._examination.is_complete and not self._evidence.stores_batches
+        if not (source.has_indices and self._batches.may_slice and self.is_allowed and drops_batches):
+            return False
+        # An epoch's short last batch stays whole, because each of its slices would be another shape.
+        is_short = source.batch_size not in (None, batch.whole)
+        return not is_short and (self._limits.splits_own_batches or not source.has_own_batches)
+
+    def exchange(self) -> None:
+        source = self._batches.source
+        if self._evidence.stores_batches:
+            self.check.refuse(SliceObstacle.STORED_BATCHES)
+        elif source is not None and source.thread != threading.get_ident():
+            self.check.refuse(SliceObstacle.OTHER_THREAD)
+        self.check.exchange()

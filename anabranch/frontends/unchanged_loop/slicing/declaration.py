@@ -1,0 +1,91 @@
+"""Checks `--loss` against the script's losses. A worker's first slices alternate with whole batches for that.
+
+Suppose that a quarter of a batch has the loss 1.9, and the whole batches before and after it have 2.1 and 2.0. A mean
+would be about 2.05, and a sum about 0.51. The *exponent* of this sample is 0 at the first value and 1 at the second.
+Losses are noisy, so only a consistent deviation contradicts the declaration.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from enum import Enum, auto
+from statistics import fmean, stdev
+
+import torch
+
+from anabranch.frontends.unchanged_loop.states import TrackedBatch
+
+EXPONENTS = {"mean": 0.0, "sum": 1.0}
+MIN_SAMPLES = 3  # So many samples can confirm the declaration.
+MIN_CONTRADICTING_SAMPLES = 10  # With six, noise alone contradicted a true declaration in one check of 200.
+MAX_SAMPLES = 16
+MAX_DRAWS = 4 * MAX_SAMPLES  # A loss that changes its sign gives no samples.
+CLOSE = 0.15  # A smaller deviation confirms the declaration. A contrastive loss deviates by 0.3 or more.
+NOISY = 0.4  # A deviation below this confirms it too, if noise explains it.
+EXPLAINED_ERRORS = 2.0  # Noise explains so many standard errors.
+DECISIVE_ERRORS = 6.0
+
+
+class DeclarationVerdict(Enum):
+    """What the losses of slices show."""
+
+    CONFIRMED = auto()
+    OTHER_KIND = auto()  # The loss is a sum instead of a mean, or the reverse.
+    NEITHER = auto()
+    UNSURE = auto()
+
+
+class LossCheck:
+    """Call `wants_whole_batch` for each batch that could be sliced, and `observe` for each one that is trained.
+
+    Attributes:
+        verdict: Its result, or None while it needs further losses.
+    """
+
+    def __init__(self, declared: str) -> None:
+        self.verdict: DeclarationVerdict | None = None
+        self._declared = declared
+        self._draws = 0
+        self._recent: deque[tuple[TrackedBatch, torch.Tensor]] = deque(maxlen=3)
+        self._deviations: list[float] = []
+
+    def wants_whole_batch(self) -> bool:
+        if self.verdict is not None:
+            return False
+        self._draws += 1
+        return self._draws % 2 == 0 and self._draws <= MAX_DRAWS
+
+    def observe(self, batch: TrackedBatch, loss: torch.Tensor) -> None:
+        """Take in a batch's loss. This waits for the device only after a slice between two whole batches."""
+        self._recent.append((batch, loss.clone()))  # A CUDA graph reuses the memory of its outputs.
+        batches = [batch for batch, _ in self._recent]
+        is_sliced = [batch.size < batch.whole for batch in batches]
+        if is_sliced == [False, True, False]:
+            before, between, after = (float(loss) for _, loss in self._recent)
+            is_comparable = batches[0].whole == batches[1].whole == batches[2].whole
+            if is_comparable and before * after > 0 and math.isfinite(before * between * after):
+                usual = math.copysign(math.sqrt(before * after), before)
+                exponent = (1 - between / usual) / (1 - batches[1].size / batches[1].whole)
+                self._deviations.append(exponent - EXPONENTS[self._declared])
+                self.verdict = self._judge()
+        elif self._draws > MAX_DRAWS and all(is_sliced):
+            self.verdict = DeclarationVerdict.UNSURE
+        if self.verdict is not None:
+            self._recent.clear()
+
+    def _judge(self) -> DeclarationVerdict | None:
+        count = len(self._deviations)
+        if count < MIN_SAMPLES:
+            return None
+        deviation = fmean(self._deviations)
+        errors = abs(deviation) / max(1e-9, stdev(self._deviations) / math.sqrt(count))
+        is_noise = count > MIN_SAMPLES and abs(deviation) < NOISY and errors < EXPLAINED_ERRORS
+        if abs(deviation) < CLOSE or is_noise:
+            return DeclarationVerdict.CONFIRMED
+        if count < MIN_CONTRADICTING_SAMPLES or errors <= DECISIVE_ERRORS:
+            return DeclarationVerdict.UNSURE if count >= MAX_SAMPLES else None
+        other_exponent = 1 - EXPONENTS[self._declared]
+        if abs(EXPONENTS[self._declared] + deviation - other_exponent) < 2 * CLOSE:
+            return DeclarationVerdict.OTHER_KIND
+        return DeclarationVerdict.NEITHER

@@ -1,0 +1,113 @@
+"""Reads from a loss's autograd graph how it combines the examples of a batch.
+
+The walk begins at the loss, and follows the arithmetic on scalars up to each reduction. For a VAE's
+`mse_loss(x, y) + 0.001 * divergence.sum()`, it finds a mean and a sum. A slice would halve only the second.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from enum import Enum, auto
+from itertools import islice
+from typing import Any
+
+import torch
+
+from anabranch.frontends.unchanged_loop.tracking.graphs import nodes_behind
+
+_MEAN = 1  # as in `torch.nn._reduction`
+_SUM = 2
+_ARITHMETIC = ("Add", "Sub", "Rsub", "Mul", "Neg", "ToCopy", "Clone", "View", "Squeeze", "Unsqueeze", "Alias")
+_COLLECTING = ("Stack", "Cat")
+
+
+class LossTerm(Enum):
+    """The kinds of term that a loss adds up."""
+
+    MEAN = auto()
+    SUM = auto()
+    DIVIDED_SUM = auto()  # It is a mean if its divisor counts the examples, and a sum if that is a constant.
+    WEIGHTED_MEAN = auto()  # Its divisor depends on the batch's content, as with class weights or a Dice score.
+    COMPILED = auto()  # It may be any of these.
+    PENALTY = auto()  # It depends on one parameter alone.
+
+
+def terms_of(loss: torch.Tensor, examples: int) -> set[LossTerm]:
+    """Return the kinds of term in the loss of so many examples. A custom function hides its own."""
+    terms = set()
+    waiting = [(loss.grad_fn, False)]
+    seen = set()
+    while waiting:
+        node, is_divided = waiting.pop()
+        if node is None or (node, is_divided) in seen:
+            continue
+        seen.add((node, is_divided))
+        operation = _operation(node)
+        if operation == "Div" and _has_variable_divisor(node):
+            terms.add(LossTerm.WEIGHTED_MEAN)
+        elif operation == "Div" or operation in _ARITHMETIC or _reduces_scalars(node):
+            is_divided = is_divided or operation == "Div"
+            waiting += [(earlier, is_divided) for earlier in _inputs(node)]
+        else:
+            terms.update(_term_at(node, examples, is_divided=is_divided))
+    return terms
+
+
+def _operation(node: Any) -> str:
+    name: str = node.name()
+    return name.rpartition("::")[2].partition("Backward")[0]
+
+
+def _inputs(node: Any) -> list[Any]:
+    inputs = [earlier for earlier, _ in node.next_functions]
+    if _reduces_scalars(node) and _operation(inputs[0]) in _COLLECTING:
+        return _inputs(inputs[0])
+    return inputs
+
+
+def _reduces_scalars(node: Any) -> bool:
+    """Whether it sums or averages a single term, or a stack of them."""
+    if _operation(node) not in ("Sum", "Mean"):
+        return False
+    earlier = node.next_functions[0][0]
+    if earlier is None:
+        return False
+    count = math.prod(node._saved_self_sym_sizes)
+    if _operation(earlier) in _COLLECTING:
+        return bool(len(earlier.next_functions) == count)
+    return not node._saved_self_sym_sizes
+
+
+def _has_variable_divisor(node: Any) -> bool:
+    """Python's numbers arrive as float64 or int64. The latter may also count tokens, whose mean is harmless."""
+    if len(node.next_functions) < 2:
+        return False
+    return node.next_functions[1][0] is not None or node._saved_other.dtype not in (torch.float64, torch.int64)
+
+
+def _term_at(node: Any, examples: int, *, is_divided: bool) -> Iterator[LossTerm]:
+    operation = _operation(node)
+    reduction = getattr(node, "_saved_reduction", {"Mean": _MEAN, "Sum": _SUM}.get(operation))
+    if operation == "CompiledFunction":
+        yield LossTerm.COMPILED
+    if reduction not in (_MEAN, _SUM):
+        return
+    shape = getattr(node, "_saved_self_sym_sizes", [examples])
+    if _depends_on_one_parameter(node):
+        yield LossTerm.PENALTY
+    elif not any(length % examples == 0 for length in shape):  # An earlier operation has combined the examples.
+        return
+    elif reduction == _SUM:
+        yield LossTerm.DIVIDED_SUM if is_divided else LossTerm.SUM
+    elif operation.startswith("NllLoss") and node._saved_weight is not None:
+        yield LossTerm.WEIGHTED_MEAN
+    else:
+        yield LossTerm.MEAN
+
+
+def _depends_on_one_parameter(node: Any) -> bool:
+    leaves = list(islice((one.variable for one in nodes_behind([node]) if hasattr(one, "variable")), 2))
+    if len(leaves) != 1 or not isinstance(leaves[0], torch.nn.Parameter):
+        return False
+    return tuple(leaves[0].shape) == tuple(getattr(node, "_saved_self_sym_sizes", [-1]))

@@ -1,0 +1,67 @@
+"""Decides how much each backward pass counts. That of another worker's batch is made too, with a factor of 0."""
+
+from __future__ import annotations
+
+import torch
+
+from anabranch.frontends.unchanged_loop.evidence.examination import Examination
+from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass
+from anabranch.frontends.unchanged_loop.repetition.stand_in_gradients import StandInGradients
+from anabranch.frontends.unchanged_loop.states import StepState, TrackedBatch
+from anabranch.frontends.unchanged_loop.stepping.slower_optimizers import SlowerOptimizers
+from anabranch.frontends.unchanged_loop.stepping.steps import ScaledSteps
+from anabranch.frontends.unchanged_loop.tracking.registry import parameters_of
+
+
+class BackwardPasses:
+    """Call `begin` and `end` around each pass of a training batch.
+
+    Attributes:
+        last_loss: That of this worker's last batch.
+    """
+
+    def __init__(
+        self, optimizers: list[torch.optim.Optimizer], steps: ScaledSteps, examination: Examination, loss: str
+    ) -> None:
+        self.last_loss: torch.Tensor | None = None
+        self.stand_ins = StandInGradients(one for optimizer in optimizers for one in parameters_of(optimizer))
+        self.slower_optimizers = SlowerOptimizers(optimizers)
+        self._steps = steps
+        self._examination = examination
+        self._is_summed = loss == "sum"
+        self._has_one_optimizer = len(optimizers) == 1
+        self._vacancies: list[tuple[torch.Tensor, bool]] = []
+        self.stand_ins.after_real_pass()  # The script has made one before it joined.
+
+    def begin(self, backward: BackwardPass, batch: TrackedBatch, *, is_first: bool, begins_step: bool) -> float:
+        """Return the factor on the loss. The pass `is_first` of its batch, and may also begin a step."""
+        self._examination.before_backward(backward)
+        if batch.is_own:
+            self.stand_ins.remove()
+        self.slower_optimizers.before_backward()
+        if not batch.is_own:
+            self._vacancies = self.stand_ins.vacancies(are_cleared=begins_step and self._has_one_optimizer)
+            return 0.0
+        if not is_first and backward.loss is None and self._examination.passes_gradients_on:
+            return 1.0  # Those gradients have the factor already.
+        if is_first and backward.loss is not None:
+            self.last_loss = backward.loss.clone()  # A CUDA graph reuses the memory of its outputs.
+            if self._is_summed:
+                self.last_loss /= batch.size
+        if self._steps.state is StepState.EMPTY:
+            self._steps.begin(batch)
+        factor = self._steps.strides.gradient_factor(batch.share)
+        if self._is_summed:  # A slice's sum is scaled up to the whole batch's, since the updates are averaged.
+            factor *= batch.whole / batch.size
+        return factor
+
+    def end(self, backward: BackwardPass, batch: TrackedBatch, *, may_be_repeated: bool, has_stepped: bool) -> None:
+        """A script that `has_stepped` within the pass has used and freed its gradients already."""
+        if not batch.is_own and not has_stepped:
+            self.stand_ins.fill(self._vacancies, is_beside_real=self._steps.state is StepState.TRAINING)
+        elif batch.is_own and may_be_repeated:
+            self.stand_ins.after_real_pass()
+        self._vacancies = []
+        if not has_stepped:
+            self.slower_optimizers.after_backward(batch)
+        self._examination.after_backward(backward)

@@ -1,0 +1,254 @@
+"""Finds the batch that a backward pass belongs to, and so tells the loaders for training from all others."""
+
+from __future__ import annotations
+
+import threading
+from typing import Any
+from weakref import WeakSet
+
+import torch
+
+from anabranch.frontends.unchanged_loop.patches.loaders import LoaderPass
+from anabranch.frontends.unchanged_loop.states import TrackedBatch
+
+MAX_READ_AHEAD = 2  # Accelerate and the usual prefetchers hold one batch. A longer run of them was skipped.
+MAX_STEPS_PER_BATCH = 16  # After so many steps without a new batch, the script has left its loader behind.
+SEVERAL_STEPS = 4  # Fewer steps in a row with several batches for one pass have merely skipped some.
+SHORT_PASS = 16  # batches
+TRUSTED_PASSES = 3
+MIXED_BATCHES = 2  # So many in a row show that the script combines loaders, and has not merely looked at another.
+
+
+class BatchTracker:
+    """Call `receive` for each batch that the script gets, `use` at each backward pass, and `end_step` after a step.
+
+    Attributes:
+        position: The batches that this process has used. It is the same on all workers at one point of the script.
+            Without a loader, it counts steps.
+        uses: The backward passes that were the first to use any of those batches.
+        skipped: The batches that had no such pass of their own.
+        source: The pass that the last backward pass has belonged to.
+        batch: The last batch that was used.
+        replayed: The steps in a row that have reused batches which the script has kept, as in `itertools.cycle`.
+        skipped_slices: The slices and copies that the script has received since its last backward pass.
+    """
+
+    def __init__(self) -> None:
+        self.position = 0
+        self.uses = 0
+        self.skipped = 0
+        self._newest_pass: LoaderPass | None = None  # over the training data
+        self._trained_passes = 0  # in a row
+        self.source: LoaderPass | None = None
+        self.batch: TrackedBatch | None = None
+        self.replayed = 0
+        self.skipped_slices = 0
+        self._has_scored_a_pass = False
+        self._altered_pass: LoaderPass | None = None  # the last one with a slice or a copy
+        self._recent: dict[int, LoaderPass] = {}  # that have delivered since the last backward pass, the latest last
+        self._has_stepped = False  # since then
+        self._step: list[TrackedBatch] = []
+        self._training_loaders: WeakSet[Any] = WeakSet()
+        self._trained_data: tuple[object, int | None] = (None, None)  # the dataset and batch size of the last step
+        self._mixed = 0
+        self._has_ever_mixed = False
+        self._received_slices = 0
+        self._has_used_a_slice = False
+        self._largest_use = 0  # the most batches that a backward pass of this step has been the first to use
+        self._took_several = 0  # the steps in a row in which one has used several
+        self._steps_without_batch = 0
+
+    def is_for_training(self, source: LoaderPass) -> bool:
+        """Whether its loader has fed a step, or is rebuilt from the dataset that the last step has used."""
+        dataset, batch_size = self._trained_data
+        if source.dataset is dataset and source.batch_size == batch_size:
+            return True
+        return source.loader() in self._training_loaders
+
+    @property
+    def combines_loaders(self) -> bool:
+        """The slices of two loaders might not match, as those of inputs and their labels must."""
+        return self._mixed >= MIXED_BATCHES
+
+    @property
+    def may_slice(self) -> bool:
+        return not self.combines_loaders and (self._mixed == 0 or self.uses > MIXED_BATCHES)
+
+    @property
+    def has_loader(self) -> bool:
+        """Whether the script's steps take their batches from a loader."""
+        return self.source is not None and self._steps_without_batch <= MAX_STEPS_PER_BATCH
+
+    @property
+    def has_batch_boundaries(self) -> bool:
+        """Whether the training thread asks a loader for each batch, and so shows when it is done with the last."""
+        source = self.source
+        is_in_this_thread = source is not None and source.thread == threading.get_ident()
+        return is_in_this_thread and self.has_loader and not self.replayed
+
+    @property
+    def takes_one_at_a_time(self) -> bool:
+        """Whether it is certain which of its loader's batches the script is processing."""
+        source = self.source
+        if source is None or not self.has_loader or source.thread != threading.get_ident() or not source.is_in_order:
+            return False
+        return not (self._took_several >= SEVERAL_STEPS or self._largest_use > 1 or self.replayed or self._mixed)
+
+    def place_of_current(self, source: LoaderPass) -> int | None:
+        """Return the index in `source.unused` of the batch that the script takes now, or None.
+
+        Accelerate reads one batch ahead. When its loader has received the batches 0 and 1, the script takes 0.
+        """
+        if source.read_ahead is None or not source.unused:
+            return None
+        if source.is_exhausted:
+            place = len(source.unused) - source.read_ahead
+        else:
+            place = len(source.unused) - source.read_ahead - 1
+        if 0 <= place < len(source.unused):
+            return place
+        return None
+
+    def begin_pass(self, source: LoaderPass) -> None:
+        """The script reads a further pass over its training data as it has read the last one."""
+        last = self.source
+        if last is not None and last.dataset is source.dataset and last.batch_size == source.batch_size:
+            source.read_ahead = last.read_ahead
+            source.stand_in = last.stand_in
+            self._trained_passes = self._trained_passes + 1 if (self._newest_pass or last).used else 0
+            self._newest_pass = source
+
+    @property
+    def repeats_short_passes(self) -> bool:
+        """Whether the script has trained several passes in a row, of which one batch would be a large part."""
+        is_short = self.source is not None and len(self.source.used) < SHORT_PASS
+        return is_short and self._trained_passes >= TRUSTED_PASSES
+
+    @property
+    def awaits_first_pass(self) -> bool:
+        """Whether a backward pass now would be the first of its batch or its step."""
+        return bool(self._recent) or self._has_stepped
+
+    @property
+    def refused_slices(self) -> int:
+        """The slices that the script has got, if it has never trained one. Those that it reads ahead do not count."""
+        source = self.source
+        if self._has_used_a_slice or source is None or source.thread != threading.get_ident():
+            return 0
+        return max(0, self._received_slices - (source.read_ahead or 0))
+
+    @property
+    def has_scored_batches(self) -> bool:
+        """Whether a pass had slices or copies, and no backward pass. A script may look at a single batch."""
+        source = self._altered_pass
+        if source is None or source.used or source.thread != threading.get_ident():
+            return self._has_scored_a_pass
+        return self._has_scored_a_pass or len(source.unused) > 1 + (source.read_ahead or 0)
+
+    def receive(self, source: LoaderPass, batch: TrackedBatch | None) -> None:
+        """The batch is None at the end of a pass."""
+        if batch is None and not source.used and any(map(_is_altered, source.unused)):
+            self._has_scored_a_pass |= len(source.unused) > (source.read_ahead or 0)
+        if batch is not None and _is_altered(batch):
+            self._altered_pass = source
+            self.skipped_slices += 1
+            self._received_slices += batch.size < batch.whole
+        elif not torch.is_grad_enabled() and not self.is_for_training(source):
+            return
+        if batch is not None:
+            source.unused.append(batch)
+        self._recent.pop(id(source), None)
+        self._recent[id(source)] = source
+
+    def use(self) -> list[TrackedBatch]:
+        """Note a backward pass, and return the batches that it is the first to use."""
+        recent = self._recent
+        self._recent = {}
+        candidates = [source for source in list(recent.values()) if source.unused]
+        if candidates:
+            batches = self._take_delivered(candidates)
+        elif self.source is not None:
+            batches = self._take_kept(self.source)
+        else:
+            batches = []
+        self._has_stepped = False
+        self.skipped_slices = 0
+        if not batches:
+            return []
+        self.uses += 1
+        self._largest_use = max(self._largest_use, len(batches))
+        # An augmentation may read a loader of its own at random, and so take other numbers of batches on each worker.
+        self.position += 1 if self._has_ever_mixed else len(batches)
+        self.skipped += 0 if self._has_ever_mixed else len(batches) - 1
+        self.batch = batches[-1]
+        self._step.append(self.batch)
+        self._has_used_a_slice |= self.batch.size < self.batch.whole
+        return batches
+
+    def _take_delivered(self, candidates: list[LoaderPass]) -> list[TrackedBatch]:
+        running = [source for source in candidates if not source.is_exhausted]
+        if len(running) > 1:
+            self._mixed += 1
+            self._has_ever_mixed = True
+        elif running and not self.combines_loaders:
+            self._mixed = 0
+        source = max(reversed(candidates), key=lambda source: (self.is_for_training(source), not source.is_exhausted))
+        if self.source is not None and source.dataset is not self.source.dataset:
+            self._step.clear()  # Those were the gradients of an evaluation, or of another part of the model.
+        self.source = source
+        self.replayed = 0
+        waiting = len(source.unused)
+        if source.is_exhausted or source.thread != threading.get_ident():
+            return self._take(source, 1)
+        if source.read_ahead is None:
+            held = waiting - 1
+            source.read_ahead = held if held <= MAX_READ_AHEAD else 0
+        return self._take(source, max(1, waiting - source.read_ahead))
+
+    def _take_kept(self, source: LoaderPass) -> list[TrackedBatch]:
+        """Without a new batch, a backward pass belongs to the last one, unless the script has a store of them."""
+        is_threaded = source.thread != threading.get_ident()
+        if source.unused and (is_threaded or (source.is_exhausted and self._has_stepped)):
+            return self._take(source, 1)
+        if not (source.is_exhausted and self._has_stepped and source.used):
+            return []
+        self.replayed += 1
+        source.used.rotate(-1)
+        return [source.used[-1]]
+
+    def _take(self, source: LoaderPass, count: int) -> list[TrackedBatch]:
+        batches = [source.unused.popleft() for _ in range(count)]
+        source.used.extend(batches)
+        return batches
+
+    @property
+    def step_batches(self) -> list[TrackedBatch]:
+        """The batches that the current step has used so far."""
+        return self._step
+
+    def end_step(self) -> list[TrackedBatch]:
+        """Return the step's batches, whose loader is for training from now on."""
+        batches = self._step
+        self._step = []
+        self._has_stepped = True
+        if batches:
+            self._steps_without_batch = 0
+            self._took_several = self._took_several + 1 if self._largest_use > 1 else 0
+            if self.uses == len(batches):  # The first step sets the expectation.
+                self._took_several *= SEVERAL_STEPS
+            self._largest_use = 0
+        else:
+            self._steps_without_batch += 1
+        if not self.has_loader:
+            self.position += 1
+        source = self.source
+        if batches and source is not None and not self.is_for_training(source):
+            self._trained_data = (source.dataset, source.batch_size)
+            loader = source.loader()
+            if loader is not None:
+                self._training_loaders.add(loader)
+        return batches
+
+
+def _is_altered(batch: TrackedBatch) -> bool:
+    return batch.is_copy or batch.size < batch.whole

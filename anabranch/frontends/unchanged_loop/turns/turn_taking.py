@@ -1,0 +1,262 @@
+"""Follows the script from batch to batch, and lets it train this worker's batches and repeat the others'.
+
+There are three ways to tell where a batch begins:
+
+- Usually the script takes one batch at a time from a loader. Another worker's batch is then not loaded, and the
+  script gets a copy of this worker's last one.
+- Otherwise, or if it stores its batches, the script gets its own data.
+  If its steps accumulate independent backward passes, each is a batch.
+- In any other loop, each whole step counts as a batch.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+import torch
+
+from anabranch.frontends.unchanged_loop.evidence.examination import Examination
+from anabranch.frontends.unchanged_loop.membership.link import RunLink
+from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass
+from anabranch.frontends.unchanged_loop.patches.loaders import LoaderPass
+from anabranch.frontends.unchanged_loop.repetition.replay import Replay
+from anabranch.frontends.unchanged_loop.repetition.stand_ins import cloned
+from anabranch.frontends.unchanged_loop.states import BatchContent, BatchState, Shortcuts, TrackedBatch
+from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
+from anabranch.frontends.unchanged_loop.tracking.modes import ScriptMode
+from anabranch.frontends.unchanged_loop.tracking.structures import with_tensors
+from anabranch.frontends.unchanged_loop.turns.dealing import Dealer, DealtBatch, further_indices
+from anabranch.frontends.unchanged_loop.turns.running_statistics import RunningStatistics
+from anabranch.workers.sampling.examples import leaves
+
+
+class TurnTaking:
+    """The worker calls these methods in the order in which they stand here. Any thread may call `choose`.
+
+    Attributes:
+        batch: The batch that the script is processing, or None between two passes over its loader.
+        step_batches: Those that have had a backward pass in the current step.
+    """
+
+    def __init__(
+        self,
+        link: RunLink,
+        tracker: BatchTracker,
+        mode: ScriptMode,
+        replay: Replay,
+        examination: Examination,
+        statistics: RunningStatistics,
+        *,
+        accumulated_passes: int,
+    ) -> None:
+        """`accumulated_passes` counts the independent backward passes of the first step, or is 0."""
+        self._link = link
+        self._tracker = tracker
+        self._mode = mode
+        self._replay = replay
+        self._examination = examination
+        self._evidence = examination.evidence
+        self._dealer = Dealer()
+        self._statistics = statistics
+        self._accumulation = accumulated_passes
+        self._index = 0  # Where no loader counts the batches, this does.
+        self._follows_loader = tracker.takes_one_at_a_time
+        first = tracker.step_batches
+        if not self._follows_loader:
+            first = [tracker.batch or TrackedBatch(1, 1)] * max(1, accumulated_passes)
+        # Every worker has trained the whole first step, before it joined.
+        self.step_batches = [TrackedBatch(batch.whole, batch.size, BatchState.TRAINED) for batch in first]
+        self.batch: TrackedBatch | None = self.step_batches[-1]
+
+    @property
+    def needs_record(self) -> bool:
+        status = self._link.status
+        return self._evidence.obstacle is None and (status.turns is not None or not status.part)
+
+    @property
+    def _may_repeat(self) -> bool:
+        return self._evidence.shortcuts is Shortcuts.ALLOWED
+
+    def _deal(self, batch: TrackedBatch, index: int | None) -> bool:
+        """Without an `index`, all workers but the spares train the batch. Return whether it is a further one."""
+        status = self._link.status
+        if self._may_repeat and not status.part:
+            turn = DealtBatch(0.0)
+        elif self._may_repeat and status.turns is not None and index is not None:
+            turn = self._dealer.turn(status.turns, index)
+        else:
+            turn = DealtBatch(1.0)
+        if turn.share:
+            batch.take(turn.share)
+        else:
+            batch.leave()
+        return turn.is_further
+
+    # --- batches from a loader ----------------------------------------------------------------------------
+
+    def _can_replace(self, source: LoaderPass) -> bool:
+        is_followed = self._follows_loader and source.read_ahead is not None and source.is_in_order
+        return is_followed and not self._evidence.stores_batches
+
+    def choose(self, source: LoaderPass, indices: Any, batch: TrackedBatch) -> Any:
+        """Decide about a training batch that is about to be loaded, and return its indices."""
+        status = self._link.status
+        position = self._tracker.position + len(source.unused) + len(source.drawn)
+        if not (self._may_repeat and self._can_replace(source) and self._mode.is_shown_to_train(source)):
+            return indices
+        if not status.part and position >= status.position:  # This spare may get turns before the batch arrives.
+            return indices
+        if self._deal(batch, position) and source.is_shuffled and status.turns is not None:
+            return further_indices(indices, len(source.dataset), status.turns)
+        is_full = source.batch_size in (None, batch.whole)
+        if not batch.is_own and is_full and source.can_skip and source.stand_in.is_ready:
+            batch.content = BatchContent.COPY
+        return indices
+
+    def before_batch(self) -> None:
+        """The script asks its training loader for a batch."""
+        if self._follows_loader:
+            self._end_batch()
+
+    def deliver(self, source: LoaderPass, batch: TrackedBatch, data: Any) -> Any:
+        """Return what the script gets for a training batch."""
+        if not self._can_replace(source):
+            return data
+        if not self._examination.is_complete:
+            with suppress(Exception):  # Only a tensor that the dataset lacks can show that the script keeps it.
+                data = with_tensors(data, cloned)
+        if not batch.is_copy:
+            data = self._keep_or_replace(source, batch, data)
+        self._examination.receive(batch, data)
+        return data
+
+    def _keep_or_replace(self, source: LoaderPass, batch: TrackedBatch, data: Any) -> Any:
+        is_certain = self._mode.is_shown_to_train(source)
+        if batch.state is BatchState.UNDEALT:
+            self._deal(batch, self._tracker.position + len(source.unused) if is_certain else None)
+        # A script may skip an epoch's short last batch, so every worker must see that one.
+        if not self.needs_record or batch.size < batch.whole or _is_short(source, batch, data):
+            return data
+        if not batch.is_own and is_certain and source.stand_in.is_ready:
+            batch.content = BatchContent.COPY
+            return source.stand_in.copy()
+        if source.stand_in.keep(data):
+            batch.content = BatchContent.KEPT
+        return data
+
+    def after_batch(self, source: LoaderPass) -> None:
+        """The training loader has delivered a batch or has ended. A script that reads ahead takes an earlier one."""
+        if not self._follows_loader:
+            return
+        place = self._tracker.place_of_current(source)
+        if place is None:
+            return
+        batch = source.unused[place]
+        is_outdated = batch.state in (BatchState.OWN, BatchState.FOREIGN) and not self._may_repeat
+        if batch.state is BatchState.UNDEALT or is_outdated:
+            self._deal(batch, None)
+        self._begin_batch(batch, is_repeated=batch.is_copy, is_recorded=batch.content is BatchContent.KEPT)
+
+    # --- batches without one ------------------------------------------------------------------------------
+
+    def _begin_unloaded_batch(self) -> None:
+        self._end_batch()
+        self._index += 1
+        batch = TrackedBatch(1, 1)
+        self._deal(batch, self._index)
+        self._begin_batch(batch, is_repeated=not batch.is_own, is_recorded=self.needs_record)
+
+    def _begin_batch(self, batch: TrackedBatch, *, is_repeated: bool, is_recorded: bool) -> None:
+        self.batch = batch
+        self._examination.begin_batch(batch)
+        if is_repeated and self._may_repeat:
+            self._replay.repeat(has_own_data=not self._follows_loader)
+            return
+        if batch.is_own:
+            self._statistics.speed_up(batch.share)
+        if is_recorded and self._evidence.obstacle is None:
+            self._replay.record(has_own_data=not self._follows_loader)
+            return
+        if not self.needs_record:
+            self._replay.forget()
+        self._replay.watch()
+
+    def _end_batch(self) -> None:
+        self.batch = None
+        self._replay.end()
+        self._statistics.restore()
+        self._examination.end_batch()
+
+    def pause(self) -> None:
+        """The script evaluates or saves, and may copy its model."""
+        self._replay.pause()
+        self._statistics.restore()
+
+    # --- backward passes and steps ------------------------------------------------------------------------
+
+    @property
+    def has_used_batch(self) -> bool:
+        """Whether the current batch has had a backward pass in this step."""
+        return bool(self.step_batches) and self.step_batches[-1] is self.batch
+
+    def before_backward(self, backward: BackwardPass, loaded: list[TrackedBatch]) -> TrackedBatch:
+        """Return the batch of this pass. `loaded` has the loader's batches that it is the first to use."""
+        if self.batch is None:  # Nothing has announced this batch.
+            self.batch = TrackedBatch(1, 1)
+            self._deal(self.batch, None)
+        batch = self.batch
+        if loaded and batch is not loaded[-1]:
+            batch.whole = loaded[-1].whole
+            batch.size = loaded[-1].size
+            # A stored copy is data like any other.
+            if (
+                loaded[-1].is_copy
+                and batch.state is BatchState.OWN
+                and self._may_repeat
+                and not self._tracker.replayed
+            ):
+                batch.leave()
+        if not self.has_used_batch:
+            self.step_batches.append(batch)
+        batch.note_backward()
+        self._replay.before_backward(backward)
+        return batch
+
+    def after_backward(self) -> None:
+        if self._follows_loader or not self._accumulation:
+            return
+        if len(self.step_batches) < self._accumulation:
+            self._begin_unloaded_batch()
+        else:  # The optimizer's step comes next.
+            self._end_batch()
+
+    def end_step(self) -> list[TrackedBatch]:
+        """Return the step's batches."""
+        batches = self.batches_of_step()
+        self.step_batches = []
+        self._examination.end_step()
+        if self._accumulation and not self._follows_loader:
+            self._accumulation = len(batches)
+        return batches
+
+    def batches_of_step(self) -> list[TrackedBatch]:
+        """A step without a backward pass of its own belongs to the current batch."""
+        return self.step_batches or [self.batch or TrackedBatch(1, 1, BatchState.OWN)]
+
+    def begin_step(self, *, is_between_batches: bool) -> None:
+        """A GAN's discriminator may step several times before the script is done with its batch."""
+        if not is_between_batches:
+            return
+        self._follows_loader = self._tracker.takes_one_at_a_time and not self._evidence.stores_batches
+        if not self._follows_loader:
+            self._begin_unloaded_batch()
+
+
+def _is_short(source: LoaderPass, batch: TrackedBatch, data: Any) -> bool:
+    if source.batch_size is None:
+        return False
+    if not source.is_stream:
+        return batch.whole < source.batch_size
+    sizes = [len(leaf) for leaf in leaves(data) if isinstance(leaf, torch.Tensor) and leaf.ndim]
+    return bool(sizes) and max(sizes) < source.batch_size

@@ -1,0 +1,26 @@
+"""A worker waits for slower ones, but not for one that waits for it in turn."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from anabranch.frontends.unchanged_loop.membership import course
+from anabranch.frontends.unchanged_loop.membership.course import Course
+from anabranch.frontends.unchanged_loop.membership.link import LoopStatus
+from anabranch.frontends.unchanged_loop.membership.pacing import Pacing
+
+SKIPS = {course._SKIPS_FACT: True}
+ENDED = {course._end_fact(2): 0}
+
+
+@pytest.mark.parametrize(("facts", "waits"), [({}, True), (SKIPS, True), (ENDED, True), (SKIPS | ENDED, False)])
+def test_a_script_that_has_skipped_more_batches_may_pass_the_end_of_another(facts, waits):
+    """Both have made 120 steps when the other is at batch 126, and this one at 135."""
+    awaited = []
+    link = SimpleNamespace(status=LoopStatus(part=32, others={2: 126}, position=126), wait=awaited.append)
+    steps = SimpleNamespace(strides=SimpleNamespace(accumulation=1))
+    pacing = Pacing(link, SimpleNamespace(batch=32), steps, None, None, [])
+    pacing.speed.batch_s = 1.0
+    ends = Course(link, SimpleNamespace(known=facts.get), None, is_first_job=True)
+    pacing.await_others(134, ends.awaits_our_end, rehearses=False)
+    assert bool(awaited) == waits

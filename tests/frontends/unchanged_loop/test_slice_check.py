@@ -1,0 +1,153 @@
+"""Batches are sliced only with evidence, and a slice never changes the script's checkpoints unnoticed."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional
+
+from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass
+from anabranch.frontends.unchanged_loop.slicing.declaration import DeclarationVerdict
+from anabranch.frontends.unchanged_loop.slicing.loss_terms import LossTerm, terms_of
+from anabranch.frontends.unchanged_loop.slicing.saves import SaveHistory
+from anabranch.frontends.unchanged_loop.slicing.slice_check import SliceCheck
+from anabranch.frontends.unchanged_loop.states import TrackedBatch
+
+MEAN, SUM, WEIGHTED, PENALTY = LossTerm.MEAN, LossTerm.SUM, LossTerm.WEIGHTED_MEAN, LossTerm.PENALTY
+EXAMPLES = 10
+
+
+@pytest.fixture
+def batch():
+    model = nn.Linear(4, 3)
+    classes = torch.arange(EXAMPLES) % 3
+    outputs = model(torch.randn(EXAMPLES, 4))
+    each = functional.cross_entropy(outputs, classes, reduction="none")
+    return SimpleNamespace(model=model, outputs=outputs, classes=classes, each=each, weights=torch.rand(3))
+
+
+LOSSES = {
+    "cross entropy": (lambda b: functional.cross_entropy(b.outputs, b.classes), {MEAN}),
+    "accumulated and scaled": (lambda b: b.each.mean() / 4 / 2.0 * torch.tensor(1024.0), {MEAN}),
+    "summed": (lambda b: functional.mse_loss(b.outputs, b.outputs * 2, reduction="sum"), {SUM}),
+    "class weights": (lambda b: functional.cross_entropy(b.outputs, b.classes, b.weights), {WEIGHTED}),
+    "summed class weights": (lambda b: functional.nll_loss(b.outputs, b.classes, b.weights, reduction="sum"), {SUM}),
+    "class weights of pixels": (
+        lambda b: functional.cross_entropy(b.outputs[..., None, None], b.classes[:, None, None], b.weights),
+        {WEIGHTED},
+    ),
+    "class weights by hand": (
+        lambda b: (b.each * b.weights[b.classes]).sum() / b.weights[b.classes].sum(),
+        {WEIGHTED},
+    ),
+    "dice": (lambda b: 1 - (b.outputs * 2).sum() / b.outputs.square().sum(), {WEIGHTED}),
+    "vae": (lambda b: b.each.mean() + 1e-3 * b.outputs.square().sum(), {MEAN, SUM}),
+    "stacked": (lambda b: torch.stack([b.each.mean(), b.each.sum()]).sum(), {MEAN, SUM}),
+    "mean by hand": (lambda b: b.each.mean() + b.each.sum() / EXAMPLES, {MEAN, LossTerm.DIVIDED_SUM}),
+    "mean of tokens": (lambda b: b.each.sum() / (b.classes > 0).sum(), {LossTerm.DIVIDED_SUM}),
+    "sum of means": (lambda b: b.outputs.mean(0).sum(), set()),
+    "mean of a mean": (lambda b: b.each.mean().mean(), {MEAN}),
+    "weight decay": (lambda b: b.each.mean() + sum(p.square().sum() for p in b.model.parameters()), {MEAN, PENALTY}),
+}
+
+
+@pytest.mark.parametrize("name", LOSSES)
+def test_the_graph_shows_how_a_loss_combines_its_examples(batch, name):
+    loss_of, expected = LOSSES[name]
+    assert terms_of(loss_of(batch), EXAMPLES) == expected
+
+
+@pytest.mark.slow
+def test_a_compiled_loss_hides_its_terms(batch):
+    outputs = batch.outputs.detach().requires_grad_()
+    loss = torch.compile(lambda values: values.square().mean(), backend="aot_eager")(outputs)
+    assert terms_of(loss / 2, EXAMPLES) == {LossTerm.COMPILED}
+
+
+class LocalFacts(dict):
+    agree = dict.setdefault
+    known = dict.get
+
+
+def train(check, loss):
+    check.before_backward(TrackedBatch(EXAMPLES, EXAMPLES), BackwardPass([loss], loss.detach(), False), is_first=True)
+
+
+@pytest.mark.parametrize(
+    ("declared", "name", "allows_slices"),
+    [
+        ("mean", "weight decay", True),
+        ("sum", "summed", True),
+        ("sum", "weight decay", False),
+        ("mean", "vae", False),
+        ("mean", "mean by hand", False),
+        ("mean", "mean of tokens", True),
+        ("mean", "class weights", False),
+    ],
+)
+def test_one_workers_doubt_keeps_the_batches_of_all_whole(batch, declared, name, allows_slices):
+    facts = LocalFacts()
+    checks = [SliceCheck(facts, batch.model, declared, is_known_tool=False) for _ in range(2)]
+    train(checks[0], LOSSES[name][0](batch))
+    for check in checks:
+        check.exchange()
+        assert check.allows_slices == allows_slices
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "allows_slices"),
+    [("CONFIRMED", "UNSURE", True), ("CONFIRMED", "NEITHER", False), (None, "UNSURE", False)],
+)
+def test_one_workers_confirmation_outweighs_the_noise_of_another_but_no_contradiction(
+    batch, first, second, allows_slices
+):
+    facts = LocalFacts()
+    checks = [SliceCheck(facts, batch.model, "mean", is_known_tool=False) for _ in range(2)]
+    for check, verdict in zip(checks, (first, second), strict=True):
+        check.exchange()
+        check._loss_check.verdict = verdict and DeclarationVerdict[verdict]
+        train(check, batch.each.mean())
+        check.exchange()
+    checks[0].exchange()
+    assert [check.allows_slices for check in checks] == [allows_slices] * 2
+
+
+def test_class_weights_within_a_model_count_although_it_may_be_compiled(batch):
+    model = nn.ModuleList([batch.model, nn.CrossEntropyLoss(batch.weights)])
+    assert not SliceCheck(LocalFacts(), model, "mean", is_known_tool=False).allows_slices
+
+
+def history_of(sizes, saves):
+    """Each epoch has ten batches of 32, of which the script sees `sizes`. `saves` has the epochs of each file."""
+    history = SaveHistory(0)
+    for epoch, size in enumerate(sizes):
+        for index in range(10):
+            history.after_step(10 * epoch + index + 1, [TrackedBatch(32, size)])
+        for name, epochs in saves.items():
+            if epoch in epochs:
+                history.note_save(name)
+    return history.problem()
+
+
+GROWING = [16, 16, 16, 30, 32, 32, 32, 32]
+
+
+def test_saves_that_stop_when_the_slices_grow_are_named():
+    assert "best.pt since batch 30" in history_of(GROWING, {"best.pt": [0, 1, 2], "last.pt": range(8)})
+    assert "its model since batch 30" in history_of(GROWING, {None: [0, 1, 2]})
+
+
+@pytest.mark.parametrize(
+    ("sizes", "epochs"),
+    [
+        ([16] * 8, [0, 1, 2]),
+        (GROWING, [0, 1, 2, 3, 4]),
+        (GROWING, [0]),
+        (GROWING, [2, 5]),
+        (GROWING[::-1], [0, 1, 2]),
+    ],
+    ids=["steady slices", "later saves", "an earlier end", "a schedule", "shrinking slices"],
+)
+def test_other_saves_are_not(sizes, epochs):
+    assert not history_of(sizes, {"best.pt": epochs})
