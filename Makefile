@@ -122,19 +122,19 @@ bench: $(STAMP)  ## speed benchmarks; writes benchmarks/speed/README.md
 bench-steps: $(STAMP)  ## the time and the waits that `launch` adds to a step (7 minutes); writes benchmarks/speed/README.md
 	$(BIN)/python -m tests.support.training.standin $(BIN)/python -m benchmarks.speed.step_cost
 
-bench-clock: $(STAMP)  ## whole jobs compared with one machine and DDP on slow links (DATA=folder; two hours, as root); writes docs/speed.md
+bench-clock: $(STAMP)  ## whole jobs compared with one machine and DDP on slow links (DATA=folder; two hours, as root); writes docs/design/speed.md
 	$(BIN)/python -m benchmarks.clock --data '$(or $(DATA),data)'
 
-bench-laptop: $(STAMP)  ## `launch --on` from a laptop with a slow link (DATA=folder; 10 minutes, as root); writes docs/speed.md
+bench-laptop: $(STAMP)  ## `launch --on` from a laptop with a slow link (DATA=folder; 10 minutes, as root); writes docs/design/speed.md
 	$(BIN)/python -m benchmarks.clock.laptop --data '$(or $(DATA),data)'
 
-bench-overhead: $(STAMP)  ## what `launch` adds before a small job's first step and after its last (3 minutes, as root); writes docs/speed.md
+bench-overhead: $(STAMP)  ## what `launch` adds before a small job's first step and after its last (3 minutes, as root); writes docs/design/speed.md
 	$(BIN)/python -m benchmarks.clock.overhead
 
 bench-data: $(STAMP)  ## what 2 GB in 100,000 files cost a first and a second launch on three machines (5 minutes, as root)
 	$(BIN)/python -m benchmarks.clock.data
 
-bench-short-steps: $(STAMP)  ## an unchanged loop with short steps, beside DDP (a quarter of an hour, as root); writes docs/speed.md
+bench-short-steps: $(STAMP)  ## an unchanged loop with short steps, beside DDP (a quarter of an hour, as root); writes docs/design/speed.md
 	$(BIN)/python -m benchmarks.clock short-steps
 
 bench-account: $(STAMP)  ## where a short job's time goes, beside the previous release (DATA=folder; 5 minutes, as root); run it before a release
@@ -143,11 +143,11 @@ bench-account: $(STAMP)  ## where a short job's time goes, beside the previous r
 bench-full-size: $(STAMP)  ## jobs with real models' bytes under `launch --on`, beside DDP (DATA=folder; six hours, resumable, as root)
 	$(BIN)/python -m benchmarks.full_size all --data '$(or $(DATA),data)' $(if $(FASHION_MNIST),--fashion-mnist '$(FASHION_MNIST)') $(if $(LOGS),--logs '$(LOGS)')
 
-bench-quality: $(STAMP)  ## model quality compared with one machine and FedAvg (DATA=folder; hours, resumable); writes docs/quality.md
+bench-quality: $(STAMP)  ## model quality compared with one machine and FedAvg (DATA=folder; hours, resumable); writes docs/design/quality.md
 	$(BIN)/python -m benchmarks.quality $(if $(DATA),--data '$(DATA)') $(if $(FASHION_MNIST),--fashion-mnist '$(FASHION_MNIST)')
 	$(BIN)/python -m benchmarks.quality.loops
 
-chaos: $(STAMP)  ## a real fleet under kill -9 and SIGSTOP, compared with barriers (15 minutes); writes docs/speed.md
+chaos: $(STAMP)  ## a real fleet under kill -9 and SIGSTOP, compared with barriers (15 minutes); writes docs/design/speed.md
 	$(BIN)/python -m benchmarks.resilience.chaos
 
 simulate: $(STAMP)  ## goodput, bandwidth and uneven fleets compared with the paper; writes benchmarks/resilience/README.md

@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. The synchronizer exports its findings; docs/runbook.md has an entry for each kind.
+# Alert rules for Prometheus. The synchronizer exports its findings; docs/reference/runbook.md has an entry for each kind.
 groups:
   - name: anabranch
     rules:

@@ -5,7 +5,7 @@
 #   export ANABRANCH_URL='rediss://…'    # from the join command of `anabranch up --stay`
 #   sky jobs launch --secret ANABRANCH_URL --env COMMAND='python train.py' skypilot-launch.yaml
 #
-# The host has to be reachable from there (docs/networking.md). A worker's files end with its machine, so let the script
+# The host has to be reachable from there (docs/guides/networking.md). A worker's files end with its machine, so let the script
 # write to a mounted bucket, or get the model with `anabranch export` on the host.
 name: anabranch-launch
 

@@ -3,7 +3,7 @@
 #   export ANABRANCH_URL='redis://…'    # from the join command that `anabranch up` or `anabranch invite` printed
 #   sky jobs launch --secret ANABRANCH_URL deploy/skypilot.yaml    # once for each worker
 #
-# The run's server has to be reachable from there (docs/networking.md).
+# The run's server has to be reachable from there (docs/guides/networking.md).
 name: anabranch-worker
 
 resources:

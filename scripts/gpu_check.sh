@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the further checks of `anabranch gpu-check` from a checkout, and writes a JSON report (docs/gpu/README.md).
+# Runs the further checks of `anabranch gpu-check` from a checkout, and writes a JSON report (docs/guides/gpu.md).
 #
 #   scripts/gpu_check.sh                        # on a machine with a GPU, at most ten minutes
 #   scripts/gpu_check.sh --device cpu --quick   # the same checks at toy size, without one
@@ -24,7 +24,7 @@ fi
 export OMP_NUM_THREADS=1 MKL_NUM_THREADS=1 OPENBLAS_NUM_THREADS=1 PYTHONUNBUFFERED=1
 export PYTHONPATH="$PWD${PYTHONPATH:+:$PYTHONPATH}"
 
-options=(--report 'docs/gpu/{device}.json')
+options=(--report 'docs/results/gpu-{device}.json')
 [ -z "${OUT:-}" ] || options=(--report "$OUT/gpu_check.json")
 [[ " $*" == *" --device"* ]] || options+=(--require-gpu)
 [[ " $*" == *" --only"* ]] || options+=(--only={worker,stall,codecs,two_workers,island})

@@ -129,12 +129,16 @@ def synchronizer_metrics() -> Iterator[tuple[Metric, Sequence[str]]]:
 
 def sections() -> Iterator[tuple[str, str, str]]:
     """Yield the page, block name and text of each generated section."""
-    yield "api.md", "api", "\n\n".join(api())
-    yield "commands.md", "commands", "\n\n".join(commands(typer.main.get_command(app)))
-    yield "metrics.md", "synchronizer metrics", metric_table(synchronizer_metrics())
-    yield "metrics.md", "worker metrics", metric_table((m, ()) for m in worker_metrics._Worker(dict).collect())
+    yield "reference/api.md", "api", "\n\n".join(api())
+    yield "reference/commands.md", "commands", "\n\n".join(commands(typer.main.get_command(app)))
+    yield "reference/metrics.md", "synchronizer metrics", metric_table(synchronizer_metrics())
+    yield (
+        "reference/metrics.md",
+        "worker metrics",
+        metric_table((m, ()) for m in worker_metrics._Worker(dict).collect()),
+    )
     stages = ([old, new, when] for old, targets in TRANSITIONS.items() for new, when in targets.items())
-    yield "promises.md", "stages", table(["from", "to", "when"], stages)
+    yield "design/promises.md", "stages", table(["from", "to", "when"], stages)
 
 
 if __name__ == "__main__":

@@ -276,7 +276,7 @@ def _check(worker: _WorkerOptions) -> None:
     if worker.loss and worker.own_data:
         raise UsageError(
             "--loss divides batches that all machines have, and --own-data says that they have different ones: "
-            "sites with their own data need `anabranch.share` (docs/training-loop.md)"
+            "sites with their own data need `anabranch.share` (docs/guides/training-loop.md)"
         )
     if worker.again and worker.job:
         raise UsageError(

@@ -48,15 +48,15 @@ def publish() -> None:
     """Rewrite the tables from the stored results of this benchmark and of `laptop.py`."""
     rows = json.loads(RESULTS.read_text())["rows"]
     from_laptop = json.loads(LAPTOP_RESULTS.read_text())["rows"]
-    rewrite(ROOT / "docs" / "speed.md", tables.complete(rows), "clock")
+    rewrite(ROOT / "docs/design/speed.md", tables.complete(rows), "clock")
     rewrite(NOTES, tables.account(rows), "account")
-    rewrite(ROOT / "docs" / "speed.md", tables.from_laptop(from_laptop), "laptop")
+    rewrite(ROOT / "docs/design/speed.md", tables.from_laptop(from_laptop), "laptop")
 
 
 def check_data(parser: argparse.ArgumentParser, folder: Path) -> None:
     for part in ("train", "test"):
         if not (file := folder / f"banking77_{part}.csv").is_file():
-            parser.error(f"{file} is missing: --data must be a folder with BANKING77 (docs/quality.md)")
+            parser.error(f"{file} is missing: --data must be a folder with BANKING77 (docs/design/quality.md)")
 
 
 def _options(arguments: list[str] | None) -> argparse.Namespace:

@@ -24,7 +24,7 @@ from anabranch.simulate.merge_time import merge_seconds, typical_fragment
 from anabranch.spec import RoundsSpec
 from benchmarks.common.tables import markdown, rewrite
 
-PAGE = Path(__file__).parents[2] / "docs" / "speed.md"
+PAGE = Path(__file__).parents[2] / "docs/design/speed.md"
 LINKS = (20, 100, 1000)  # Mbit/s
 JOINING_S = 5.0  # what the start and the end cost the headline's LoRA job on its fastest link
 

@@ -1,4 +1,4 @@
-"""Time GRPO and a job with long evaluations on four workers and alone, and update docs/speed.md.
+"""Time GRPO and a job with long evaluations on four workers and alone, and update docs/design/speed.md.
 
     python -m benchmarks.clock.other_jobs --data FOLDER [CASE ...]
 
@@ -111,7 +111,7 @@ def main() -> None:
         setup = replace(CASES[name].setup, data=options.data.resolve(), keep=options.keep)
         rows[name] = measure(CASES[name]._replace(setup=setup))
         RESULTS.write_text(json.dumps(rows, indent=1) + "\n")
-    rewrite(DOCS / "speed.md", table(rows), "other_jobs")
+    rewrite(DOCS / "design/speed.md", table(rows), "other_jobs")
     sys.stdout.write(table(rows) + "\n")
 
 

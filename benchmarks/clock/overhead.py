@@ -2,7 +2,7 @@
 
     python -m benchmarks.clock.overhead [--commit COMMIT]
 
-It takes three minutes, and rewrites its table in docs/speed.md. It needs root and the programs of `machines.py`.
+It takes three minutes, and writes its table in docs/design/speed.md. It needs root and the programs of `machines.py`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from benchmarks.common import machine
 from benchmarks.common.tables import markdown, rewrite
 
 RESULTS = ROOT / "docs/results/overhead.json"
-PAGE = ROOT / "docs/speed.md"
+PAGE = ROOT / "docs/design/speed.md"
 LINK = "100mbit"
 ROUND_TRIP_MS = 20
 REPETITIONS = 3

@@ -2,7 +2,7 @@
 
     python -m benchmarks.clock.short_steps [CASE ...] [--seconds 480]
 
-All cases take a quarter of an hour, and then rewrite the table in docs/speed.md. The case `step` measures what
+All cases take a quarter of an hour, and then rewrite the table in docs/design/speed.md. The case `step` measures what
 the front end adds to a step of a single worker. The rate-limited links need root and iproute2.
 """
 
@@ -29,7 +29,7 @@ from benchmarks.common.latency import delayed
 from benchmarks.common.tables import markdown, rewrite
 
 RESULTS = paced.DOCS / "results" / "short_steps.json"
-PAGE = paced.DOCS / "speed.md"
+PAGE = paced.DOCS / "design/speed.md"
 SCRIPT = "benchmarks.clock.short_steps_script"
 JOB = "detector"
 BATCH = 64

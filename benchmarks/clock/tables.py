@@ -1,4 +1,4 @@
-"""The tables of docs/speed.md and this folder's README. A figure is the median of its repetitions."""
+"""The tables of docs/design/speed.md and this folder's README. A figure is the median of its repetitions."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ from benchmarks.full_size.cases import LAPTOP_MBIT, SEEDS, STRETCHES, Case, Fold
 from benchmarks.full_size.script.jobs import JOBS
 
 RESULTS = ROOT / "docs/results/full_size.jsonl"
-PAGES = (ROOT / "README.md", ROOT / "docs/speed.md")
+PAGES = (ROOT / "README.md", ROOT / "docs/design/speed.md")
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 _METHODS = {"launch": launched.measure, "alone": baselines.alone, "unpadded": baselines.alone, "ddp": baselines.ddp}
 
@@ -105,7 +105,7 @@ def _cases(parser: argparse.ArgumentParser, options: argparse.Namespace) -> list
 def _problem(case: Case, options: argparse.Namespace) -> str:
     job = case.definition
     if job.model == "small-bert" and not (options.data and (options.data / "banking77_train.csv").is_file()):
-        return "--data must be a folder with BANKING77 (docs/quality.md)"
+        return "--data must be a folder with BANKING77 (docs/design/quality.md)"
     if job.model == "small-resnet" and not (options.fashion_mnist / "train-images-idx3-ubyte.gz").is_file():
         return f"{options.fashion_mnist} lacks Fashion-MNIST: install dataset-fashion-mnist, or give --fashion-mnist"
     if case.method == "unpadded" and not job.learns:

@@ -1,4 +1,4 @@
-"""Run the trials that docs/results/quality.jsonl lacks, and rewrite the tables of docs/quality.md and README.md.
+"""Run the trials that docs/results/quality.jsonl lacks, and write the tables of docs/design/quality.md and README.md.
 
     python -m benchmarks.quality --data FOLDER
     python -m benchmarks.quality --only skew poisoning
@@ -24,7 +24,7 @@ from benchmarks.quality.studies import PUBLISHED, STUDIES
 from benchmarks.quality.trials import METHODS, measure
 from benchmarks.quality.workloads import WORKLOADS, Folders
 
-PAGE = Path(__file__).parents[2] / "docs" / "quality.md"
+PAGE = Path(__file__).parents[2] / "docs/design/quality.md"
 RESULTS = PAGE.parent / "results" / "quality.jsonl"
 NOTES = Path(__file__).with_name("README.md")
 IN_NOTES = ("rates", "drift", "skew", "networks", "staleness")

@@ -34,7 +34,9 @@ def complete(trials: Iterable[Trial], path: Path, folders: Folders, processes: i
     missing = list({trial.key: trial for trial in trials if trial.key not in known}.values())
     needed = {file for trial in missing for file in workload_of(trial.workload, folders).files}
     if absent := sorted(str(file) for file in needed if not file.is_file()):
-        raise SystemExit(f"Missing data: {', '.join(absent)}. Pass --data and --fashion-mnist (docs/quality.md).")
+        raise SystemExit(
+            f"Missing data: {', '.join(absent)}. Pass --data and --fashion-mnist (docs/design/quality.md)."
+        )
     work = partial(measure, folders=folders)
     if min(processes, len(missing)) <= 1:
         _append(map(work, missing), path, len(missing))

@@ -1,4 +1,4 @@
-"""The trials behind the tables of docs/quality.md, and behind the conclusions in README.md."""
+"""The trials behind the tables of docs/design/quality.md, and behind the conclusions in README.md."""
 
 from __future__ import annotations
 

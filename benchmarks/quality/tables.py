@@ -1,4 +1,4 @@
-"""The kinds of table in docs/quality.md. Each knows which trials it needs."""
+"""The kinds of table in docs/design/quality.md. Each knows which trials it needs."""
 
 from __future__ import annotations
 

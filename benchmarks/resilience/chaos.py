@@ -125,7 +125,7 @@ def main() -> None:
     results = [{**labels, **found} for found in results]
     (DOCS / "results" / "chaos.json").write_text(json.dumps(results, indent=1) + "\n")
     (DOCS / "chaos.svg").write_text(draw(results[DRAWN]))
-    rewrite(DOCS / "speed.md", table(results), "chaos")
+    rewrite(DOCS / "design/speed.md", table(results), "chaos")
     sys.stdout.write(table(results) + "\n")
 
 

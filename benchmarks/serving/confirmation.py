@@ -32,7 +32,7 @@ from benchmarks.serving.colocated import Beside, Seen
 from benchmarks.serving.policies import ALONE, DOCS, block_of, load, objective_of, sign_flip_p
 
 RESULTS = DOCS / "results" / "serving_confirmation.json"
-PAGE = DOCS / "serving.md"
+PAGE = DOCS / "guides/serving.md"
 TRACE = "code"
 BLOCKS = 45
 POLICIES = ("random", "workload-aware")

@@ -1,4 +1,4 @@
-"""The batch sizes and the throughput of three unequal, noisy workers. It writes docs/gpu/README.md.
+"""The batch sizes and the throughput of three unequal, noisy workers. It writes docs/guides/gpu.md.
 
     python -m benchmarks.speed.shapes
 

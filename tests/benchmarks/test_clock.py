@@ -68,9 +68,9 @@ def test_the_manual_shows_the_present_advice_and_the_recorded_paced_jobs():
 
 def test_the_manual_shows_a_whole_recorded_benchmark():
     rows = json.loads(clock.RESULTS.read_text())["rows"]
-    assert tables.complete(rows) in (clock.ROOT / "docs/speed.md").read_text()
+    assert tables.complete(rows) in (clock.ROOT / "docs/design/speed.md").read_text()
     from_laptop = json.loads(clock.LAPTOP_RESULTS.read_text())["rows"]
-    assert tables.from_laptop(from_laptop) in (clock.ROOT / "docs/speed.md").read_text()
+    assert tables.from_laptop(from_laptop) in (clock.ROOT / "docs/design/speed.md").read_text()
     assert tables.account(rows) in clock.NOTES.read_text()
     (earlier,) = {one["release"] for one in rows} - {""}
     planned = [run for run in plan.whole(earlier, clock.REPETITIONS) for _ in range(run.copies)]
@@ -87,7 +87,7 @@ def test_missing_data_and_a_wrong_rate_are_named(tmp_path, capsys):
 
 def test_the_manual_shows_the_recorded_times_of_grpo_and_evaluation():
     rows = json.loads(other_jobs.RESULTS.read_text())
-    assert other_jobs.table(rows) in (other_jobs.DOCS / "speed.md").read_text()
+    assert other_jobs.table(rows) in (other_jobs.DOCS / "design/speed.md").read_text()
     assert [rows["evaluation"][run]["largest_difference"] for run in ("launched", "killed")] == [0, 0]
 
 

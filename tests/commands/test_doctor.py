@@ -38,7 +38,7 @@ async def examined(url: RunUrl, **options: Any) -> dict[str, Check]:
 
 
 def test_whoever_merges_needs_no_more_than_is_said() -> None:
-    """By the table in docs/deployment.md."""
+    """By the table in docs/guides/deployment.md."""
     rows = json.loads((payload_nodes.RESULTS).read_text())["rows"]
     decides = min(row["leader_mb"] for row in rows)  # what a process needs without a part of the model
     for row in rows:
@@ -88,7 +88,7 @@ async def test_a_run_that_is_not_there_yet(run_url: str) -> None:
 
 def test_the_layouts_in_the_documents_hold_what_is_said() -> None:
     """And not a tenth of a billion parameters more."""
-    text, free = (Path(__file__).parents[2] / "docs/deployment.md").read_text(), doctor.HEADROOM * 64e9
+    text, free = (Path(__file__).parents[2] / "docs/guides/deployment.md").read_text(), doctor.HEADROOM * 64e9
     rows = re.findall(r"^\| .*? \| ([\d.]+) \| ([\d.]+) \| `", text, re.MULTILINE)
     layouts = [(1, True), (1, False), (4, False)]  # nodes, and whether the synchronizer shares the machine
     for row, (nodes, shared) in zip(rows, layouts, strict=True):

@@ -20,10 +20,8 @@ from anabranch.workers.tasks.gpt import GPTConfig
 from anabranch.workers.tasks.hf import HFConfig
 
 ROOT = Path(__file__).parents[2]
-DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")])
-NOTES = sorted(
-    path for folder in ("benchmarks", "deploy", "docs/gpu", "examples") for path in (ROOT / folder).rglob("*.md")
-)
+DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/*/*.md")])
+NOTES = sorted(path for folder in ("benchmarks", "deploy", "examples") for path in (ROOT / folder).rglob("*.md"))
 
 
 def _settings(model: type[BaseModel], prefix: str = "") -> dict[str, object]:
@@ -38,7 +36,9 @@ def _settings(model: type[BaseModel], prefix: str = "") -> dict[str, object]:
 
 
 def _table() -> dict[str, tuple[str, str]]:
-    rows = re.findall(r"^\| `([\w.]+)` \| (.*?) \| (.*?) \|$", (ROOT / "docs/settings.md").read_text(), re.MULTILINE)
+    rows = re.findall(
+        r"^\| `([\w.]+)` \| (.*?) \| (.*?) \|$", (ROOT / "docs/reference/settings.md").read_text(), re.MULTILINE
+    )
     return {key: (default, text) for key, default, text in rows}
 
 
@@ -55,7 +55,7 @@ def test_every_setting_is_documented_with_its_default() -> None:
 
 @pytest.mark.parametrize(("task", "config"), [("gpt", GPTConfig), ("hf", HFConfig)])
 def test_every_option_of_a_task_is_documented_with_its_default(task: str, config: type[Recipe]) -> None:
-    _, _, table = (ROOT / "docs/tasks.md").read_text().partition(f"| option of `{task}` |")
+    _, _, table = (ROOT / "docs/guides/tasks.md").read_text().partition(f"| option of `{task}` |")
     found: dict[str, str] = {}
     for names, defaults in re.findall(r"^\| (`.*?) \| (.*?) \| .*? \|$", table.partition("\n\n")[0], re.MULTILINE):
         values = re.split(r", (?=\S)", defaults)
@@ -111,7 +111,7 @@ def test_links_between_documents_lead_somewhere(document: Path) -> None:
 
 
 def test_every_promise_names_tests_that_are_there() -> None:
-    named = re.findall(r"`(tests/[\w/]+(?:\.py|/)|test_\w+\.py)`", (ROOT / "docs/promises.md").read_text())
+    named = re.findall(r"`(tests/[\w/]+(?:\.py|/)|test_\w+\.py)`", (ROOT / "docs/design/promises.md").read_text())
     assert len(named) >= 30
     for name in named:
         assert (ROOT / name).exists() or (ROOT / "tests/promises" / name).exists(), name
@@ -140,7 +140,7 @@ def test_the_source_names_only_pages_that_exist() -> None:
 
 def test_the_readme_links_every_page() -> None:
     readme = (ROOT / "README.md").read_text()
-    assert not [page.name for page in ROOT.glob("docs/*.md") if f"(docs/{page.name})" not in readme]
+    assert not [page.name for page in ROOT.glob("docs/*/*.md") if f"({page.relative_to(ROOT)})" not in readme]
 
 
 def test_nothing_installs_the_project_by_its_bare_name() -> None:

@@ -35,7 +35,7 @@ from tests.support.wait import wait_until_sync
 from tests.support.zygote import Forked, ForkedWithTrainers, run
 
 ROOT = Path(__file__).parents[2]
-DOCUMENTS = sorted([ROOT / "README.md", ROOT / "examples/README.md", *ROOT.glob("docs/*.md")])
+DOCUMENTS = sorted([ROOT / "README.md", ROOT / "examples/README.md", *ROOT.glob("docs/*/*.md")])
 LONG_S = 240.0  # several processes that each import torch, on a busy machine
 
 NOT_RUN = {  # the beginning of a line: why it is not run here
@@ -49,6 +49,8 @@ NOT_RUN = {  # the beginning of a line: why it is not run here
     "anabranch launch --on": "tests/launch/ssh/test_over_ssh.py types them, or test_quick_start.py",
     "anabranch attach": "the same",
     "anabranch launch --per-gpu": "test_qlora.py types it",
+    "anabranch gpu-check": "tests/commands has its checks",
+    "scripts/gpu_check.sh": "tests/scripts/test_gpu_check.py runs it",
     "ssh ": "there is nobody to log in at",
     "anabranch calibrate": "it needs ten minutes of a recording; tests/simulate/test_calibrate.py has simulated ones",
     "anabranch status --watch": "it goes on until Ctrl-C; tests/terminal/test_terminal.py has what it shows",
@@ -104,7 +106,7 @@ NEEDS_LEADER = ("workers", "drain", "status", "stop", "checkpoint", "set", "work
 
 
 def name_of(document: Path) -> str:
-    return str(document.relative_to(ROOT)).removeprefix("docs/")
+    return document.name if document.is_relative_to(ROOT / "docs") else str(document.relative_to(ROOT))
 
 
 @dataclass
@@ -344,10 +346,10 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Path:
     answers = [{"prompt": f"Where does river {n} go?", "completion": f"To sea {n}."} for n in range(200)]
     (made / "answers.jsonl").write_text("".join(json.dumps(answer) + "\n" for answer in answers))
     (made / "run.toml").write_text('[task]\nname = "hf"\noptions = { model = "models/base", data = "text" }\n')
-    tasks = (ROOT / "docs/tasks.md").read_text()
+    tasks = (ROOT / "docs/guides/tasks.md").read_text()
     [squares] = [code for code in re.findall(r"```python\n(.*?)```", tasks, re.DOTALL) if "squares.py" in code]
     (made / "squares.py").write_text(squares)
-    speed = (ROOT / "docs/speed.md").read_text()
+    speed = (ROOT / "docs/design/speed.md").read_text()
     [fleet] = [code for code in re.findall(r"```toml\n(.*?)```", speed, re.DOTALL) if "fleet.toml" in code]
     (made / "fleet.toml").write_text(fleet)
     (made / "examples").symlink_to(ROOT / "examples")

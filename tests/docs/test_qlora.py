@@ -13,7 +13,7 @@ import pytest
 from tests.support.documents import lines_of
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs/qlora.md"
+PAGE = ROOT / "docs/guides/qlora.md"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 

@@ -10,7 +10,7 @@ def test_the_reference_matches_the_code():
 
 
 def test_every_export_and_session_member_is_documented():
-    page = (reference.DOCS / "api.md").read_text()
+    page = (reference.DOCS / "reference/api.md").read_text()
     for name in set(anabranch.__all__) - {"__version__"}:
         assert f"### anabranch.{name}\n" in page
     for name in (name for name in vars(anabranch.Participation) if not name.startswith("_")):

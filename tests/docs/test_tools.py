@@ -11,7 +11,7 @@ from typer.main import get_command
 from anabranch.cli import app
 from tests.support.documents import lines_of
 
-PAGE = Path(__file__).parents[2] / "docs/tools.md"
+PAGE = Path(__file__).parents[2] / "docs/guides/tools.md"
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""What docs/tasks.md and examples/README.md show is tried out."""
+"""What docs/guides/tasks.md and examples/README.md show is tried out."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.training.examples import EXAMPLES, in_process, spec_of
 from tests.support.wait import wait_until
 
 ROOT = EXAMPLES.parent
-TASKS = (ROOT / "docs" / "tasks.md").read_text()
+TASKS = (ROOT / "docs/guides/tasks.md").read_text()
 README = (EXAMPLES / "README.md").read_text()
 
 

@@ -24,7 +24,7 @@ def wrapper(options, **environment):
 @pytest.mark.parametrize(
     ("options", "out", "added"),
     [
-        ("--quick", "", f"--report docs/gpu/{{device}}.json --require-gpu {ALL}"),
+        ("--quick", "", f"--report docs/results/gpu-{{device}}.json --require-gpu {ALL}"),
         ("--device cpu --only stall", "there", "--report there/gpu_check.json"),
         ("--only=stall --device=cpu", "there", "--report there/gpu_check.json"),
     ],

@@ -64,7 +64,7 @@ Show = Callable[[DemoState], None]
 
 
 def demo_spec(options: DemoOptions) -> RunSpec:
-    """Build the demo's settings, with the default outer optimizer (see docs/algorithm.md)."""
+    """Build the demo's settings, with the default outer optimizer (see docs/design/algorithm.md)."""
     task: dict[str, Any] = {"name": "gpt", "options": {}}
     if options.model is not None:
         task = adapter_task(options.model, options.directory.absolute() / QUESTIONS)

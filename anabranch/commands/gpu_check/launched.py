@@ -27,7 +27,7 @@ MIN_STEPS = 100
 MAX_STEPS = 500
 TOLERANCE = 0.05  # by which a launched script's loss may exceed its loss alone
 UNCHANGED_LOOPS = ("turns", "slices")
-# Their peak memory may be this multiple of that alone, plus the bytes that `docs/gpu/README.md` states.
+# Their peak memory may be this multiple of that alone, plus the bytes that `docs/guides/gpu.md` states.
 PEAK_FACTOR = 1.05
 BYTES_PER_PARAMETER = 5  # An unchanged loop has its base in float32.
 BYTES_PER_EXACT_PARAMETER = 8  # Its base and its update are float32.

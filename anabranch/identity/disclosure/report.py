@@ -42,7 +42,7 @@ def report(outline: Outline, sealer: Sealer, description: Mapping[str, Any], *, 
         "As keyed digests, without their names": [_listed([*hidden, "the code", data, *counts])],
         "Not at all": [_listed([*omitted, "files", "rows", "the text of the code", "the texts of errors"])],
     }
-    lines = ["This script would send the following. docs/security.md says who can read it.", ""]
+    lines = ["This script would send the following. docs/reference/security.md says who can read it.", ""]
     for title, items in sections.items():
         lines += [
             f"{title}:",

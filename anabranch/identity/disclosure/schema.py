@@ -5,7 +5,7 @@ Those fields have counts, timings and losses. The rest has two ways out, and thi
 - An outline leaves only through `outlines.sealed`, which builds it anew from the fields in `OUTLINE`.
 - A fact leaves only through `check_fact`, which refuses a key that `FACTS` lacks, and text where numbers belong.
 
-`docs/security.md` describes the same for users, and `report.py` prints it for one script.
+`docs/reference/security.md` describes the same for users, and `report.py` prints it for one script.
 """
 
 from __future__ import annotations

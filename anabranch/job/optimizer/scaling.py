@@ -2,7 +2,7 @@
 
 The mean of the parts' gradients is the batch's gradient, so plain SGD needs no correction. But a part's gradient has
 more noise, and so a larger norm. Whatever divides by that norm, as clipping and Adam do, shrinks the true gradient
-too. The measured ratio of the norms undoes this (docs/algorithm.md).
+too. The measured ratio of the norms undoes this (docs/design/algorithm.md).
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from anabranch.launch.hook import trainers
 MESSAGE = """\
 anabranch: this program makes optimizer steps without having joined the run, so each worker makes them alone. That \
 is right for a probe, such as a rate finder before a Trainer or `anabranch.share`. If this loop is the training \
-itself, stop it, and launch it with --loss mean or --loss sum (docs/unchanged-loop.md).
+itself, stop it, and launch it with --loss mean or --loss sum (docs/guides/unchanged-loop.md).
 """
 
 

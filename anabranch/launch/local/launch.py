@@ -179,7 +179,7 @@ def _checked_status(status: int, started: Path, command: Sequence[str]) -> int:
     if status == 0 and not started.exists():
         raise UsageError(
             f"`{shlex.quote(command[0])}` ended without training in the run: it started no Hugging Face or "
-            "Lightning Trainer, and made no step with one of torch's optimizers (docs/unchanged-loop.md). Its "
+            "Lightning Trainer, and made no step with one of torch's optimizers (docs/guides/unchanged-loop.md). Its "
             "Python must be able to import anabranch, and must not ignore PYTHONPATH (-E, -I, -S)"
         )
     if Path(f"{started}.shown").exists():  # A dry run has printed its report, and then failed on purpose.

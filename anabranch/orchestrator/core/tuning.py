@@ -1,7 +1,7 @@
 """The constants of the rules that choose the sync interval H, the workers' parts of the batch, and the spares.
 
 None of these values has been measured on a GPU. They come from trials on CPUs and from simulations
-(`benchmarks/quality/README.md`), and they influence each other. docs/algorithm.md states the rules.
+(`benchmarks/quality/README.md`), and they influence each other. docs/design/algorithm.md states the rules.
 
 Old journals must replay with the old values. To change one, keep it under a second name, raise `state.REVISION`, and
 choose between the two by `State.revision`, as `inner_steps.py` does for `STALE_UPDATE_VALUES`.

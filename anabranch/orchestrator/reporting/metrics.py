@@ -1,4 +1,4 @@
-"""Prometheus metrics (`/metrics`), listed in docs/metrics.md.
+"""Prometheus metrics (`/metrics`), listed in docs/reference/metrics.md.
 
 Gauges come from the current status snapshot, so they match the page and omit departed members. Durations are observed
 directly. Counters come from the last stored snapshot, about a second old, so they never fall on a change of leader.
@@ -64,7 +64,7 @@ def _each(key: str, part: str | None = None) -> Callable[[StatusSnapshot], Value
 
 
 FIGURES = (
-    Figure("finding", "gauge", "1 for each active finding (docs/runbook.md)",
+    Figure("finding", "gauge", "1 for each active finding (docs/reference/runbook.md)",
            lambda s: {(f["kind"], f["tone"]): 1 for f in s["findings"]}, ("kind", "tone")),
     Figure("leader", "gauge", "1 if this process leads the run", lambda s: int(s["leader"])),
     Figure("leader_epoch", "gauge", "number of leader terms the run has had", lambda s: s["epoch"]),
@@ -93,7 +93,7 @@ FIGURES = (
            _each("applied"), ("member",)),
     Figure("member_versions_behind", "gauge", "staleness of the worker's oldest fragment, in versions",
            _each("behind"), ("member",)),
-    Figure("member_pressure_ratio", "gauge", "serving pressure on the worker's machine (docs/serving.md)",
+    Figure("member_pressure_ratio", "gauge", "serving pressure on the worker's machine (docs/guides/serving.md)",
            _each("pressure", "serving"), ("member",)),
     Figure("member_deferrals_total", "counter", "rounds skipped because of serving pressure",
            _each("deferrals", "serving"), ("member",)),

@@ -24,7 +24,7 @@ def wrap(stack: ExitStack, owner: Any, name: str, wrapper: Callable[..., Any]) -
     if not hasattr(owner, name):
         raise UsageError(
             f"{type(owner).__name__} has no method {name}, so this version of its library cannot share a job: "
-            "install a version that docs/launch.md lists as tested"
+            "install a version that docs/guides/launch.md lists as tested"
         )
     replace(stack, owner, name, partial(wrapper, getattr(owner, name)))
 

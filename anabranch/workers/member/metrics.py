@@ -1,4 +1,4 @@
-"""A worker's Prometheus endpoint (`--metrics-port`). docs/metrics.md lists the metrics."""
+"""A worker's Prometheus endpoint (`--metrics-port`). docs/reference/metrics.md lists the metrics."""
 
 from __future__ import annotations
 

@@ -62,7 +62,7 @@ def test_a_late_worker_gets_a_lowered_rate_and_best_weights_that_are_not_declare
 
 
 def test_the_late_worker_in_the_manual_has_the_declared_state(scripted):
-    code = re.findall(r"```python\n(.*?)```", (ROOT / "docs/training-loop.md").read_text(), re.DOTALL)[1]
+    code = re.findall(r"```python\n(.*?)```", (ROOT / "docs/guides/training-loop.md").read_text(), re.DOTALL)[1]
 
     def script():
         names = dict(zip(("model", "optimizer", "loader"), parts(), strict=True))

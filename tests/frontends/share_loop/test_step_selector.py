@@ -281,7 +281,7 @@ class TestLeavingTheLoop:
 
 
 def test_the_loop_in_the_manual_follows_the_job(scripted):
-    code = re.findall(r"```python\n(.*?)```", (ROOT / "docs/training-loop.md").read_text(), re.DOTALL)[0]
+    code = re.findall(r"```python\n(.*?)```", (ROOT / "docs/guides/training-loop.md").read_text(), re.DOTALL)[0]
     run, (model, optimizer, _) = scripted([0, 1, 1, 3, 5]), parts()
     loader, scheduler = DataLoader([(torch.ones(1),) * 2] * 2), lr_scheduler.ExponentialLR(optimizer, 0.5)
     eval(

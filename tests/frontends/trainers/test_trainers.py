@@ -1,4 +1,4 @@
-"""Other people's trainers take part as docs/independent.md shows it, with a real model: its own code is run."""
+"""Other people's trainers take part as docs/guides/independent.md shows, with a real model: its own code is run."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ ARGUMENTS = [
     "*",
     "\\",
 ]
-FIRST, DETACH, ATTACH, ADD, STOP = lines_of(ROOT / "README.md")[0], *lines_of(ROOT / "docs/ssh.md")
+FIRST, DETACH, ATTACH, ADD, STOP = lines_of(ROOT / "README.md")[0], *lines_of(ROOT / "docs/reference/ssh.md")
 
 
 def edit(laptop, slope):
@@ -321,7 +321,7 @@ pathlib.Path("batches.txt").write_text(str(len(losses)))
 @pytest.mark.release
 def test_an_unchanged_loop_that_a_repetition_has_ended_is_started_again(laptop):
     (laptop.project / "train.py").write_text(ENDS_AT_AN_EQUAL_LOSS)
-    [line] = lines_of(ROOT / "docs/unchanged-loop.md")
+    [line] = lines_of(ROOT / "docs/guides/unchanged-loop.md")
     assert "One worker trains it as it is" in laptop.type(line).ends()
     assert (laptop.project / "batches.txt").read_text() == "400"
 
@@ -329,7 +329,7 @@ def test_an_unchanged_loop_that_a_repetition_has_ended_is_started_again(laptop):
 @pytest.mark.release
 def test_an_unchanged_loop_resumes_from_the_files_that_ctrl_c_has_fetched(laptop):
     shutil.copy(ROOT / "tests/support/training/resuming_loop.py", laptop.project / "train.py")
-    [line] = lines_of(ROOT / "docs/unchanged-loop.md")
+    [line] = lines_of(ROOT / "docs/guides/unchanged-loop.md")
     assert line in lines_of(ROOT / "README.md")
     launch = laptop.type(line)
     launch.says("anabranch: batch ")

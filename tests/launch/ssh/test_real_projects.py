@@ -57,7 +57,7 @@ def test_a_wrapper_trains_on_the_free_gpus_with_the_saved_options_of_the_manual(
         (project / name).write_text(text)
     (project / "run.sh").write_text('set -e\n. .venv/bin/activate\nexport PYTHONPATH=$PWD\nuv run train.py "$1"\n')
     (project / "train.py").write_text((project / "train.py").read_text() + NOTE)
-    [saved] = re.findall(r"```toml\n(.*?)```", (ROOT / "docs/ssh.md").read_text(), re.DOTALL)
+    [saved] = re.findall(r"```toml\n(.*?)```", (ROOT / "docs/reference/ssh.md").read_text(), re.DOTALL)
     (project / "anabranch.toml").write_text(saved)
     git = ["git", "-c", "user.name=a", "-c", "user.email=a@example.org", "-C", str(project)]
     for words in (["init", "-q"], ["add", "train.py"], ["commit", "-qm", "first"]):

@@ -18,7 +18,7 @@ from anabranch.workers.member.metrics import _Worker
 from tests.support.core.bench import Bench, make_spec
 from tests.support.core.metrics import scraped
 
-DOCS = Path(__file__).parents[3] / "docs" / "metrics.md"
+DOCS = Path(__file__).parents[3] / "docs/reference/metrics.md"
 BASE_UNITS = ("_total", "_seconds", "_ratio", "_bytes", "_bytes_total")
 
 

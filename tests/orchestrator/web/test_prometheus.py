@@ -27,7 +27,9 @@ RULES, DASHBOARD = ROOT / "deploy" / "prometheus-alerts.yaml", ROOT / "deploy" /
 
 @pytest.mark.parametrize("file", [RULES, DASHBOARD], ids=lambda path: path.name)
 def test_only_metrics_and_labels_that_there_are(file: Path) -> None:
-    rows = re.findall(r"^\| `(\w+)` \| (\w+) \| (.*?) \|", (ROOT / "docs" / "metrics.md").read_text(), re.MULTILINE)
+    rows = re.findall(
+        r"^\| `(\w+)` \| (\w+) \| (.*?) \|", (ROOT / "docs/reference/metrics.md").read_text(), re.MULTILINE
+    )
     names = {name + part for name, kind, _ in rows for part in (["_bucket", "_sum"] if kind == "histogram" else [""])}
     labels = {label for _, _, cell in rows for label in re.findall(r"`(\w+)`", cell)}
     text = file.read_text()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-PAGE = Path(__file__).parents[3] / "docs/independent.md"
+PAGE = Path(__file__).parents[3] / "docs/guides/independent.md"
 
 
 def snippet(words):

@@ -2,7 +2,8 @@
 
 Each worker gets a part in proportion to its speed, so all make about the recipe's number of steps. Where the parts
 cannot be small enough, the fleet's batch is k times the recipe's. Its step then counts as √k steps: as more if the
-gradients are mostly noise, and as fewer if they have too little for a larger batch to remove (docs/algorithm.md).
+gradients are mostly noise, and as fewer if they have too little for a larger batch to remove
+(docs/design/algorithm.md).
 """
 
 from __future__ import annotations

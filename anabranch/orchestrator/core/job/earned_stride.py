@@ -1,4 +1,4 @@
-"""The rule by which a job earns its stride, and loses it again (docs/algorithm.md). `strides.py` applies it to a run.
+"""How a job earns its stride, and loses it again (docs/design/algorithm.md). `strides.py` applies it to a run.
 
 A stride multiplies the script's learning rate, which no script was tuned for. It therefore starts at 1, and grows
 only while the job advances without an explosion. All steps here are the script's.

@@ -1,4 +1,4 @@
-"""A small model of a job's speed-up at equal loss (docs/algorithm.md). Spares, parts and H rest on it.
+"""A small model of a job's speed-up at equal loss (docs/design/algorithm.md). Spares, parts and H rest on it.
 
 Workers that merge rarely end at a loss that one machine reaches with a share of the job's steps. That share is about
 1 / (1 + drift · √((workers − 1) / merges)), where `merges` counts the synchronizations of the whole model.

@@ -14,7 +14,7 @@ from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.core.state import JobState, Member, State
 from anabranch.queue.protocol.messages import Progress, RangeRequest
 
-MAX_DRIFT = 32  # steps without a merge, times the number of other workers (docs/algorithm.md)
+MAX_DRIFT = 32  # steps without a merge, times the number of other workers (docs/design/algorithm.md)
 MAX_SHARE = 1 / 3  # of the job, so that a short one has steps left in which to recover
 
 

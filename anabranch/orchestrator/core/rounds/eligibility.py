@@ -126,7 +126,7 @@ def counted(members: Iterable[Member]) -> set[int]:
     return {member.incarnation for member in members if not member.standing.aside}
 
 
-STALE_PERIODS = 1.5  # transfer time above which updates are too stale to help much (docs/algorithm.md)
+STALE_PERIODS = 1.5  # transfer time above which updates are too stale to help much (docs/design/algorithm.md)
 
 
 def is_in_time(member: Member, state: State) -> bool:

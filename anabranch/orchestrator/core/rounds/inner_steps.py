@@ -2,7 +2,7 @@
 
 A smaller H makes a better model of the same work. But a round should end before the next ones are due, and the
 updates of a worker on a slow link help less the more often the model changes while they are in transit. The
-controller weighs these effects (docs/algorithm.md) and chooses the H with the lowest expected loss at equal time.
+controller weighs these effects (docs/design/algorithm.md) and picks the H with the least expected loss at equal time.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The kinds of findings, and constructors for those detected outside the core (`diagnosis.py` has the rest).
 
-The page, `anabranch status`, logs, health check and alerts show them. `docs/runbook.md` has an entry for every kind.
+The page, `anabranch status`, logs, health check and alerts show them. `docs/reference/runbook.md` lists every kind.
 """
 
 from __future__ import annotations

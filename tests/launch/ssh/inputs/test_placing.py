@@ -39,7 +39,7 @@ def test_one_approval_brings_the_data_once_and_the_results_during_the_job(laptop
     job = {"folders": [str(top / "set"), "../beside", "~/set"], "output_dir": "~/rate0.1"}
     write(laptop.project, "job.json", text=json.dumps(job))
     write(laptop.project, "train.py", text=READS + (laptop.project / "train.py").read_text())
-    preview, command = lines_of(ROOT / "docs/data.md")
+    preview, command = lines_of(ROOT / "docs/guides/data.md")
     assert f"{top}/set (1 file, 6 MB)" in laptop.type(preview).ends()
     launch = laptop.type(command.replace(" -- ", " --trust --host-on local -- "))
     laptop.joined("gpu1", "gpu2")

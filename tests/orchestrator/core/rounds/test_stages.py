@@ -1,4 +1,4 @@
-"""The stages of a round: the table is what happens, all of it happens, and docs/promises.md shows the same table."""
+"""The stages of a round: the table is what happens, all of it happens, and docs/design/promises.md shows it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.core.bench import Bench, make_spec, one, told, told_one
 from tests.support.core.scenarios import START, below_its_quorum_when_the_window_ends, past_its_deadline, random_plan
 from tests.support.core.world import World
 
-PROMISES = Path(__file__).parents[4] / "docs" / "promises.md"
+PROMISES = Path(__file__).parents[4] / "docs/design/promises.md"
 HEADING = "## Stages of a round"
 Move = tuple[Stage, Stage]
 

@@ -21,7 +21,7 @@ from anabranch.orchestrator.reporting.replicas import Replicas
 from anabranch.orchestrator.reporting.tape import Tape
 from tests.support.core.bench import Bench, make_spec, one, only
 
-RUNBOOK = Path(__file__).parents[4] / "docs" / "runbook.md"
+RUNBOOK = Path(__file__).parents[4] / "docs/reference/runbook.md"
 
 
 def said(bench: Bench) -> dict[str, str]:
