@@ -81,6 +81,9 @@ class AnabranchCallback(CallbackBase, TrainerCallback):  # type: ignore[misc]  #
 
     # --- Trainer hooks ------------------------------------------------------------------------------------
 
+    def __getstate__(self) -> dict[str, Any]:
+        return super().__getstate__() | {"_counter": None}
+
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:

@@ -12,6 +12,7 @@ import torch
 from anabranch.errors import UsageError
 from anabranch.frontends.trainers.token_count import Count
 from anabranch.workers.common.arguments import whole
+from anabranch.workers.common.patching import UncopiedHook
 
 log = logging.getLogger("anabranch.worker")
 
@@ -32,7 +33,7 @@ class StepCounter:
         self._warned = False
         self._is_counted = False
         hook = self._after_forward if keeps_graphs else torch.compiler.disable(self._after_forward)  # type: ignore[no-untyped-call]
-        self._handle = model.register_forward_hook(hook, with_kwargs=True)
+        self._handle = model.register_forward_hook(UncopiedHook(hook), with_kwargs=True)
 
     def count_ahead(self, batches: list[Any]) -> None:
         self._tokens = sum(int(self._count(batch)) for batch in batches)

@@ -73,6 +73,9 @@ class AnabranchCallback(CallbackBase, Callback):
         self._steps = 0
         self._loaders: Any = None  # the CombinedLoader that was prepared last
 
+    def __getstate__(self) -> dict[str, Any]:
+        return super().__getstate__() | {"_count": len, "_loaders": None}
+
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Join, after a checkpoint to resume from was loaded."""
         self._leave("training restarted", contribute=False)

@@ -70,6 +70,10 @@ class CallbackBase:
         self.loop: Any = None  # the trainer's part in a shared job, while it trains
         self._heeding = ExitStack()  # holds the signal handlers during training
 
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy has not joined. A loader's process gets one with the trainer, unless it is a fork."""
+        return vars(self) | {"session": None, "loop": None, "_heeding": ExitStack()}
+
     @property
     def _reseed(self) -> bool:
         """Whether to reseed the loader. The workers of a shared job need one order."""

@@ -12,13 +12,14 @@ import torch
 from anabranch.frontends.share_loop.samples import is_dense, on_host, sample
 from anabranch.job.memory_guard import claim_job, may_carry_state
 from anabranch.job.worker import JobWorker
+from anabranch.workers.common.patching import UncopiedHook
 from anabranch.workers.sampling.examples import leaves
 
 WATCHED_STEPS = 3
 MAX_MODULES = 16
 
 _STATES = frozenset({"h", "h0", "hx", "hidden", "hiddens", "state", "states", "mem", "mems", "memory", "carry"})
-# Samples of a module's first inputs and last outputs in this step. A hook that held them could not be pickled.
+# Samples of a module's first inputs and last outputs in this step.
 _seen: WeakKeyDictionary[torch.nn.Module, list[list[torch.Tensor]]] = WeakKeyDictionary()
 
 
@@ -34,7 +35,7 @@ class CarriedStateGuard:
         modules = model.modules() if may_carry_state(worker) else ()
         self._modules = list(filter(_takes_a_state, modules))[:MAX_MODULES]
         for module in self._modules:
-            self._hooks.enter_context(module.register_forward_hook(_note, with_kwargs=True))
+            self._hooks.enter_context(module.register_forward_hook(UncopiedHook(_note), with_kwargs=True))
 
     def end_step(self) -> None:
         if not self._modules:
