@@ -21,6 +21,7 @@ RSYNCS = {
     "current": 'exec {rsync} "$@"',
     "protocol 29": 'exec {rsync} --protocol=29 "$@"',
     "without the options": 'case "$*" in *--copy-dest*) exit 1 ;; esac; exec {rsync} "$@"',
+    "failing": "echo 'sh: cd: too many arguments' >&2; exit 12",
 }
 
 
@@ -44,6 +45,7 @@ def test_only_the_changed_weights_cross_the_link(tmp_path, monkeypatch, kind):
     checkpoint = launch_folder.path / "host/copy/checkpoints/00000001-0-abcd/theta.safetensors"
     write(checkpoint, old + unchanged)
     write(tmp_path / "there" / NAME, unchanged + new)
+    (tmp_path / "here").mkdir()
     shell = MachineShell("machine", tmp_path / "socket")
     shell.has_rsync = True
     shell._login = SimpleNamespace(returncode=None)
@@ -54,6 +56,8 @@ def test_only_the_changed_weights_cross_the_link(tmp_path, monkeypatch, kind):
     assert (tmp_path / "here" / NAME).read_bytes() == unchanged + new
     assert checkpoint.read_bytes() == old + unchanged
     assert os.listdir(launch_folder.path) == ["host"]
+    if kind == "failing":  # tar has brought the file.
+        return
     expected = 2 * HALF if kind == "without the options" else HALF
     received = re.search(r"Total bytes received: (\d+)", (tmp_path / "stats").read_text())[1]
     assert int(received) == pytest.approx(expected, rel=0.05)

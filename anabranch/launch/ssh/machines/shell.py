@@ -173,18 +173,17 @@ class MachineShell:
         `similar` is for a slow link. The files are then compressed, and blocks that the files of the same names in
         that folder have are not sent.
         """
-        if self._uses_rsync and similar is not None:
-            options = await asyncio.to_thread(_slow_link_options, similar)
+        attempts: list[list[str]] = [[]] if self._uses_rsync else []
+        if attempts and similar is not None:
+            attempts.insert(0, await asyncio.to_thread(_slow_link_options, similar))
+        for options in attempts:
             try:
                 await self._rsync(source, names, *options, self._rsync_remote, f"{target}/")
                 return
-            except MachineFailed as error:  # Not every rsync has these options.
-                if isinstance(error, ConnectionLost) and not self.is_connected:
+            except MachineFailed as error:  # Not every rsync has these options, and that of macOS mangles quotes.
+                if error.is_disk_full or (isinstance(error, ConnectionLost) and not self.is_connected):
                     raise
-        if self._uses_rsync:
-            await self._rsync(source, names, self._rsync_remote, f"{target}/")
-        else:
-            await self._fetch_with_tar(source, target, names)
+        await self._fetch_with_tar(source, target, names)
 
     @property
     def _uses_rsync(self) -> bool:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import os
+import unicodedata
 from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from pathspec import GitIgnoreSpec
 
@@ -14,7 +16,14 @@ from anabranch.errors import UsageError
 from anabranch.launch.ssh.plan import repository
 from anabranch.launch.ssh.plan.repository import Repository
 
-_RuleFiles = tuple[tuple[Path, GitIgnoreSpec], ...]  # each with the folder to which it applies
+
+class _RuleFile(NamedTuple):
+    folder: Path  # to which it applies
+    rules: GitIgnoreSpec
+    ignores_case: bool
+
+
+_RuleFiles = tuple[_RuleFile, ...]
 
 
 @dataclass(frozen=True)
@@ -120,16 +129,33 @@ def _read(folder: Path, file: Path, *, is_read_by_git: bool) -> _RuleFiles:
     try:  # The patterns must be decoded as the names of files are, whatever the locale.
         text = data.decode(encoding, "surrogateescape")
         lines = os.fsdecode(text.encode(errors="surrogateescape")).splitlines()
-        return ((folder, GitIgnoreSpec.from_lines(lines)),)
+        ignores_case = _ignores_case(file)
+        if ignores_case:
+            lines = list(map(_folded, lines))
+        return (_RuleFile(folder, GitIgnoreSpec.from_lines(lines), ignores_case),)
     except ValueError as error:
         raise UsageError(f"{file}: {error}. Correct that line, since it decides which files are sent") from None
+
+
+def _ignores_case(file: Path) -> bool:
+    """Whether the file system takes `Private` and `private` for one name, as a Mac's does. Git then does too."""
+    try:
+        return file.samefile(file.with_name(file.name.swapcase()))
+    except OSError:
+        return False
+
+
+def _folded(text: str) -> str:
+    """A Mac may also store an accent apart from its letter."""
+    return unicodedata.normalize("NFC", text).lower()
 
 
 def _matches(files: _RuleFiles, path: Path, *, is_folder: bool) -> bool:
     """The innermost file of rules that mentions the path decides."""
     suffix = "/" if is_folder else ""
-    for folder, spec in reversed(files):
-        verdict = spec.check_file(f"{path.relative_to(folder)}{suffix}").include
+    for file in reversed(files):
+        name = f"{path.relative_to(file.folder)}{suffix}"
+        verdict = file.rules.check_file(_folded(name) if file.ignores_case else name).include
         if verdict is not None:
             return verdict
     return False
