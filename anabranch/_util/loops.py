@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import Future
@@ -12,6 +11,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from anabranch._util import compat
 from anabranch._util.compat import BaseExceptionGroup
+from anabranch._util.system import IS_WINDOWS
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -31,7 +31,7 @@ def fill_standard_descriptors() -> None:
 
 def run_async(work: Coroutine[Any, Any, T]) -> T:
     """`asyncio.run` on uvloop, in whichever thread calls it."""
-    if sys.platform == "win32":
+    if IS_WINDOWS:
         return compat.run(work)
     import uvloop
 

@@ -17,7 +17,8 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from anabranch._util import locks, values
+from anabranch._util import values
+from anabranch._util.system import locks
 from anabranch.errors import UsageError
 
 MANIFEST = "manifest.json"

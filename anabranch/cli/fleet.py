@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from pathlib import Path
@@ -11,9 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from anabranch._util import compat
+from anabranch._util import compat, system
 from anabranch._util.loops import run_async
-from anabranch.cli import start_up
+from anabranch.cli import script_python, start_up, windows_limits
 from anabranch.cli.approval import Approval
 from anabranch.cli.common import running_url
 from anabranch.errors import UsageError
@@ -187,6 +186,10 @@ def launch(
     `for_one_worker` has the options that suit only a single worker, and `for_each_worker` those that are passed on.
     """
     _check(options, where, for_one_worker, for_each_worker)
+    passed_on = _as_arguments(for_each_worker) + [f"--ignore={name}" for name in ignore]
+    wait_s = float(str(for_each_worker["--wait-s"]))
+    if system.IS_WINDOWS:
+        return _launch_on_this_pc(where, command, passed_on + _as_arguments({"--again": again}), wait_s)
     start_up.load("anabranch.launch.ssh.controller")
     from anabranch.launch.ssh import controller, recovery
     from anabranch.launch.ssh.display.screen import Screen
@@ -196,9 +199,9 @@ def launch(
 
     start_up.collect_rarely()
     plan = _plan_from(options, command, has_run=bool(where))
-    plan.options = _as_arguments(for_each_worker) + [f"--ignore={name}" for name in ignore]
+    plan.options = passed_on
     plan.again = again
-    plan.wait_s = float(str(for_each_worker["--wait-s"]))
+    plan.wait_s = wait_s
     folders = planning.locate(Path.cwd(), is_only_this_folder=options.this_folder_only)
     plan.subfolder = folders.subfolder
     screen = Screen()
@@ -231,6 +234,18 @@ def launch(
         inputs=inputs,
     )
     return compat.run(controller.run(launch_folder, screen))
+
+
+def _launch_on_this_pc(where: str, command: list[str], options: list[str], wait_s: float) -> int:
+    from anabranch.launch.local import per_gpu
+    from anabranch.launch.ssh.release import module_arguments
+    from anabranch.workers.member.registration import default_name
+
+    free = per_gpu.free_gpus(script_python.notify)
+    script_python.prepare(command)  # The workers then find the layer complete.
+    url = _checked_url(where, wait_s, several=len(free) > 1)
+    launcher = [*module_arguments("anabranch"), "launch", *options]
+    return per_gpu.launch(url, launcher, command, default_name(digits=4), free, script_python.notify)
 
 
 def _plan_from(options: MachineOptions, command: list[str], *, has_run: bool) -> LaunchPlan:
@@ -285,8 +300,11 @@ def hide_outages() -> None:
 def _check(
     options: MachineOptions, where: str, for_one_worker: Mapping[str, object], for_each_worker: Mapping[str, object]
 ) -> None:
-    if os.name != "posix":
-        raise UsageError("--on needs Linux or macOS: run this command in WSL (`wsl --install`)")
+    for name, value in vars(options).items():
+        if value and name not in ("per_gpu", "this_folder_only", "fresh"):  # Windows copies and keeps nothing.
+            windows_limits.refuse(f"{flag(name)} needs Linux or macOS")
+    if not where:
+        windows_limits.refuse("without a run's URL, --per-gpu starts a host, which Windows cannot do")
     if not (options.on or options.per_gpu):
         given = [name for name, value in vars(options).items() if value]
         raise UsageError(f"{flag(given[0])} needs --on, which names the machines")

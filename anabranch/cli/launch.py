@@ -5,14 +5,14 @@ from __future__ import annotations
 import os
 import secrets
 from dataclasses import dataclass
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from anabranch._util.loops import run_async
-from anabranch.cli import fleet, start_up
+from anabranch._util.system.processes import exit_like
+from anabranch.cli import fleet, script_python, start_up
 from anabranch.cli.approval import Approval
 from anabranch.cli.common import app, folder_of, running_url
 from anabranch.cli.help_text import GroupedCommand
@@ -82,6 +82,10 @@ OwnFolder = Annotated[
         "--own-folder", help="This worker's alone. A file there tells of a job that was left unfinished.", hidden=True
     ),
 ]
+FirstFolder = Annotated[
+    str,
+    typer.Option("--first-folder", help="The own folder of the worker that writes the user's files.", hidden=True),
+]
 Alike = Annotated[
     bool, typer.Option("--alike", help="All workers of the run have the same files and packages.", hidden=True)
 ]
@@ -145,8 +149,9 @@ class _WorkerOptions:
     max_download: MaxDownload
     spot: Spot
 
-    # Only `launch --on` passes these, to its workers.
+    # Only `launch --on` and `--per-gpu` pass these, to their workers.
     own_folder: OwnFolder
+    first_folder: FirstFolder
     alike: Alike
     own_gpu: OwnGpu
     only_gpu: OnlyGpu
@@ -195,6 +200,7 @@ def launch(
     max_download: MaxDownload = None,
     spot: Spot = None,
     own_folder: OwnFolder = "",
+    first_folder: FirstFolder = "",
     alike: Alike = False,
     own_gpu: OwnGpu = "",
     only_gpu: OnlyGpu = "",
@@ -227,6 +233,7 @@ def launch(
         max_download=max_download,
         spot=spot,
         own_folder=own_folder,
+        first_folder=first_folder,
         alike=alike,
         own_gpu=own_gpu,
         only_gpu=only_gpu,
@@ -318,11 +325,11 @@ def _launch_one_worker(where: str, command: list[str], worker: _WorkerOptions) -
     from anabranch.workers.member.registration import Identity, default_name, name_for
     from anabranch.workers.spot import watch
 
-    if not worker.own_folder:
+    if worker.first_folder or not worker.own_folder:
         _lend_anabranch(command)
     if worker.dry_run:
         options = {"loss": worker.loss, "own_data": worker.own_data, "ignore": worker.ignore}
-        local.exit_like(local.launch("", command, dry_run=True, **options))
+        exit_like(local.launch("", command, dry_run=True, **options))
     if worker.own_folder and not where:
         where = late_url.receive(worker.own_folder)
     url = running_url(where).limited(worker.max_upload, worker.max_download)
@@ -355,16 +362,11 @@ def _launch_one_worker(where: str, command: list[str], worker: _WorkerOptions) -
             prefix="" if is_named else shown_name,
             **_passed_to_program(worker),
         )
-    local.exit_like(status)
+    exit_like(status)
 
 
 def _lend_anabranch(command: list[str]) -> None:
-    """A launcher without torch is installed apart from the script, which must import Anabranch all the same."""
-    if os.name != "posix" or find_spec("torch") is not None:
-        return
-    from anabranch.launch.ssh.machines import local_layer
-
-    paths = local_layer.paths_for(command, lambda text: typer.echo(f"anabranch: {text}", err=True))
+    paths = script_python.prepare(command)
     if paths:
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [*paths, os.environ.get("PYTHONPATH")]))
 
@@ -384,6 +386,7 @@ def _passed_to_program(worker: _WorkerOptions) -> dict[str, Any]:
         "job": worker.job or 0,
         "ignore": worker.ignore,
         "own_folder": worker.own_folder,
+        "first_folder": worker.first_folder,
         "are_alike": worker.alike,
         "own_gpu": worker.own_gpu,
         "only_gpu": worker.only_gpu,

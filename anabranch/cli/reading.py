@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import platform
 from collections.abc import Callable
 from copy import copy
 from enum import Enum
@@ -17,12 +16,11 @@ from typer.core import TyperGroup
 from typer.models import CommandFunctionType, ParameterInfo
 
 from anabranch._util.values import folder, with_unit
+from anabranch.cli import windows_limits
 from anabranch.cli.help_text import COMMANDS, GroupedCommand
-from anabranch.errors import UsageError
 from anabranch.queue.client.url import without_passwords
 
 #: These commands need file locks, POSIX signals or the embedded server.
-HOSTING = ("up", "demo", "chaos", "orchestrator", "merger")
 
 Command = Callable[..., Any]
 _Complaint: Any = typer.BadParameter.__base__  # from click, or from typer's vendored copy
@@ -75,10 +73,7 @@ def _reading(function: Command) -> Command:
 
     @wraps(function)
     def typed(**arguments: Any) -> Any:
-        if function.__name__ in HOSTING and platform.system() == "Windows":
-            raise UsageError(
-                "Windows can join a run but cannot host one: run this command in WSL (`wsl --install`) or on Linux"
-            )
+        windows_limits.check_command(function.__name__)
         for name, parameter in signature.parameters.items():
             if parameter.default is None and arguments.get(name) in ([], ()):  # Older typer has no None for a list.
                 arguments[name] = None

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from anabranch._util.loops import run_async
-from anabranch._util.signals import set_on_signals
+from anabranch._util.system.signals import set_on_signals
 from anabranch._util.values import folder
 from anabranch.cli import job_flags, logs, start_up
 from anabranch.cli.common import (

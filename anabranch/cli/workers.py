@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from anabranch._util.signals import call_on_signals
+from anabranch._util.system.signals import call_on_signals
 from anabranch.cli.common import Url, app, run_url
 from anabranch.errors import UsageError
 

@@ -53,7 +53,7 @@ _IDENTITY = re.compile(
     r"(\w+_)?(MACHINE|HOST|HOSTNAME|NODE|NODENAME|USER)|RANK|SLURM_(JOB_?ID|PROCID|LOCALID|NODEID)"
 )
 _HARDWARE = re.compile(r"(cpu|cuda|mps|xpu)(:\d+)?|(torch\.)?(b?float16|float32)|bf16|fp16|fp32")
-_LOCATION = re.compile(r"(/|~/|\.\.?/|[A-Za-z]:\\|\w+://)[^\n<>]+")
+_LOCATION = re.compile(r"(/|~/|\.\.?/|[A-Za-z]:[/\\]|\\\\[\w.-]+\\(?=[\w$ -]+\\\w)|\w+://)[^\n<>]+")
 _RELATIVE = re.compile(r"([\w.-]+)[/\\][^\s<>]*")
 _HOST = socket.gethostname()
 

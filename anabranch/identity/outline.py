@@ -176,9 +176,8 @@ def _behavior(
             summary.add(probed, Content(batches[:1]))
         unchecked.append("the whole stream")
     else:
-        is_quick = script.is_unchanged_loop and bool(
-            launch.own_folder
-        )  # One launcher has sent the project to all workers.
+        was_sent = bool(launch.own_folder) and not launch.first_folder  # by one launcher, to all workers
+        is_quick = script.is_unchanged_loop and was_sent
         summary = summary_of(dataset, of_data, captured.arrays, is_drawn=script.draws is not None, is_quick=is_quick)
         order = BatchOrder(loader, 1)
         count = min(PROBED_EXAMPLES, order.micro)

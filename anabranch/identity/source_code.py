@@ -21,7 +21,8 @@ from anabranch.launch.hook.options import files_seen
 PARSED_BYTES = 1 << 20  # A package that is larger, such as a library's clone, is compared byte by byte.
 QUICKLY_PARSED_BYTES = 1 << 17  # This limit applies where every worker waits for the comparison.
 
-_OURS = (str(Path(__file__).parents[1]) + os.sep, sysconfig.get_path("stdlib") + os.sep, "<frozen")
+_OUR_FOLDERS = (Path(__file__).parents[1], sysconfig.get_path("stdlib"))
+_OURS = (*(os.path.normcase(folder) + os.sep for folder in _OUR_FOLDERS), "<frozen")
 _OF_LIBRARIES = {"site-packages", "dist-packages", ".cache", "unsloth_compiled_cache"}
 
 
@@ -29,7 +30,8 @@ _OF_LIBRARIES = {"site-packages", "dist-packages", ".cache", "unsloth_compiled_c
 def is_project(file: str) -> bool:
     """Whether code from this file is the user's. Libraries generate code in strings and in cache folders."""
     parts = set(file.replace("/", os.sep).split(os.sep))  # `Path` is slow for a trainer's 5,000 modules.
-    return not (file.startswith(_OURS) or file == "<string>" or parts & _OF_LIBRARIES)
+    is_ours = os.path.normcase(file).startswith(_OURS)  # Windows' Python spells its folder both `Lib` and `lib`.
+    return not (is_ours or file == "<string>" or parts & _OF_LIBRARIES)
 
 
 def file_of(module: Any) -> str:
@@ -137,7 +139,7 @@ def _imported() -> dict[str, str]:
 def _large_packages(files: dict[str, str], parsed_bytes: int = PARSED_BYTES) -> set[str]:
     sizes = Counter[str]()
     for name, file in files.items():
-        sizes[name.partition(".")[0]] += len(_content(file))
+        sizes[name.partition(".")[0]] += len(_content(file).replace(b"\r\n", b"\n"))
     return {package for package, size in sizes.items() if size > parsed_bytes and package != SCRIPT}
 
 

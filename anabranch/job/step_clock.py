@@ -6,19 +6,20 @@ clock queues an event at each end of a step instead, and reads the pair once the
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
 
+from anabranch._util.system import clocks
+
 MAX_UNREAD_STEPS = 256  # steps by which the host may be ahead of the device before later ones go untimed
 
 
 class _HostEvent:
     def __init__(self) -> None:
-        self._at = time.monotonic()
+        self._at = clocks.monotonic()
 
     def query(self) -> bool:
         return True

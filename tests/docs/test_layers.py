@@ -11,7 +11,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "anabranch"
-COMMON = {"errors", "_version", "_util", "adapters", "compat", "locks", "values", "toml_files"}
+COMMON = {"errors", "_version", "_util", "adapters", "compat", "system", "values", "toml_files"}
 ENTRY_POINTS = {"cli", "commands", "chaos", "report", "__main__", "__init__"}
 FORWARDING = "anabranch.workers.integrations"
 
@@ -82,7 +82,7 @@ def test_every_module_has_a_layer() -> None:
     assert not unassigned
 
 
-FREE = {"loops", "faults", "recordings", "shuffle", "signals", "launch"}  # they import nothing of ours but errors
+FREE = {"loops", "faults", "recordings", "shuffle", "launch"}  # they import nothing of ours but errors
 
 
 def test_modules_import_what_their_layers_may() -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from anabranch._util import locks
+from anabranch._util.system import locks
 from anabranch.errors import UsageError
 from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from anabranch._util.signals import call_on_signals, set_on_signals
+from anabranch._util.system.signals import call_on_signals, set_on_signals
 from tests.support.signals import left_by
 from tests.support.wait import PATIENCE_S, wait_until
 
@@ -57,7 +57,7 @@ async def test_each_of_them_sets_an_event(number: signal.Signals) -> None:
 def test_the_second_one_ends_the_process_at_once(install: str) -> None:
     code = f"""
 import asyncio, os, signal
-from anabranch._util.signals import *
+from anabranch._util.system.signals import *
 
 async def main():
     {install}

@@ -10,7 +10,6 @@ import hashlib
 import os
 import sys
 import tempfile
-import time
 import warnings
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -23,6 +22,7 @@ import torch
 from torch.utils.data import DataLoader, StackDataset
 
 import anabranch
+from anabranch._util.system import clocks
 from anabranch.commands.gpu_check.runs import meet_the_others, save_result
 from anabranch.errors import UsageError
 from anabranch.frontends.task_runner.fit import choose_device, describe, make_current
@@ -168,11 +168,11 @@ def _description(device: torch.device) -> dict[str, Any]:
 
 
 def _step_s(model: Model, batch: dict[str, torch.Tensor]) -> float:
-    began = time.monotonic()
+    began = clocks.monotonic()
     loss = model(**batch)["loss"]
     loss.backward()
     loss.item()
-    return time.monotonic() - began
+    return clocks.monotonic() - began
 
 
 def main(kind: str, wish: str, size: str, steps: int) -> dict[str, Any]:
@@ -196,7 +196,7 @@ def main(kind: str, wish: str, size: str, steps: int) -> dict[str, Any]:
 
     def observe(size: int) -> None:
         shapes.add(size)
-        times.append(time.monotonic())  # Copying the batch has waited for the previous step.
+        times.append(clocks.monotonic())  # Copying the batch has waited for the previous step.
 
     def before_forward(_: object, inputs: tuple[torch.Tensor]) -> None:
         if torch.is_grad_enabled():

@@ -7,7 +7,6 @@ reaches a step saves it, and the others go on training. At the end, the best che
 from __future__ import annotations
 
 import logging
-import os
 import re
 import shutil
 import time
@@ -20,7 +19,7 @@ from weakref import WeakSet
 
 from filelock import BaseFileLock, FileLock, SoftFileLock, Timeout
 
-from anabranch._util import locks
+from anabranch._util.system import locks
 from anabranch.errors import CheckpointError
 from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notes import is_rank_0, show
@@ -56,7 +55,7 @@ def _lock_of(folder: Path) -> BaseFileLock:
     """Where the file system has no locks, a file exists for as long as a worker writes."""
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / LOCK).open("a") as file:
-        if os.name != "posix" or locks.take(file.fileno()) is not None:
+        if locks.take(file.fileno()) is not None:
             return FileLock(folder / LOCK)
     marker = folder / f"{LOCK}.held"
     with suppress(FileNotFoundError):

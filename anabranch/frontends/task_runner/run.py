@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from anabranch._util.loops import run_async
+from anabranch._util.system import processes
 from anabranch.errors import DatasetMismatch, MemberRefused, UsageError
 from anabranch.frontends.task_runner.member_options import MemberOptions, another_task, pin_revision
 from anabranch.frontends.task_runner.prerequisites import prepare, uses_standard_library
@@ -33,8 +33,6 @@ if TYPE_CHECKING:
     from anabranch.workers.tasks.base import Task
 
 log = logging.getLogger("anabranch.worker")
-
-_NICENESS = 5  # an evaluator gives way to workers on the same machine
 
 
 def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
@@ -244,8 +242,7 @@ def run_evaluator(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
     from anabranch.workers.evaluator import evaluate, measures_of
     from anabranch.workers.session import Session
 
-    if hasattr(os, "nice"):
-        os.nice(_NICENESS)
+    processes.lower_priority()  # An evaluator gives way to workers on the same machine.
     task, model, device = build(spec, options)
     measures = measures_of(task, model)
     session = Session(url, model, name=name, label=options.label, role="evaluator", device=device, measures=measures)

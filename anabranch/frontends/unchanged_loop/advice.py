@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
-import sys
 import time
 from contextlib import ExitStack, suppress
 
+from anabranch._util.system import locks
 from anabranch.frontends.unchanged_loop.membership.link import LoopStatus
 from anabranch.frontends.unchanged_loop.membership.speed import BatchTimes
 from anabranch.frontends.unchanged_loop.slicing.slices import SliceLimits
+from anabranch.launch.hook.options import launched
 from anabranch.workers.common.notes import show
 
 NO_GAIN = "Further machines cannot finish this job sooner"
@@ -25,22 +26,15 @@ SHOWN_LAG = 32  # batches
 
 def warn_of_a_shared_folder(stack: ExitStack) -> None:
     """Each worker holds a lock on its working folder until `stack` closes. Some file systems have no such locks."""
-    if sys.platform == "win32":
+    options = launched()
+    if options is not None and options.first_folder:  # The launcher keeps their files apart.
         return
-    import fcntl
-
     with suppress(OSError):
-        folder = os.open(os.curdir, os.O_RDONLY)
-        stack.callback(os.close, folder)
-        try:
-            fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+        if locks.take_folder(os.curdir, stack) is False:
             show(
                 "another worker runs in this folder, so the two may overwrite each other's files. Start each in its "
-                "own copy of the project, as `anabranch launch --per-gpu` does"
+                "own copy of the project, or use `anabranch launch --per-gpu`"
             )
-        else:
-            stack.callback(fcntl.flock, folder, fcntl.LOCK_UN)  # A loader's processes have inherited the descriptor.
 
 
 class Advice:

@@ -7,7 +7,6 @@ This module is imported while the script's libraries still are, so it imports th
 from __future__ import annotations
 
 import concurrent.futures.thread  # noqa: F401 (see `_UnchangedLoop.attach`)
-import os
 import secrets
 import threading
 from collections.abc import Callable, Iterator
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from anabranch._util.system import processes
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.frontends.unchanged_loop.membership.catching_up import CatchUp
 from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass, script_thread, watch_backward
@@ -83,7 +83,7 @@ class _UnchangedLoop:
         watch_loaders(self, self._stack)
         watch_backward(self, self._stack)
         watch_steps(self, self._stack)
-        os.register_at_fork(after_in_child=self._after_fork)
+        processes.call_in_forks(self._after_fork)
         # An `atexit` function would come after the thread pools have shut down, which the session needs. These
         # functions run in reverse order, and the pools' was registered by the import above.
         threading._register_atexit(self._at_exit)  # type: ignore[attr-defined]

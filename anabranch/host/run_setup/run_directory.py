@@ -18,7 +18,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from anabranch._util import locks
+from anabranch._util.system import locks
 from anabranch.errors import UsageError
 
 log = logging.getLogger("anabranch.server")

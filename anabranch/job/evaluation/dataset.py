@@ -10,7 +10,6 @@ The others then miss that part, compute it themselves, and find the same change.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -19,6 +18,7 @@ from typing import Any, Protocol
 
 import torch
 
+from anabranch._util.system import clocks
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.identity.disclosure.predictions import Cipher, can_be_sent, on_device, tensor_bytes
 from anabranch.identity.machine import short_digest
@@ -155,13 +155,13 @@ class JointEvaluation:
 
 def _undivided(data: HeldOut, cost: DatasetCost, first: list[Any]) -> Iterator[Any]:
     """Yield the `first` result if there is one, and then the other batches, while measuring their time."""
-    began = time.monotonic()
+    began = clocks.monotonic()
     numbers = range(len(first), len(data))
     while first:
         yield first.pop()
     for number, batch in zip(numbers, data.load(numbers), strict=True):
         if number > numbers.start:
-            cost.seconds = (time.monotonic() - began) * len(data) / (number - numbers.start)
+            cost.seconds = (clocks.monotonic() - began) * len(data) / (number - numbers.start)
         if number == numbers[-1]:  # A trainer may not ask again after the last result.
             cost.explain()
         yield Unevaluated(batch)
@@ -174,7 +174,7 @@ def _try_first_batch(data: HeldOut, step: BatchEvaluator, cost: DatasetCost) -> 
     if snapshot.obstacle:
         cost.obstacle = snapshot.obstacle
         return []
-    began = time.monotonic()
+    began = clocks.monotonic()
     try:
         result = step(0, batch)
     except CannotDivide as refusal:
@@ -183,7 +183,7 @@ def _try_first_batch(data: HeldOut, step: BatchEvaluator, cost: DatasetCost) -> 
         return []
     cost.result_bytes = tensor_bytes(result) * len(data)
     can_send = cost.result_bytes > MAX_RESULT_BYTES or can_be_sent(result)  # This also waits for the device.
-    cost.seconds = (time.monotonic() - began) * len(data)
+    cost.seconds = (clocks.monotonic() - began) * len(data)
     if not can_send:
         cost.obstacle = "its results are not only tensors and numbers"
     elif changed := snapshot.change():

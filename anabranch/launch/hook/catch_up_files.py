@@ -162,8 +162,15 @@ def _hidden(path: str) -> str:
     return os.path.join(folder, f".{name}{EARLIER_SUFFIX}")
 
 
+def _shown(path: str) -> str:
+    try:
+        return os.path.relpath(path)
+    except ValueError:  # It is on another drive.
+        return path
+
+
 def _listed(paths: list[str]) -> str:
-    names = ", ".join(os.path.relpath(path) for path in paths[:8])
+    names = ", ".join(map(_shown, paths[:8]))
     if len(paths) > 8:
         return f"{names} and {len(paths) - 8} more"
     return names

@@ -25,6 +25,7 @@ from typing import Any
 from anabranch.launch.hook import saves
 from anabranch.launch.hook.file_layout import FileLayout
 from anabranch.launch.hook.lookups import LISTED, MADE, MISSED, OF_IMPORTS, READ, UNSET, WROTE, Notes, path_of
+from anabranch.launch.hook.wrapping import FunctionWrapper, wrap_function
 
 #: These functions open their first argument without Python. OpenCV does not even raise an error for a missing file.
 COMPILED_READERS = {
@@ -40,26 +41,6 @@ PACKAGE_SEARCHES = ("importlib.metadata", "importlib_metadata")
 _PATH_IN_COMMAND = re.compile(r"""(?<![\w./:~-])~?/[^\s"';|&<>]+""")
 _ABSENT = (FileNotFoundError, NotADirectoryError, PermissionError)
 _WRITING_FLAGS = os.O_WRONLY | os.O_RDWR
-
-
-class _Wrapper:
-    """Like a built-in function, it does not become a method in a class, and it is pickled by its name."""
-
-    def __init__(self, module: Any, name: str, call: Callable[..., Any]) -> None:
-        original = getattr(module, name)
-        functools.update_wrapper(self, original, updated=())
-        self.__module__ = module.__name__
-        self._name = name
-        self._call = functools.partial(call, original)
-        for able in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks, os.supports_effective_ids):
-            if original in able:
-                able.add(self)
-
-    def __call__(self, *args: Any, **named: Any) -> Any:
-        return self._call(*args, **named)
-
-    def __reduce__(self) -> str:
-        return self._name
 
 
 class _Context(threading.local):
@@ -94,17 +75,17 @@ class FileWrappers:
         }
         accessor = getattr(pathlib, "_NormalAccessor", None)  # Python 3.10 keeps the functions there.
         for name, call in calls.items():
-            setattr(os, name, _Wrapper(os, name, call))
-        io.open = _Wrapper(io, "open", self._open)
+            setattr(os, name, FunctionWrapper(os, name, call))
+        io.open = FunctionWrapper(io, "open", self._open)
         builtins.open = io.open
         if accessor is not None:
             for name in calls:
                 setattr(accessor, name, getattr(io if name == "open" else os, name))
         for name in ("copy", "copy2", "copyfile", "move"):
-            _wrap_function(shutil, name, self._quietly)
-        _wrap_function(os, "makedirs", self._quietly)
-        _wrap_function(pathlib.Path, "resolve", self._quietly)
-        _wrap_function(subprocess.Popen, "__init__", self._run_program)
+            wrap_function(shutil, name, self._quietly)
+        wrap_function(os, "makedirs", self._quietly)
+        wrap_function(pathlib.Path, "resolve", self._quietly)
+        wrap_function(subprocess.Popen, "__init__", self._run_program)
         self._watch_globs()
         self._watch_variables()
         sys.meta_path.append(self)
@@ -114,12 +95,12 @@ class FileWrappers:
         for names, call in ((COMPILED_READERS, self._read_compiled), (COMPILED_WRITERS, self._write_compiled)):
             name = names.get(module.__name__, "")
             if name in vars(module):
-                setattr(module, name, _Wrapper(module, name, call))
+                setattr(module, name, FunctionWrapper(module, name, call))
 
     def overlook_package_search(self, module: ModuleType) -> None:
         """A module of `PACKAGE_SEARCHES` lists the script's folder, but only to find installed packages."""
         if hasattr(getattr(module, "FastPath", None), "children"):
-            _wrap_function(module.FastPath, "children", self._quietly)
+            wrap_function(module.FastPath, "children", self._quietly)
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> None:
         """No other finder has the module. A script may go on without one such as `local_settings`."""
@@ -242,9 +223,9 @@ class FileWrappers:
         def find_below(prefix: str, method: Any, folder: Any, pattern: Any, **named: Any) -> Iterator[Any]:
             return self._matching(f"{prefix}{pattern}", lambda: method(folder, pattern, **named))
 
-        _wrap_function(glob, "iglob", find)
-        _wrap_function(pathlib.Path, "glob", functools.partial(find_below, ""))
-        _wrap_function(pathlib.Path, "rglob", functools.partial(find_below, "**/"))
+        wrap_function(glob, "iglob", find)
+        wrap_function(pathlib.Path, "glob", functools.partial(find_below, ""))
+        wrap_function(pathlib.Path, "rglob", functools.partial(find_below, "**/"))
         globber = getattr(glob, "_StringGlobber", None)  # Python 3.13 keeps the functions there.
         for name in ("scandir", "lstat"):
             if getattr(globber, name, None) is getattr(os, name).__wrapped__:
@@ -277,17 +258,6 @@ class FileWrappers:
 
         if watched:
             kind.__getitem__ = get_and_note
-
-
-def _wrap_function(owner: Any, name: str, call: Callable[..., Any]) -> None:
-    """Wrap a function or method that is written in Python. `call` gets the original before the arguments."""
-    original = getattr(owner, name)
-
-    @functools.wraps(original)
-    def wrapper(*args: Any, **named: Any) -> Any:
-        return call(original, *args, **named)
-
-    setattr(owner, name, wrapper)
 
 
 def _move_between_mounts(move: Any, source: str, target: str) -> None:

@@ -17,6 +17,7 @@ from types import ModuleType
 from typing import Any, NoReturn
 
 from anabranch.launch.hook import marks
+from anabranch.launch.hook.wrapping import wrap_safe_open
 
 #: These start a process for each GPU, as programs or as modules.
 RANK_LAUNCHERS = frozenset(
@@ -81,19 +82,12 @@ def check_file(own_folder: str, file: Any, mode: str) -> None:
 
 def watch_safetensors(own_folder: str, safetensors: ModuleType) -> None:
     """Apply `check_file` to safetensors. That library opens its files without Python's `open`."""
-    safe_open = safetensors.safe_open
 
-    class Checking(type):
-        """The original is a class, which scripts use in annotations, but which cannot be subclassed."""
+    def checked(file: Any) -> Any:
+        check_file(own_folder, file, "r")
+        return file
 
-        def __call__(cls, filename: Any, *args: Any, **options: Any) -> Any:
-            check_file(own_folder, filename, "r")
-            return safe_open(filename, *args, **options)
-
-        def __instancecheck__(cls, instance: Any) -> bool:
-            return isinstance(instance, safe_open)
-
-    vars(safetensors)["safe_open"] = Checking("safe_open", (), {"__module__": safetensors.__name__})
+    wrap_safe_open(safetensors, checked)
 
 
 def _halt(own_folder: str, mark: str, reason: str) -> NoReturn:

@@ -45,6 +45,7 @@ class LaunchOptions:
     draw_group: str = ""  # by which the group's later launches find that draw
     dry_run: bool = False
     own_folder: str = ""  # under `launch --on`, which may take the results from any one worker
+    first_folder: str = ""  # the first worker's own folder, if all run in the user's (`private_files.py`)
     own_gpu: str = ""  # that `launch --on` has chosen, although the script may need all of the machine's
     only_gpu: str = ""  # likewise under `--per-gpu`, where the script gets no second try with all
     has_placeholders: bool = False  # for the outputs of earlier launches

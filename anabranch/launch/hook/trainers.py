@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 import os
-import signal
 from pathlib import Path
 
+from anabranch._util.system import IS_WINDOWS, signals
+
+_TERMINATE_SUFFIX = ".terminate"
 _listed: set[int] = set()  # A fork inherits this set, but its pid is not in it.
 
 
 def add_this_process(started: Path) -> None:
     """Append a line with the pid, and the signals that this process ignores."""
-    ignored = [int(number) for number in signal.Signals if signal.getsignal(number) == signal.SIG_IGN]
+    ignored = signals.ignored()
     with started.open("a") as file:
         file.write(" ".join(map(str, [os.getpid(), *ignored])) + "\n")
+    if IS_WINDOWS and not is_this_process_listed():
+        signals.terminate_once(Path(f"{started}{_TERMINATE_SUFFIX}").exists)
     _listed.add(os.getpid())
+
+
+def ask_to_terminate(started: Path) -> None:
+    """Give the listed processes SIGTERM on Windows, where sending it would kill them without calling a handler."""
+    Path(f"{started}{_TERMINATE_SUFFIX}").touch()
 
 
 def is_this_process_listed() -> bool:

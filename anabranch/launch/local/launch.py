@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import shlex
-import signal
 import subprocess
 import sys
 import tempfile
@@ -19,13 +17,13 @@ from typing import Any
 from redis.asyncio import Redis
 
 from anabranch._util import compat
+from anabranch._util.system import processes, signals
 from anabranch.errors import CommandRefused, ServerUnreachable, UsageError
 from anabranch.frontends import ATTACH
 from anabranch.launch.hook import catch_up_files, marks
 from anabranch.launch.hook.options import AGAIN_SUFFIX, UNFINISHED_SUFFIX, LaunchOptions
 from anabranch.launch.local import unattached
 from anabranch.launch.local.process_family import Family
-from anabranch.launch.local.supervision import supervise
 from anabranch.queue.client.connection import CONNECT_S, connect, plainly
 from anabranch.queue.client.preflight import check_server
 from anabranch.queue.client.retries import STALL
@@ -35,6 +33,11 @@ from anabranch.queue.client.visits import read_notice
 from anabranch.queue.protocol.host import Notice
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.records import no_such_run, read_run
+
+if sys.platform == "win32":
+    from anabranch.launch.local.windows_supervision import supervise
+else:
+    from anabranch.launch.local.supervision import supervise
 
 log = logging.getLogger("anabranch.launch")
 
@@ -99,7 +102,7 @@ async def _describe_missing_run(redis: Redis, url: RunUrl) -> str:
 def leave(reason: str) -> None:
     """Make the program leave the run as for SIGTERM. Any thread may call this."""
     log.warning("%s: leaving the run", reason)
-    os.kill(os.getpid(), signal.SIGTERM)
+    signals.terminate()
 
 
 class _ProgramCheck:
@@ -124,11 +127,11 @@ class _ProgramCheck:
             self.is_halted = True
         if self._has_warned or self.problem or self._started.exists():
             return
-        problem = unattached.find(family(), self._started)
-        if self._own_folder:
-            self.problem = problem
-        elif problem:
-            log.warning("%s", problem)
+        python = unattached.find(family(), self._started)
+        if python and (self._own_folder or unattached.path_file_of(python)):
+            self.problem = unattached.describe(python)
+        elif python:
+            log.warning("%s", unattached.describe(python))
             self._has_warned = True
 
 
@@ -149,13 +152,13 @@ def launch(url: str, command: Sequence[str], **options: Any) -> int:
 
 def _run_program(url: str, command: Sequence[str], options: dict[str, Any]) -> tuple[int, str | None]:
     """Return the exit status, and the `obstacle` for its next start if the program has asked for one."""
-    with tempfile.TemporaryDirectory(prefix="anabranch-launch-") as folder:
+    with tempfile.TemporaryDirectory(prefix="anabranch-launch-", ignore_cleanup_errors=True) as folder:
         started = Path(folder) / "started"
         environment = LaunchOptions(str(started), integration=ATTACH, **options).environment(url)
 
         def start(**more: Any) -> subprocess.Popen[bytes]:
             try:
-                return subprocess.Popen(command, env=environment, **more)
+                return subprocess.Popen([processes.find_program(command[0]), *command[1:]], env=environment, **more)
             except OSError as error:
                 raise UsageError(f"cannot start {command[0]!r}: {error.strerror}") from None
 
@@ -188,12 +191,3 @@ def _checked_status(status: int, started: Path, command: Sequence[str]) -> int:
         log.warning("anabranch: the program has exited with status 0, but its files are not the job's result")
         return _UNFINISHED
     return status
-
-
-def exit_like(status: int) -> None:
-    """End this process as the program ended."""
-    if status < 0:
-        if -status != signal.SIGKILL:
-            signal.signal(-status, signal.SIG_DFL)
-        os.kill(os.getpid(), -status)
-    sys.exit(status if status >= 0 else 128 - status)

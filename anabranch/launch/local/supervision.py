@@ -19,6 +19,7 @@ from contextlib import closing, contextmanager, suppress
 from enum import Enum, auto
 from pathlib import Path
 
+from anabranch._util.system import IS_LINUX, signals
 from anabranch.launch.hook.trainers import started_trainers
 from anabranch.launch.local import process_family
 from anabranch.launch.local.process_family import Family, send
@@ -45,28 +46,14 @@ def supervise(start: Callable[..., subprocess.Popen[bytes]], started: Path, must
     `start` takes more arguments for `Popen`. The program's environment names the file `started`, which lists its
     trainers, and whose folder has a unique name. `must_end` is asked at every poll.
     """
-    if os.name != "posix":  # Every process of a console gets Ctrl-C.
-        program = start()
-        signal.signal(signal.SIGINT, signal.SIG_IGN)
-        return program.wait()
-    received = _queue_signals()
-    prctl = ctypes.CDLL(None).prctl if sys.platform.startswith("linux") else lambda *_: 0
+    received = signals.queued(RELAYED_SIGNALS)
+    prctl = ctypes.CDLL(None).prctl if IS_LINUX else lambda *_: 0
     prctl(_PR_SET_CHILD_SUBREAPER, 1)
     program = start(close_fds=False, preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL)))
     with _guarded(started.parent) as guard, closing(SignalRelay(program.pid, started)) as relay:
         status = _Supervisor(program.pid, started, guard, relay).run(received, must_end)
     program.returncode = status  # The supervisor has reaped it.
     return status
-
-
-def _queue_signals() -> deque[int]:
-    """Install the handlers, and return the queue to which they add each signal."""
-    received: deque[int] = deque()
-    for name in RELAYED_SIGNALS:
-        number = getattr(signal, name)
-        if signal.getsignal(number) != signal.SIG_IGN:  # Under nohup, the program inherits that it is ignored.
-            signal.signal(number, lambda number, _: received.append(number))
-    return received
 
 
 @contextmanager

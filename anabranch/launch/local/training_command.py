@@ -60,6 +60,6 @@ def _of_module(words: Sequence[str]) -> TrainingCommand:
 def _is_shell_script(command: Sequence[str], index: int) -> bool:
     word = command[index]
     is_run_by_a_shell = index > 0 and os.path.basename(command[index - 1]) in SHELLS
-    if not (word.endswith(".sh") or is_run_by_a_shell):
+    if not (word.endswith((".sh", ".bat", ".cmd", ".ps1")) or is_run_by_a_shell):
         return False
     return os.path.isfile(word) and os.access(word, os.R_OK) and os.path.getsize(word) <= MAX_SCRIPT_BYTES

@@ -23,7 +23,8 @@ from enum import Enum, auto
 from typing import Any
 
 from anabranch._util.loops import end_tasks
-from anabranch._util.signals import calling_in_loop
+from anabranch._util.system import processes
+from anabranch._util.system.signals import calling_in_loop
 from anabranch.errors import AnabranchError, ServerError, UsageError
 from anabranch.launch.ssh import ending
 from anabranch.launch.ssh.context import LaunchContext, opened
@@ -58,7 +59,7 @@ async def run(launch_folder: LaunchFolder, screen: Screen, *, attaches: bool = F
 
     The caller holds the folder's lock. `request` is what `anabranch attach` asks for.
     """
-    with opened(launch_folder, screen) as launch:
+    with processes.kept_awake(), opened(launch_folder, screen) as launch:
         controller = Controller(launch, attaches, request)
         with calling_in_loop(controller.interrupt):
             return await controller.run()

@@ -39,7 +39,7 @@ def _files() -> Iterator[tuple[str, bytes]]:
     for folder, folders, files in os.walk(package):
         folders[:] = sorted(set(folders) - {"__pycache__"})
         for path in (Path(folder, name) for name in sorted(files)):
-            yield str(path.relative_to(package.parent)), path.read_bytes()
+            yield path.relative_to(package.parent).as_posix(), path.read_bytes()
 
 
 def digest() -> str:
@@ -63,6 +63,13 @@ def pack(to: Path) -> str:
             entry.size = len(data)
             archive.addfile(entry, io.BytesIO(data))
     return _digest_of(files)
+
+
+def copy(folder: Path) -> None:
+    """Write the package into a folder."""
+    for name, data in _files():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(data)
 
 
 def module_arguments(module: str) -> list[str]:

@@ -32,7 +32,8 @@ from redis.exceptions import BusyLoadingError, RedisError
 from redis.exceptions import TimeoutError as RedisTimeoutError
 from redis.retry import Retry
 
-from anabranch._util import compat, locks
+from anabranch._util import compat
+from anabranch._util.system import locks
 from anabranch.errors import ServerError
 from anabranch.queue.client import access
 from anabranch.queue.client.internals import without_library_name

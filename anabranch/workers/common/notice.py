@@ -13,7 +13,7 @@ from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from types import FrameType
 
-from anabranch._util.signals import is_for_a_fork
+from anabranch._util.system.signals import existing, is_for_a_fork
 
 log = logging.getLogger("anabranch.worker")
 
@@ -45,7 +45,7 @@ class ShutdownNotice:
     def watching(self, *, leave_on: Container[int] = ()) -> Iterator[None]:
         """Note the signals for which the script has its own handlers. Those in `leave_on` also give notice."""
         names = ("SIGTERM", "SIGHUP", "SIGINT", "SIGUSR1", "SIGUSR2") if self._signals() else ()
-        handlers = {number: signal.getsignal(number) for name in names if (number := getattr(signal, name, None))}
+        handlers = {number: signal.getsignal(number) for number in existing(names)}
         theirs = {
             n: h for n, h in handlers.items() if callable(h) and h not in (self._take, signal.default_int_handler)
         }
@@ -100,4 +100,4 @@ class ShutdownNotice:
     def _signals(self) -> list[signal.Signals]:
         if threading.current_thread() is not threading.main_thread():
             return []
-        return [getattr(signal, name) for name in ("SIGTERM", "SIGHUP") if hasattr(signal, name)]
+        return existing(("SIGTERM", "SIGHUP"))

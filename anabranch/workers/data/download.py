@@ -13,7 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from anabranch._util import compat, locks
+from anabranch._util import compat
+from anabranch._util.system import locks
 from anabranch._util.values import size_text
 from anabranch.errors import BlobCorrupt, BlobMissing
 from anabranch.queue.client.url import RunUrl, bytes_per_s

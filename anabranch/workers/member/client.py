@@ -19,6 +19,7 @@ from typing import Any
 from anabranch._util import compat
 from anabranch._util.compat import BaseExceptionGroup
 from anabranch._util.loops import leaf, run_async
+from anabranch._util.system.memory import resident_bytes
 from anabranch.errors import CommandRefused, LayoutMismatch, MalformedMessage, MemberRefused, ServerError
 from anabranch.merge.fragments import Layout
 from anabranch.queue.client.preflight import check_server
@@ -29,7 +30,7 @@ from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.records import RunRecord, no_such_run, read_view
 from anabranch.serving.readings import Source
 from anabranch.workers.member.connection import RunConnection
-from anabranch.workers.member.heartbeat import Heartbeats, Vitals, resident_bytes
+from anabranch.workers.member.heartbeat import Heartbeats, Vitals
 from anabranch.workers.member.incarnation import Incarnation
 from anabranch.workers.member.lasting_state import IncarnationEnded, LastingState
 from anabranch.workers.member.log_lines import EVERY_S, MemberLog, Waiting

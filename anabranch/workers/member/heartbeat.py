@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import os
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 from anabranch._util import compat
@@ -70,15 +68,6 @@ class Vitals:
         return Progress(
             incarnation=incarnation, timeline=learner.timeline, **fields, **learner.ledger.report(), **figures
         )
-
-
-def resident_bytes() -> int:
-    """Return the resident memory size on Linux, and 0 elsewhere."""
-    try:
-        pages = Path("/proc/self/statm").read_text(encoding="ascii").split()[1]
-    except OSError:
-        return 0
-    return int(pages) * os.sysconf("SC_PAGE_SIZE")
 
 
 def pause_s(heartbeat_s: float, *, calm: bool, spacing_s: float = math.inf, awaited_s: float = 0.0) -> float:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import os
-import sys
 from collections.abc import Iterator
 from pathlib import Path
+
+from anabranch._util.system import memory
 
 #: For versions 2 and 1 of control groups: their folder, the file with the limit, and the field of the memory in use.
 _GROUPS = {
@@ -19,14 +19,8 @@ def available_bytes(root: Path = Path("/")) -> int:
     try:
         machine = 1024 * _field(root / "proc/meminfo", "MemAvailable:")
     except (OSError, ValueError):
-        return _half_of_the_machine()
+        return memory.installed_bytes() // 2
     return min([machine, *_left_in_groups(root)])
-
-
-def _half_of_the_machine() -> int:
-    if sys.platform == "win32":
-        return sys.maxsize
-    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 2
 
 
 def _left_in_groups(root: Path) -> Iterator[int]:

@@ -30,6 +30,7 @@ from typing import Literal, SupportsInt, TypeVar, cast
 import torch
 
 from anabranch._util.compat import Self
+from anabranch._util.system import clocks
 from anabranch.errors import LayoutMismatch, MemberRefused, UsageError
 from anabranch.launch.hook.options import with_launch_options
 from anabranch.merge.fragments import Layout
@@ -304,15 +305,14 @@ class Session(Participation):
         store = self._local.store
         if store is not None:
             loss = self._device_reads.wait(store, membership.incarnation().learner, loss)
-        now = time.monotonic()
         vitals = membership.client.vitals
-        trained_s = self._timer.count_training(vitals, now)
+        trained_s = self._timer.count_training(vitals, clocks.monotonic())
         self._count_tokens(count)
         self._steps += 1
         self._weight_checks.after_step()
         if store is not None:
             store.placement.stepped()
-        new_loss = self._device_reads.read_loss(loss, now)
+        new_loss = self._device_reads.read_loss(loss, time.monotonic())
         if new_loss is not None:
             vitals.loss = new_loss
         vitals.learning_rate = _learning_rate(self.optimizer)

@@ -27,7 +27,8 @@ from anabranch.launch.local import supervision
 supervision.LINGER_S = float(os.environ.get("LINGER_S", 60))
 if os.isatty(0):
     os.close(os.open(os.ttyname(0), os.O_RDWR))  # This makes it the controlling terminal.
-launch.exit_like(launch.launch("redis://127.0.0.1:1/0?run=x", sys.argv[1:]))
+from anabranch._util.system.processes import exit_like
+exit_like(launch.launch("redis://127.0.0.1:1/0?run=x", sys.argv[1:]))
 """
 PUMP = """
 import subprocess, sys

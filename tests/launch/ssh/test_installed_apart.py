@@ -8,8 +8,7 @@ import sys
 import pytest
 from typer.testing import CliRunner
 
-from anabranch.cli import app, errors
-from anabranch.cli import launch as launch_command
+from anabranch.cli import app, errors, script_python
 from anabranch.launch.local import launch as local
 from anabranch.launch.ssh.machines import local_layer
 from anabranch.launch.ssh.plan import local_environment
@@ -25,11 +24,11 @@ from tests.support.local_environments import environment
     ],
 )
 def test_a_plain_launch_lends_anabranch_to_an_environment_that_lacks_it(monkeypatch, here, path):
-    async def install(*_):
+    def install(*_):
         return ("/layer",)
 
     monkeypatch.setenv("PYTHONPATH", "/mine")
-    monkeypatch.setattr(launch_command, "find_spec", lambda _: None)
+    monkeypatch.setattr(script_python, "find_spec", lambda _: None)
     monkeypatch.setattr(local_environment, "find", lambda *_: here)
     monkeypatch.setattr(local_layer, "_install", install)
     monkeypatch.setattr(local, "launch", lambda *_, **__: 0)

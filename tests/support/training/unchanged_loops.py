@@ -551,7 +551,7 @@ def own_optimizer():
 
 
 def main():
-    step_clock.time = SimpleNamespace(monotonic=lambda: machine.trained_s)
+    step_clock.clocks = SimpleNamespace(monotonic=lambda: machine.trained_s)
     if machine.quirks.get("has_slow_link"):
         link.SLOW_PAUSE_S = 0.0
     torch.manual_seed(0)

@@ -18,6 +18,7 @@ import numpy as np
 import pytest
 
 from anabranch._util import compat
+from anabranch._util.system.memory import resident_bytes
 from anabranch.errors import LayoutMismatch, MemberRefused, ServerUnreachable, UnsuitableServer
 from anabranch.merge.fragments import Layout
 from anabranch.model import Float32, layout_for
@@ -29,7 +30,7 @@ from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.records import RunRecord, read_run
 from anabranch.workers.member.client import Client
-from anabranch.workers.member.heartbeat import MIN_INTERVAL_S, resident_bytes
+from anabranch.workers.member.heartbeat import MIN_INTERVAL_S
 from anabranch.workers.member.lasting_state import IncarnationEnded
 from anabranch.workers.member.registration import Identity, default_name
 from anabranch.workers.member.synthetic import NumpyStore, Pace, SyntheticOptions, SyntheticWorker

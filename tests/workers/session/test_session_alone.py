@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 
+from anabranch._util.system import clocks
 from anabranch.errors import MemberRefused, UsageError
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.spec import parse_spec
@@ -19,7 +20,7 @@ from anabranch.workers.data.datasets import TokenWindows
 from anabranch.workers.member.heartbeat import Vitals
 from anabranch.workers.member.updates.ledger import Ledger, UnmergedWork
 from anabranch.workers.member.updates.outgoing import Outgoing
-from anabranch.workers.session import Session, arrival, device_reads, leaving, step_timer
+from anabranch.workers.session import Session, arrival, device_reads, leaving
 from anabranch.workers.session import single as session_module
 from anabranch.workers.session.participation import Companion
 from tests.support.training.sessions import tiny
@@ -31,7 +32,7 @@ class Alone:
     def __init__(self, url, monkeypatch, *, model=None, **options):
         self.now, self.calls, self.takes = 100.0, [], {}
         record = RunRecord(parse_spec({}), None)
-        for module in (session_module, arrival, device_reads, leaving, step_timer):
+        for module in (session_module, arrival, device_reads, leaving, clocks):
             monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: self.now))
         session = self.session = Session(url, model or tiny(), name="w", **options)
         call, self.vitals, self.ledger = self.call, Vitals(), Ledger(2)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import builtins
 import ctypes
+import os
 import sys
 import sysconfig
 from argparse import Namespace
@@ -264,5 +265,6 @@ def _is_own(module: str | None, package: str) -> bool:
     if top in (package, "__main__"):
         return True
     file = getattr(sys.modules.get(str(module)), "__dict__", {}).get("__file__")
-    is_installed = not file or "-packages" in file or file.startswith(sysconfig.get_path("stdlib"))
+    standard_library = os.path.normcase(sysconfig.get_path("stdlib"))
+    is_installed = not file or "-packages" in file or os.path.normcase(file).startswith(standard_library)
     return not is_installed and top not in ("anabranch", "torch")

@@ -37,7 +37,11 @@ class CatchUp:
         self._missed_evaluations: set[int] = set()  # their positions, in the current job
         self._later_evaluations: set[int] = set()
         self._log = Path(f"{options.started}{catch_up_files.LOG_SUFFIX}") if options.started else None
-        folders = FileLayout.read(options.own_folder).own_paths if options.own_folder else [os.getcwd()]
+        folders = [os.getcwd()]
+        if options.own_folder and not options.first_folder:
+            folders = FileLayout.read(options.own_folder).own_paths
+        elif options.own_folder != options.first_folder:  # The launcher would rename the first worker's files.
+            self._log = None
         self._files = catch_up_files.CatchUpFiles(self._log, *folders) if self._log else None
 
     def miss_pause(self, checksum: int) -> None:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 
+from anabranch._util.system import clocks
 from anabranch.queue.protocol.messages import LoopTimes
 
 
@@ -14,7 +14,9 @@ class TimeAccount:
     Positions count the script's batches.
     """
 
-    def __init__(self, position: int, clock: Callable[[], float] = time.monotonic, *, epoch_batches: int = 0) -> None:
+    def __init__(
+        self, position: int, clock: Callable[[], float] = clocks.monotonic, *, epoch_batches: int = 0
+    ) -> None:
         """Until the first pause, one is expected after `epoch_batches`."""
         self._clock = clock
         self._began_at = clock()

@@ -109,7 +109,11 @@ def _program() -> str:
     words: list[str] = getattr(sys, "orig_argv", [])
     if sys.argv[0] == "-m" and "-m" in words:
         return words[words.index("-m") + 1]
-    return os.path.basename(sys.argv[0])
+    name = os.path.basename(sys.argv[0])
+    for suffix in (".exe", "-script.py"):  # A command such as `yolo` must get the same seed on Windows.
+        if name.lower().endswith(suffix):
+            return name[: -len(suffix)]
+    return name
 
 
 def _claim_seed(launch: dict[str, Any]) -> str:
@@ -287,6 +291,9 @@ def _watch_files(launch: dict[str, Any], finder: Finder) -> None:
     """Let `file_wrappers.py` and `saves.py` tell `launch --on` what its script seeks, and where it saves."""
     if not launch.get("own_folder") or sys.version_info[:2] < OLDEST_PYTHON or not _has_anabranch():
         return
+    if launch.get("first_folder"):
+        _keep_files_apart(launch, finder)
+        return
     file_wrappers = importlib.import_module("anabranch.launch.hook.file_wrappers")
     saves = importlib.import_module("anabranch.launch.hook.saves")
     wrappers = file_wrappers.FileWrappers(launch["own_folder"])
@@ -297,6 +304,16 @@ def _watch_files(launch: dict[str, Any], finder: Finder) -> None:
         finder.add(name, wrappers.overlook_package_search)
     for name in saves.SAVERS:
         finder.add(name, functools.partial(saves.watch, launch["own_folder"], wrappers.before_write))
+
+
+def _keep_files_apart(launch: dict[str, Any], finder: Finder) -> None:
+    private_wrappers = importlib.import_module("anabranch.launch.hook.private_wrappers")
+    wrappers = private_wrappers.PrivateWrappers(launch["own_folder"], launch["first_folder"])
+    wrappers.watch()
+    for name in private_wrappers.LIBRARIES:
+        finder.add(name, wrappers.watch_library)
+    for name in private_wrappers.METHODS:
+        finder.add(name, wrappers.watch_method)
 
 
 def _run_the_hidden_sitecustomize() -> None:

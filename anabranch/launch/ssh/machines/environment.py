@@ -66,6 +66,15 @@ def _digest(*parts: object) -> str:
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:16]
 
 
+def additions_name(environment: PythonEnvironment, requirements: list[str], system: str) -> str:
+    """Name the folder with the packages that an environment lacks for Anabranch. `system` is that of `uname -sm`."""
+    return f"additions-{_digest(environment.prefix, environment.packages, requirements, system, 3)}"
+
+
+def replacement_notice(replaced: list[str]) -> str:
+    return f"Anabranch cannot use {list_some(replaced)}, so a launched script gets other versions of them too"
+
+
 def _own_packages_digest() -> str:
     """The name of a package's metadata folder includes its version."""
     return _digest(sorted(str(folder) for path in sys.path for folder in Path(path).glob("*.dist-info")))
@@ -285,15 +294,13 @@ class Installer:
         installation = Installation(found.python, (self._anabranch,), packages_digest=_digest(found.packages))
         if not found.lacks(self.packages.own):
             return installation
-        name = f"additions-{_digest(found.prefix, found.packages, self.packages.own, self.facts.system, 3)}"
+        name = additions_name(found, self.packages.own, self.facts.system)
         request = {"beside": self.packages.own, "present": found.versions()}
         folder = await self._install_with_uv(name, "the packages that Anabranch needs", request, quote(found.python))
         listed = await self.shell.run(f"sed 's/^/@/' {quote(folder)}/replaced")  # A login may print something too.
         replaced = [entry.strip() for entry in listed.split("@")[1:]]
         if replaced:
-            self.notify(
-                f"Anabranch cannot use {list_some(replaced)}, so a launched script gets other versions of them too"
-            )
+            self.notify(replacement_notice(replaced))
         return replace(installation, paths=(self._anabranch, f"{folder}/site-packages"), replaced=tuple(replaced))
 
 

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from shlex import quote
 
-from anabranch.launch.ssh.machines import gpus, login, probe
+from anabranch.launch.local import gpus
+from anabranch.launch.ssh.machines import login, probe
 from anabranch.launch.ssh.machines.machine import Machine
 
 # A container sees the processes of no other, but a host sees those of its containers, which have other host names.

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 
 from anabranch._util.values import size_text
 from anabranch.errors import MachineFailed
-from anabranch.launch.ssh.machines import gpus, login
+from anabranch.launch.local import gpus
+from anabranch.launch.ssh.machines import login
 from anabranch.launch.ssh.remote.gpu_probe import Backend
 
 MIN_FREE_BYTES = 100e6  # for Anabranch, uv and the logs

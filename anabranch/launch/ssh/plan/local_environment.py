@@ -20,6 +20,7 @@ from packaging.utils import canonicalize_name
 from packaging.version import InvalidVersion
 from pydantic import BaseModel
 
+from anabranch._util.system import IS_WINDOWS, processes
 from anabranch.errors import UsageError
 from anabranch.launch.hook.file_stamps import is_environment
 from anabranch.launch.ssh.plan.project_folders import ProjectFolders
@@ -43,10 +44,11 @@ print("\n" + json.dumps(dict(python=sys.executable, version=sys.version_info[:2]
                              packages=found, metadata_folders=folders, markers=markers, has_headers=has_headers)))
 """
 
-_PYTHON = re.compile(r"python[\d.]*")
+_PYTHON = re.compile(r"python[\d.]*|(?i:(python[\d.]*|py)\.exe)")
+_INTERPRETER = "Scripts/python.exe" if IS_WINDOWS else "bin/python"  # within a virtual environment
 _USUAL_ENVIRONMENTS = (".venv", "venv", "env", ".env")
 _ACTIVATES = re.compile(r"(?:conda|mamba|source)\s+activate\s+([\w./-]+)")
-_SOURCES = re.compile(r"((?:~|\$\{?\w+\}?)?[\w./-]*)/bin/(?:activate|python)")
+_SOURCES = re.compile(r"((?:~|\$\{?\w+\}?|\b[A-Za-z]:)?[\w./-]*)/(?:bin|[Ss]cripts)/(?:activate|python)")
 _RUNS = re.compile(rf"\b(?:{'|'.join(runners.TOOLS)})\s+run\b[^\n;&|$]*")
 _WRAPPER_BYTES = 1 << 18
 
@@ -145,7 +147,7 @@ def portable_program(program: str, python: str) -> str:
 
 def wrapper_text(start: Path, command: Sequence[str]) -> str:
     """Return the command, followed by the shell scripts or the Makefile that it runs."""
-    names = [word for word in command if word.endswith((".sh", ".bash", ".zsh", ".slurm"))]
+    names = [word for word in command if word.endswith((".sh", ".bash", ".zsh", ".slurm", ".bat", ".cmd", ".ps1"))]
     if Path(command[0]).name == "make":
         names += ["Makefile", "makefile"]
     elif "/" in command[0]:
@@ -160,6 +162,8 @@ def wrapper_text(start: Path, command: Sequence[str]) -> str:
 def environments_in(start: Path, text: str) -> list[Path]:
     """Return the existing environments that a wrapper names. Its own variables are taken to mean `start`."""
     folders = []
+    if IS_WINDOWS:
+        text = text.replace("%~dp0", "./").replace("\\", "/")
     for written in _SOURCES.findall(text):
         path = re.sub(r"^\$\{?\w+\}?", ".", re.sub(r"^\$\{?HOME\b\}?", "~", written))
         folders.append(Path(os.path.normpath(start / os.path.expanduser(path))))
@@ -168,11 +172,14 @@ def environments_in(start: Path, text: str) -> list[Path]:
 
 def _python_beside(program: str) -> str:
     """Return the interpreter if the program is one, or belongs to an environment. Otherwise return ""."""
-    found = Path(shutil.which(program) or program).absolute()
+    found = Path(shutil.which(processes.find_program(program)) or program).absolute()
     if _PYTHON.fullmatch(found.name) and found.exists():
         return str(found)
-    if found.parent.name and is_environment(found.parents[1]) and found.with_name("python").exists():
-        return str(found.with_name("python"))
+    if found.parent.name and is_environment(found.parents[1]):
+        # An environment of conda on Windows has the interpreter above its other programs.
+        for python in (found.with_name("python"), found.with_name("python.exe"), found.parents[1] / "python.exe"):
+            if python.exists():
+                return str(python)
     return ""
 
 
@@ -196,7 +203,7 @@ def _named_by_wrapper(folders: ProjectFolders, command: Sequence[str]) -> list[l
     text = wrapper_text(folders.start, command)
     candidates = []
     for folder in environments_in(folders.start, text):
-        candidates.append([str(folder / "bin/python")])
+        candidates.append([str(folder / _INTERPRETER)])
     for line in _RUNS.findall(text):
         run = runners.split([*line.split(), "python"])
         if run is not None and not run.option("--env-file"):
@@ -206,6 +213,6 @@ def _named_by_wrapper(folders: ProjectFolders, command: Sequence[str]) -> list[l
             candidates.append([tool, "run", "-p" if "/" in name else "-n", name, "python"])
     if not (os.environ.get("VIRTUAL_ENV") or os.environ.get("CONDA_PREFIX")):
         for folder in folders.upward:
-            candidates += [[str(folder / name / "bin/python")] for name in _USUAL_ENVIRONMENTS if name in text]
+            candidates += [[str(folder / name / _INTERPRETER)] for name in _USUAL_ENVIRONMENTS if name in text]
     distinct = dict.fromkeys(tuple(words) for words in candidates)
     return [list(words) for words in distinct if shutil.which(words[0])]

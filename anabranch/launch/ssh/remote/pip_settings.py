@@ -49,6 +49,9 @@ def _settings(environment: Mapping[str, str]) -> dict[str, str]:
     """A later file overrides an earlier one, and a variable overrides all, as in pip."""
     files = [Path(folder, "pip", "pip.conf") for folder in environment.get("XDG_CONFIG_DIRS", "/etc/xdg").split(":")]
     files += [Path("/etc/pip.conf"), Path(environment.get("HOME", "/"), ".pip", "pip.conf")]
+    for variable in ("PROGRAMDATA", "USERPROFILE", "APPDATA"):  # of Windows
+        if variable in environment:
+            files.append(Path(environment[variable], "pip", "pip.ini"))
     files += [_config_folder(environment) / "pip" / "pip.conf", Path(environment.get("PIP_CONFIG_FILE", os.devnull))]
     if environment.get("PIP_CONFIG_FILE") == os.devnull:
         files = []

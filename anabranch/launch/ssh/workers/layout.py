@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
+from anabranch.launch.local import gpus
 from anabranch.launch.ssh.launch_folder import LaunchPlan
-from anabranch.launch.ssh.machines import gpus
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.plan.command import starts_its_own_ranks
 from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState

@@ -13,7 +13,7 @@ def clock(monkeypatch):
     class Clock:
         now = 0.0
 
-    monkeypatch.setattr(transfers.time, "monotonic", lambda: Clock.now)
+    monkeypatch.setattr(transfers.clocks, "monotonic", lambda: Clock.now)
     return Clock
 
 

@@ -2,10 +2,19 @@
 
 from __future__ import annotations
 
+import hashlib
 import logging
+import os
+import sys
+import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+
+if sys.platform == "win32":
+    from anabranch._util.system import windows
+else:
+    import fcntl
 
 log = logging.getLogger("anabranch.run")
 
@@ -14,10 +23,8 @@ _warned = False  # about missing lock support
 
 def take(descriptor: int) -> bool | None:
     """Take the lock; False if somebody else has it, None if the file system has no locks (Lustre and NFS may not)."""
-    import fcntl  # Windows lacks it, and needs this module to read checkpoints.
-
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        _lock(descriptor, waits=False)
     except BlockingIOError:
         return False
     except OSError:
@@ -42,9 +49,29 @@ def take_if_there(descriptor: int, folder: Path) -> bool:
 @contextmanager
 def held(file: Path) -> Iterator[None]:
     """Wait for the lock, and hold it during the block. A file system without locks is no error."""
-    import fcntl
-
     with file.open("a") as opened:
         with suppress(OSError):
-            fcntl.flock(opened, fcntl.LOCK_EX)
+            _lock(opened.fileno(), waits=True)
         yield
+
+
+def take_folder(folder: str, stack: ExitStack) -> bool | None:
+    """Like `take`, until `stack` closes. This writes nothing into the folder."""
+    if sys.platform == "win32":  # It cannot lock a folder.
+        digest = hashlib.sha256(os.fsencode(os.path.normcase(os.path.realpath(folder)))).hexdigest()
+        file = Path(tempfile.gettempdir(), f"anabranch-{digest[:16]}.lock")
+        return take(stack.enter_context(file.open("a")).fileno())
+    else:
+        descriptor = os.open(folder, os.O_RDONLY)
+        stack.callback(os.close, descriptor)
+        taken = take(descriptor)
+        if taken:  # A loader's processes inherit the descriptor, so closing it is not enough.
+            stack.callback(fcntl.flock, descriptor, fcntl.LOCK_UN)
+        return taken
+
+
+def _lock(descriptor: int, *, waits: bool) -> None:
+    if sys.platform == "win32":
+        windows.lock(descriptor, waits=waits)
+    else:
+        fcntl.flock(descriptor, fcntl.LOCK_EX if waits else fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -1,7 +1,7 @@
-"""The CLI's signal handlers.
+"""Signals, of which Windows has only a few.
 
-SIGINT, SIGTERM and SIGHUP (unless ignored by `nohup`) request a graceful shutdown. A second signal immediately
-terminates the process and its children.
+In a command, SIGINT, SIGTERM and SIGHUP (unless ignored by `nohup`) request a graceful shutdown. A second signal
+immediately terminates the process and its children.
 """
 
 from __future__ import annotations
@@ -9,8 +9,48 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-from collections.abc import Callable, Iterator
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+
+ENDING = ("SIGINT", "SIGTERM", "SIGBREAK")  # all that a launcher can get on Windows
+_POLL_INTERVAL_S = 0.25
+
+
+def existing(names: Iterable[str]) -> list[signal.Signals]:
+    """Return those of the named signals that this system has."""
+    return [getattr(signal, name) for name in names if hasattr(signal, name)]
+
+
+def ignored() -> list[int]:
+    return [int(number) for number in sorted(signal.valid_signals()) if signal.getsignal(number) == signal.SIG_IGN]
+
+
+def queued(names: Iterable[str]) -> deque[int]:
+    """Install handlers, and return the queue to which they add each signal."""
+    received: deque[int] = deque()
+    for number in existing(names):
+        if signal.getsignal(number) != signal.SIG_IGN:  # Under nohup, a child inherits that it is ignored.
+            signal.signal(number, lambda number, _: received.append(number))
+    return received
+
+
+def terminate() -> None:
+    """Give this process SIGTERM, from any thread. On Windows, `os.kill` would not call its handler."""
+    signal.raise_signal(signal.SIGTERM)
+
+
+def terminate_once(is_due: Callable[[], bool]) -> None:
+    """Start a thread that calls `terminate` as soon as the condition holds."""
+
+    def watch() -> None:
+        while not is_due():
+            time.sleep(_POLL_INTERVAL_S)
+        terminate()
+
+    threading.Thread(target=watch, name="anabranch termination", daemon=True).start()
 
 
 def call_on_signals(ask: Callable[[str], None]) -> None:
@@ -57,10 +97,8 @@ def is_for_a_fork(number: int, owner: int) -> bool:
 
 
 def _numbers() -> list[signal.Signals]:
-    numbers = [signal.SIGINT, signal.SIGTERM]
-    if hasattr(signal, "SIGHUP") and signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
-        numbers.append(signal.SIGHUP)
-    return numbers
+    hang_ups = [number for number in existing(["SIGHUP"]) if signal.getsignal(number) != signal.SIG_IGN]
+    return [signal.SIGINT, signal.SIGTERM, *hang_ups]
 
 
 def _once(ask: Callable[[str], None]) -> Callable[[int], None]:

@@ -1,0 +1,260 @@
+"""Wraps the functions for files, so that a script gets the view of `private_files.py`.
+
+Compiled code that is not listed here, and programs other than Python, use the user's own files. This module runs at
+the start of Python, so it needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import builtins
+import errno
+import io
+import os
+import pathlib
+import shutil
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from types import ModuleType
+from typing import Any
+
+from anabranch.launch.hook.private_files import PrivateFiles
+from anabranch.launch.hook.wrapping import FunctionWrapper, wrap_function, wrap_safe_open
+
+# The uses of a path, as methods of `PrivateFiles`.
+READS = "for_reading"
+WRITES = "for_writing"
+CHANGES = "for_changing"
+MOVES = "for_moving"
+
+#: By module, the functions that reach a file without `open`: the name, the path's place and keyword, and its use.
+LIBRARIES: dict[str, list[tuple[str, int, str, str]]] = {
+    "torch.serialization": [("save", 1, "f", WRITES), ("load", 0, "f", READS)],
+    "torch.jit._serialization": [("save", 1, "f", WRITES), ("load", 0, "f", READS)],
+    "safetensors": [("serialize_file", 1, "filename", WRITES)],
+    "safetensors.torch": [("load_file", 0, "filename", READS)],
+    "cv2": [("imwrite", 0, "filename", WRITES), ("imread", 0, "filename", READS)],
+    "pyarrow": [("memory_map", 0, "path", READS)],
+    "pyarrow.parquet": [("write_table", 1, "where", WRITES), ("read_table", 0, "source", READS)],
+    "sqlite3.dbapi2": [("connect", 0, "database", CHANGES)],
+    "_winapi": [("CopyFile2", 0, "existing_file_name", READS), ("CopyFile2", 1, "new_file_name", WRITES)],
+}
+#: These methods hand paths below their first argument to compiled code: their classes, names and that argument.
+METHODS = {
+    "transformers.tokenization_utils_base": ("PreTrainedTokenizerBase", "save_pretrained", "save_directory"),
+    "torch.jit._script": ("RecursiveScriptModule", "save", "f"),
+    "h5py._hl.files": ("File", "__init__", "name"),
+}
+
+
+class _State(threading.local):
+    is_unwrapped = False
+
+
+class _Entry:
+    """A `DirEntry` with the path that the script expects."""
+
+    def __init__(self, entry: os.DirEntry[str], folder: str) -> None:
+        self._entry = entry
+        self.path = os.path.join(folder, entry.name)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._entry, name)
+
+    def __fspath__(self) -> str:
+        return self.path
+
+
+class _Listing:
+    """Like the result of `os.scandir`."""
+
+    def __init__(self, entries: list[_Entry]) -> None:
+        self._entries = iter(entries)
+
+    def __iter__(self) -> _Listing:
+        return self
+
+    def __next__(self) -> _Entry:
+        return next(self._entries)
+
+    def __enter__(self) -> _Listing:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self._entries = iter([])
+
+
+class PrivateWrappers:
+    """The wrappers of one process. The start-up hook calls `watch` once."""
+
+    def __init__(self, own_folder: str, first_folder: str) -> None:
+        self._files = PrivateFiles(own_folder, first_folder)
+        self._state = _State()
+
+    def watch(self) -> None:
+        """Wrap the standard library's functions. The first worker only notes what it creates."""
+        calls: dict[str, Callable[..., Any]] = {"open": self._open_with_flags, "mkdir": self._make}
+        calls |= dict.fromkeys(("rename", "replace"), self._move)
+        calls |= dict.fromkeys(("link", "symlink"), partial(self._call, 1, "dst", CHANGES))
+        if not self._files.is_first:
+            reading = partial(self._call, 0, "path", READS)
+            calls |= dict.fromkeys(("stat", "lstat", "access", "readlink", "chdir", "listxattr"), reading)
+            calls |= dict.fromkeys(("chmod", "utime", "truncate", "chflags"), partial(self._call, 0, "path", CHANGES))
+            calls |= dict.fromkeys(("remove", "unlink", "rmdir"), self._remove)
+            calls |= {"listdir": self._list, "scandir": self._scan}
+            _wrap(os, "link", partial(self._call, 0, "src", CHANGES))
+            _wrap(shutil, "rmtree", self._remove_tree)
+            for name in ("exists", "lexists", "isdir", "isfile", "islink"):  # These are compiled on Windows.
+                _wrap(os.path, name, reading)
+        calls = {name: call for name, call in calls.items() if hasattr(os, name)}
+        for name, call in calls.items():
+            _wrap(os, name, call)
+        _wrap(io, "open", self._open)
+        builtins.open = io.open
+        self._update_copies(list(calls))
+        for name in LIBRARIES.keys() & sys.modules.keys():
+            self.watch_library(sys.modules[name])
+
+    def _update_copies(self, names: list[str]) -> None:
+        """Python 3.10 and 3.13 keep some of the functions in classes."""
+        accessor = getattr(pathlib, "_NormalAccessor", None)
+        globber = getattr(sys.modules.get("glob"), "_StringGlobber", None)
+        for name in names:
+            wrapper = getattr(io if name == "open" else os, name)
+            for holder in (accessor, globber):
+                if getattr(holder, name, None) is wrapper.__wrapped__:
+                    setattr(holder, name, wrapper)
+
+    def watch_library(self, module: ModuleType) -> None:
+        """Wrap the functions of a module of `LIBRARIES`, before any other module imports them from there."""
+        for name, place, keyword, use in LIBRARIES[module.__name__]:
+            if hasattr(module, name):
+                _wrap(module, name, partial(self._call, place, keyword, use))
+        if module.__name__ == "safetensors":
+            wrap_safe_open(module, lambda file: self._redirected(file, READS))
+
+    def watch_method(self, module: ModuleType) -> None:
+        """Wrap the method of a module of `METHODS`."""
+        kind, name, keyword = METHODS[module.__name__]
+
+        def call(method: Any, *args: Any, **named: Any) -> Any:
+            is_read = name == "__init__" and (args[2] if len(args) > 2 else named.get("mode", "r")) == "r"
+            return self._call(1, keyword, READS if is_read else CHANGES, method, *args, **named)
+
+        if hasattr(getattr(module, kind, None), name):
+            wrap_function(getattr(module, kind), name, call)
+
+    @contextmanager
+    def _unwrapped(self) -> Iterator[None]:
+        was_unwrapped = self._state.is_unwrapped
+        self._state.is_unwrapped = True
+        try:
+            yield
+        finally:
+            self._state.is_unwrapped = was_unwrapped
+
+    def _path_of(self, file: Any) -> str:
+        """Return the absolute path that the script means, or "" if the call must stay as it is."""
+        if self._state.is_unwrapped or not isinstance(file, str | bytes | os.PathLike):
+            return ""
+        name = os.fsdecode(file)
+        if not name or "\0" in name or ":" in name[2:]:  # such as a URL, or SQLite's `:memory:`
+            return ""
+        path = self._files.script_path(os.path.abspath(name))
+        return "" if self._files.is_shared(path) else path
+
+    def _redirected(self, file: Any, use: str) -> Any:
+        path = "" if self._files.is_first and use == READS else self._path_of(file)
+        if not path:
+            return file
+        with self._unwrapped():
+            if self._files.is_first:
+                self._files.note_creation(path)
+                return file
+            found = getattr(self._files, use)(path)
+        return file if found == os.path.abspath(file) else found
+
+    # --- the wrappers -------------------------------------------------------------------------------------
+
+    def _call(self, place: int, keyword: str, use: str, function: Any, /, *args: Any, **named: Any) -> Any:
+        if named.get("dir_fd") is not None:
+            return function(*args, **named)
+        if len(args) > place:
+            args = (*args[:place], self._redirected(args[place], use), *args[place + 1 :])
+        elif keyword in named:
+            named[keyword] = self._redirected(named[keyword], use)
+        return function(*args, **named)
+
+    def _open(self, open_file: Any, file: Any, mode: str = "r", *args: Any, **named: Any) -> Any:
+        if "w" in mode:
+            use = WRITES
+        else:
+            use = CHANGES if set(mode) & set("ax+") else READS
+        return open_file(self._redirected(file, use), mode, *args, **named)
+
+    def _open_with_flags(self, open_file: Any, path: Any, flags: int, *args: Any, **named: Any) -> Any:
+        use = CHANGES if flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT) else READS
+        return self._call(0, "path", use, open_file, path, flags, *args, **named)
+
+    def _make(self, make: Any, path: Any, *args: Any, **named: Any) -> Any:
+        parent = os.path.dirname(os.path.abspath(path))
+        if not self._path_of(path) and self._path_of(parent) and os.path.isdir(parent):
+            with self._unwrapped():  # A shared cache begins in a folder that only this worker may have so far.
+                os.makedirs(parent, exist_ok=True)
+        return self._call(0, "path", CHANGES, make, path, *args, **named)
+
+    def _move(self, move: Any, src: Any, dst: Any, **named: Any) -> None:
+        source = "" if self._files.is_first else self._path_of(src)
+        target = self._redirected(dst, MOVES)
+        with self._unwrapped():
+            if source:
+                src = self._files.for_moving(source)
+            try:
+                move(src, target, **named)
+            except OSError as error:
+                if self._files.is_first or error.errno != errno.EXDEV or os.path.isdir(src):
+                    raise
+                shutil.copy2(src, target)  # The private folder is on another drive than the script's path.
+                os.unlink(src)
+            if source:
+                self._files.hide(source)
+
+    def _remove(self, remove: Any, path: Any, **named: Any) -> None:
+        meant = self._path_of(path) if named.get("dir_fd") is None else ""
+        if not meant:
+            remove(path, **named)
+            return
+        with self._unwrapped():
+            if os.path.isdir(self._files.for_reading(meant)) and self._files.entries(meant):
+                raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), path)
+            remove(self._files.for_changing(meant))
+            self._files.hide(meant)
+
+    def _remove_tree(self, remove: Any, path: Any, *args: Any, **named: Any) -> None:
+        meant = self._path_of(path)
+        with self._unwrapped():
+            remove(self._files.for_changing(meant) if meant else path, *args, **named)
+            if meant:
+                self._files.hide(meant)
+
+    def _scan(self, scan: Any, path: Any = None) -> Any:
+        folder = "." if path is None else path
+        meant = "" if isinstance(folder, bytes) else self._path_of(folder)
+        if not meant:
+            return scan(path)
+        with self._unwrapped():
+            return _Listing([_Entry(entry, os.fspath(folder)) for entry in self._files.entries(meant)])
+
+    def _list(self, list_folder: Any, path: Any = None) -> Any:
+        if not self._path_of("." if path is None else path):
+            return list_folder(path)
+        return [entry.name for entry in os.scandir(path)]
+
+
+def _wrap(module: Any, name: str, call: Callable[..., Any]) -> None:
+    setattr(module, name, FunctionWrapper(module, name, call))
