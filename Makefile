@@ -25,7 +25,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # Add the programs that tests/support/tools.py installs, including the server that the tests use.
 tools test test-slow test-release test-changed test-oldest cases flaky record-release: export PATH := $(PATH):$(CURDIR)/$(VENV)/programs/bin
 
-.PHONY: help setup tools demo test test-slow test-release test-changed test-all test-oldest cases record-release audit flaky soak promises lint docs format bench bench-steps bench-clock bench-laptop bench-overhead bench-data bench-short-steps bench-account bench-full-size bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
+.PHONY: help setup tools demo test test-slow test-release test-changed test-all test-oldest test-windows cases record-release audit flaky soak promises lint docs format bench bench-steps bench-clock bench-laptop bench-overhead bench-data bench-short-steps bench-account bench-full-size bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
 .DEFAULT_GOAL := help
 
 help:  ## list the targets
@@ -84,9 +84,16 @@ test-oldest: $(TOOLS)/bin/uv  ## the core and every front end with the oldest Py
 	$(TOOLS)/bin/uv pip compile --quiet --python $(OLDEST) --no-header --resolution lowest-direct --extra worker \
 	  -c tests/oldest/tools.txt -o $(OLDEST).txt pyproject.toml
 	$(INSTALL_OLDEST) -r $(OLDEST).txt -r tests/oldest/tools.txt -e .
+	$(OLDEST)/bin/python -c 'import anabranch.merge.kernels.compiled'  # Otherwise several tests compile them at once.
 	$(PYTEST_OLDEST) -m 'not slow and not soak' @tests/oldest/core.txt
 	$(INSTALL_OLDEST) -r tests/oldest/trainers.txt $$(grep -E '^(numpy|torch)==' $(OLDEST).txt)
 	$(PYTEST_OLDEST) @tests/oldest/front_ends.txt
+
+test-windows: export ANABRANCH_REQUIRE_TOOLS := 1
+test-windows: $(STAMP)  ## a built wheel with Windows' Python and torch under Wine (needs Debian, root and micromamba)
+	$(BIN)/python -m tests.support.tools --install --tier windows
+	$(BIN)/python -m tests.support.wine
+	$(BIN)/python -m pytest -q --durations 10 tests/wine
 
 cases: $(STAMP)  ## run the scripts in the folders CASES, two at a time, and list the wrong ones
 	$(BIN)/python -m scripts.cases $(CASES)

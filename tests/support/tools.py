@@ -144,6 +144,7 @@ TOOLS: dict[str, Callable[[], str | None]] = {
     "llama.cpp": llama_server_path,
     "kubernetes-server": kube_apiserver_path,
     "etcd": etcd_path,
+    "actionlint": partial(_program, "actionlint"),
     "openssh-server": partial(system_path, "sshd"),
     "rsync": partial(system_path, "rsync"),
     "iproute2": partial(system_path, "ip"),
@@ -152,12 +153,19 @@ TOOLS: dict[str, Callable[[], str | None]] = {
     **{name: partial(packages_path, name) for name in APART},
     PRETRAINED_MODEL: pretrained_model_path,
 }
+# Only `make test-windows` needs these.
+_FOR_WINDOWS = {
+    "wine64": partial(shutil.which, "/usr/lib/wine/wine64"),
+    "wine": partial(shutil.which, "/usr/lib/wine/wineserver"),
+    "binutils-mingw-w64-x86-64": partial(system_path, "x86_64-w64-mingw32-ld"),
+}
 # Its packages: the program in each.
 CONDA_FORGE = {
     "valkey-server": "valkey-server",
     "llama.cpp": "llama-server",
     "kubernetes-server": "kube-apiserver",
     "etcd": "etcd",
+    "actionlint": "actionlint",
 }
 # The tools of each tier. Those that only a release needs take over 2 GB of the disk.
 _QUICK = ("chromium", "redis-server", "prometheus", "valkey-server")
@@ -166,7 +174,9 @@ TIERS = {
     "slow": (*_QUICK, "openssh-server", "rsync", "iproute2"),
     "release": tuple(name for name in TOOLS if name not in ("chromium", "prometheus")),
     "all": tuple(TOOLS),
+    "windows": tuple(_FOR_WINDOWS),
 }
+TOOLS |= _FOR_WINDOWS
 
 
 @contextmanager
