@@ -25,7 +25,7 @@ from benchmarks.quality.trials import METHODS, measure
 from benchmarks.quality.workloads import WORKLOADS, Folders
 
 PAGE = Path(__file__).parents[2] / "docs/design/quality.md"
-RESULTS = PAGE.parent / "results" / "quality.jsonl"
+RESULTS = PAGE.parents[1] / "results" / "quality.jsonl"
 NOTES = Path(__file__).with_name("README.md")
 IN_NOTES = ("rates", "drift", "skew", "networks", "staleness")
 

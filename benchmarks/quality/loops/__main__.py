@@ -20,7 +20,7 @@ from benchmarks.quality.loops import scripts
 from benchmarks.quality.loops.fleet import Outcome, alone, in_turn
 
 PAGE = Path(__file__).parents[3] / "docs/design/quality.md"
-RESULTS = PAGE.parent / "results" / "loops.json"
+RESULTS = PAGE.parents[1] / "results" / "loops.json"
 SEEDS = range(700, 705)
 WORKERS = (2, 4, 8)
 JOBS = {
