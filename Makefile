@@ -25,7 +25,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # Add the programs that tests/support/tools.py installs, including the server that the tests use.
 tools test test-slow test-release test-changed test-oldest cases flaky record-release: export PATH := $(PATH):$(CURDIR)/$(VENV)/programs/bin
 
-.PHONY: help setup tools demo test test-slow test-release test-changed test-all test-oldest test-windows cases record-release audit flaky soak promises lint docs format bench bench-steps bench-clock bench-laptop bench-overhead bench-data bench-short-steps bench-account bench-full-size bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
+.PHONY: help setup tools demo test test-slow test-release test-changed test-all test-oldest test-windows cases record-release audit flaky soak promises lint docs format bench bench-steps bench-data bench-full-size bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
 .DEFAULT_GOAL := help
 
 help:  ## list the targets
@@ -115,7 +115,7 @@ flaky: $(STAMP)  ## run the suite RUNS times (10): in order, shuffled, on one co
 soak: $(STAMP)  ## simulate a month of events in 10 to 15 minutes and report resource growth
 	$(BIN)/python -m pytest -q -s -m soak -o faulthandler_timeout=0 tests/promises/test_month.py
 
-promises: $(STAMP)  ## long fault tests (15 minutes); writes docs/results, or ANABRANCH_RESULTS
+promises: $(STAMP)  ## long fault tests (15 minutes); writes build/results, or ANABRANCH_RESULTS
 	$(BIN)/python -m pytest -q -s -m soak -o faulthandler_timeout=0 --ignore tests/promises/test_month.py tests/promises tests/scripts
 
 lint: $(STAMP)  ## ruff and strict type checking
@@ -129,23 +129,8 @@ bench: $(STAMP)  ## speed benchmarks; writes benchmarks/speed/README.md
 bench-steps: $(STAMP)  ## the time and the waits that `launch` adds to a step (7 minutes); writes benchmarks/speed/README.md
 	$(BIN)/python -m tests.support.training.standin $(BIN)/python -m benchmarks.speed.step_cost
 
-bench-clock: $(STAMP)  ## whole jobs compared with one machine and DDP on slow links (DATA=folder; two hours, as root); writes docs/design/speed.md
-	$(BIN)/python -m benchmarks.clock --data '$(or $(DATA),data)'
-
-bench-laptop: $(STAMP)  ## `launch --on` from a laptop with a slow link (DATA=folder; 10 minutes, as root); writes docs/design/speed.md
-	$(BIN)/python -m benchmarks.clock.laptop --data '$(or $(DATA),data)'
-
-bench-overhead: $(STAMP)  ## what `launch` adds before a small job's first step and after its last (3 minutes, as root); writes docs/design/speed.md
-	$(BIN)/python -m benchmarks.clock.overhead
-
 bench-data: $(STAMP)  ## what 2 GB in 100,000 files cost a first and a second launch on three machines (5 minutes, as root)
-	$(BIN)/python -m benchmarks.clock.data
-
-bench-short-steps: $(STAMP)  ## an unchanged loop with short steps, beside DDP (a quarter of an hour, as root); writes docs/design/speed.md
-	$(BIN)/python -m benchmarks.clock short-steps
-
-bench-account: $(STAMP)  ## where a short job's time goes, beside the previous release (DATA=folder; 5 minutes, as root); run it before a release
-	$(BIN)/python -m benchmarks.clock --data '$(or $(DATA),data)' --account
+	$(BIN)/python -m benchmarks.speed.data_transfer
 
 bench-full-size: $(STAMP)  ## jobs with real models' bytes under `launch --on`, beside DDP (DATA=folder; six hours, resumable, as root)
 	$(BIN)/python -m benchmarks.full_size all --data '$(or $(DATA),data)' $(if $(FASHION_MNIST),--fashion-mnist '$(FASHION_MNIST)') $(if $(LOGS),--logs '$(LOGS)')

@@ -22,7 +22,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from benchmarks.clock.releases import ROOT, warm_up
+from benchmarks.common.checkout import ROOT, warm_up
 from benchmarks.common.tables import rewrite
 from benchmarks.full_size import baselines, fleet, launched, report, results
 from benchmarks.full_size.cases import LAPTOP_MBIT, SEEDS, STRETCHES, Case, Folders, whole_plan

@@ -9,9 +9,8 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.clock.runs import FIRST_STEPS, as_rank
 from benchmarks.common import live
-from benchmarks.common.hosts import linked_hosts
+from benchmarks.common.hosts import Host, linked_hosts
 from benchmarks.common.latency import delayed
 from benchmarks.full_size import project
 from benchmarks.full_size.cases import Case, Folders
@@ -20,9 +19,16 @@ from benchmarks.full_size.results import Row
 from benchmarks.full_size.script.reports import GO, Reader
 
 PATIENCE_S = 3600.0
+FIRST_STEPS = 2  # DDP builds its buckets in them.
 LEAST_TIMED_STEPS = 2  # of DDP,
 LEAST_TIMED_S = 20.0  # whose other steps are extrapolated
 SET_UP_LINK = "10gbit"  # DDP's broadcast of the initial model is not timed.
+
+
+def _as_rank(machine: Host, rank: int, hosts: Sequence[Host]) -> list[str]:
+    """Return a prefix with the variables that torchrun sets."""
+    group = [f"WORLD_SIZE={len(hosts) - 1}", f"MASTER_ADDR={hosts[1].address}", "MASTER_PORT=29500"]
+    return [*machine.prefix, f"RANK={rank}", "LOCAL_RANK=0", "LOCAL_WORLD_SIZE=1", *group]
 
 
 def _start(
@@ -86,7 +92,7 @@ def _ddp_step_ends(case: Case, folders: Folders, folder: Path) -> list[float]:
         ranks = []
         try:
             for rank, name in enumerate(names):
-                ranks.append(_start(case, folders, folder, name, as_rank(hosts[1 + rank], rank, hosts)))
+                ranks.append(_start(case, folders, folder, name, _as_rank(hosts[1 + rank], rank, hosts)))
             live.until(lambda: all(one.events("ready") for one in readers), "all ranks are ready", PATIENCE_S, ranks)
             set_rate(hosts, case.mbit / (case.definition.scale * case.stretch))
             (reports / GO).touch()

@@ -9,8 +9,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.clock import machines
-from benchmarks.clock.releases import ROOT
+from benchmarks.common import ssh_machines
+from benchmarks.common.checkout import ROOT
 from benchmarks.common.hosts import Host, limit, linked_hosts
 from benchmarks.common.latency import delayed
 from benchmarks.full_size.cases import Case
@@ -31,7 +31,7 @@ def set_rate(hosts: Sequence[Host], mbit: float) -> None:
 class Fleet:
     case: Case
     hub: Host
-    network: machines.Network
+    network: ssh_machines.Network
 
     @property
     def hosts(self) -> list[Host]:
@@ -60,16 +60,17 @@ class Fleet:
 
 @contextmanager
 def fleet_for(case: Case, folder: Path) -> Iterator[Fleet]:
-    """`machines.network` would delay only the laptop's packets."""
     with ExitStack() as stack:
         hub, laptop, *others = stack.enter_context(linked_hosts(f"{case.mbit}mbit", case.workers + 1))
         stack.enter_context(delayed([hub, laptop, *others], ROUND_TRIP_S * case.stretch))
         servers: list[subprocess.Popen[bytes]] = []
-        stack.callback(machines.end_processes, [laptop, *others], servers)
-        network = machines.Network(folder, laptop, {f"m{number}": one for number, one in enumerate(others, start=1)})
-        machines.set_up_laptop(network)
+        stack.callback(ssh_machines.end_processes, [laptop, *others], servers)
+        network = ssh_machines.Network(
+            folder, laptop, {f"m{number}": one for number, one in enumerate(others, start=1)}
+        )
+        ssh_machines.set_up_laptop(network)
         for name in network.machines:
-            servers.append(machines.boot(network, name))
+            servers.append(ssh_machines.boot(network, name))
         fleet = Fleet(case, hub, network)
         fleet.use_real_rates()
         yield fleet

@@ -11,8 +11,8 @@ import time
 from pathlib import Path
 
 from anabranch.errors import UsageError
-from benchmarks.clock.releases import ROOT
 from benchmarks.common import live
+from benchmarks.common.checkout import ROOT
 from benchmarks.common.hosts import traffic
 from benchmarks.full_size import project, records
 from benchmarks.full_size.cases import Case, Folders

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from benchmarks.clock.releases import ROOT
+from benchmarks.common.checkout import ROOT
 from benchmarks.full_size.cases import Case, Folders
 from benchmarks.full_size.results import Row
 from benchmarks.full_size.script import outputs

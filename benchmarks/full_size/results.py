@@ -10,8 +10,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from benchmarks.clock.releases import ROOT
 from benchmarks.common import machine
+from benchmarks.common.checkout import ROOT
 from benchmarks.full_size.cases import Case
 
 Row = dict[str, Any]

@@ -35,12 +35,9 @@ def jobs() -> Jobs:
     return Jobs(JOBS | UNTUNED_JOBS, fleets, JOB_SEEDS, SLOW_LINKS)
 
 
-def hard_fleets() -> Jobs:
-    fleets = {
-        "4 unequal": Trial(method="job", speeds=UNEQUAL, joins=(0, 0.1, 0, 0), kills=(0, 0, 0, 0.3)),
-        "4 equal, indivisible": Trial(method="job", speeds=(1,) * 4, settings={"job.micro_batch": "keep"}),
-    }
-    return Jobs(UNTUNED_JOBS, fleets, JOB_SEEDS)
+def unequal_fleet() -> Jobs:
+    fleet = Trial(method="job", speeds=UNEQUAL, joins=(0, 0.1, 0, 0), kills=(0, 0, 0, 0.3))
+    return Jobs(UNTUNED_JOBS, {"4 unequal workers": fleet}, JOB_SEEDS)
 
 
 def slow_links() -> Jobs:
@@ -204,9 +201,9 @@ def networks() -> Comparison:
 STUDIES: dict[str, Comparison | Drift | Jobs | Rates | Staleness] = {
     study.__name__: study()
     for study in (
-        jobs, hard_fleets, slow_links, drift, rates, skew, poisoning, rules, truncation, momentum, settings,
+        jobs, unequal_fleet, slow_links, drift, rates, skew, poisoning, rules, truncation, momentum, settings,
         fleets, networks, staleness,
     )
 }  # fmt: skip
 #: The others are only printed.
-PUBLISHED = ("jobs", "hard_fleets", "slow_links", "drift", "rates", "skew", "networks", "staleness")
+PUBLISHED = ("unequal_fleet", "drift", "rates", "skew", "networks", "staleness")

@@ -112,16 +112,14 @@ def table(record: dict[str, Any]) -> str:
         if record["turns"] == 1
         else f"Each was measured {record['turns']} times, in turns.",
         "",
-        "| primaries | memory of each, on average | most on one | synchronizer | mergers | merged |",
-        "| --: | --- | --: | --: | --- | --: |",
+        "| primaries | synchronizer | mergers |",
+        "| --: | --: | --- |",
     ]
     for layout in dict.fromkeys((row["primaries"], row["mergers"]) for row in rows):
         turns = [row for row in rows if (row["primaries"], row["mergers"]) == layout]
-        nodes, mergers = (_means([row[key] for row in turns]) for key in ("node_mb", "merger_mb"))
-        speeds, most = sorted(row["merged_mb_per_s"] for row in turns), max(row["most_mb"] for row in turns)
+        mergers = _means([row["merger_mb"] for row in turns])
         leader = statistics.mean(row["leader_mb"] for row in turns)
-        speed = " to ".join(dict.fromkeys(f"{value:.0f}" for value in (speeds[0], speeds[-1])))
-        lines.append(f"| {layout[0]} | {nodes} | {most} MB | {leader:.0f} MB | {mergers} | {speed} MB/s |")
+        lines.append(f"| {layout[0]} | {leader:.0f} MB | {mergers} |")
     return "\n".join(lines)
 
 

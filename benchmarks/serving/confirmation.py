@@ -29,10 +29,10 @@ from benchmarks.common import machine
 from benchmarks.common.tables import rewrite
 from benchmarks.serving.blocks import BLOCK_2_S, cut, play_at_random, play_workload_aware
 from benchmarks.serving.colocated import Beside, Seen
-from benchmarks.serving.policies import ALONE, DOCS, block_of, load, objective_of, sign_flip_p
+from benchmarks.serving.policies import ALONE, DOCS, NOTES, block_of, load, objective_of, sign_flip_p
 
 RESULTS = DOCS / "results" / "serving_confirmation.json"
-PAGE = DOCS / "guides/serving.md"
+PAGE = NOTES
 TRACE = "code"
 BLOCKS = 45
 POLICIES = ("random", "workload-aware")

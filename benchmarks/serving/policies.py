@@ -340,25 +340,6 @@ def groups(rows: Sequence[Row]) -> dict[tuple[int, str], list[Row]]:
     return dict(sorted(found.items()))
 
 
-def summary(rows: Sequence[Row]) -> str:
-    """The manual's table: the late requests of the main policies, on the blocks that all of them played."""
-    lines = [
-        "| setup | trace | blocks | late without synchronizing, % | late with `random`, % "
-        "| late with `workload-aware`, % | synchronizations a minute, `random` / `workload-aware` | p |",
-        "| --- | --- |" + " --: |" * 6,
-    ]
-    for (tier, trace), group in groups(rows).items():
-        if (found := compare(group, "workload-aware", "random")) is None:
-            continue
-        blocks = set.intersection(*(set(by_block(group, policy)) for policy in MAIN))
-        paired = [each for each in group if each["block"] in blocks]
-        late = " | ".join(f"{fmean(by_block(paired, policy, 'violations_pct').values()):.1f}" for policy in MAIN)
-        rates = " / ".join(f"{fmean(by_block(paired, policy, 'syncs_per_min').values()):.2f}" for policy in MAIN[1:])
-        lines.append(f"| {KIND[tier]} | `{trace}` | {len(blocks)} | {late} | {rates} | {found.p:.3f} |")
-    note = "p is from a paired sign-flip test of the late requests per synchronization under the two policies."
-    return "\n".join([*lines, "", note])
-
-
 def table(rows: Sequence[Row]) -> str:
     parts = []
     for (tier, trace), group in groups(rows).items():
@@ -434,7 +415,6 @@ def write(rows: Sequence[Row], results: Path) -> None:
     results.write_text("[\n" + ",\n".join(json.dumps(each) for each in rows) + "\n]\n")
     if results == RESULTS:
         (DOCS / "serving.svg").write_text(draw(rows))
-        rewrite(NOTES, summary(rows), "summary")
         rewrite(NOTES, table(rows), "serving")
 
 

@@ -1,4 +1,4 @@
-"""What `launch` adds to a step of the Trainer, Lightning and `share`. It writes docs/guides/gpu.md.
+"""What `launch` adds to a step of the Trainer, Lightning and `share`. It writes README.md.
 
     python -m tests.support.training.standin python -m benchmarks.speed.step_cost
 

@@ -45,7 +45,6 @@ def test_both_tiers_give_their_rows(tmp_path: Path) -> None:
 
 def test_the_results_in_the_repository_are_those_of_the_document() -> None:
     rows = json.loads(serving.RESULTS.read_text())
-    assert serving.summary(rows) in serving.NOTES.read_text()
     assert serving.table(rows) in serving.NOTES.read_text()
 
 

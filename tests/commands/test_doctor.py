@@ -38,7 +38,7 @@ async def examined(url: RunUrl, **options: Any) -> dict[str, Check]:
 
 
 def test_whoever_merges_needs_no_more_than_is_said() -> None:
-    """By the table in docs/guides/deployment.md."""
+    """By the table in benchmarks/scale/README.md."""
     rows = json.loads((payload_nodes.RESULTS).read_text())["rows"]
     decides = min(row["leader_mb"] for row in rows)  # what a process needs without a part of the model
     for row in rows:

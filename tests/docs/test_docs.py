@@ -55,7 +55,7 @@ def test_every_setting_is_documented_with_its_default() -> None:
 
 @pytest.mark.parametrize(("task", "config"), [("gpt", GPTConfig), ("hf", HFConfig)])
 def test_every_option_of_a_task_is_documented_with_its_default(task: str, config: type[Recipe]) -> None:
-    _, _, table = (ROOT / "docs/guides/tasks.md").read_text().partition(f"| option of `{task}` |")
+    _, _, table = (ROOT / "docs/reference/task-options.md").read_text().partition(f"| option of `{task}` |")
     found: dict[str, str] = {}
     for names, defaults in re.findall(r"^\| (`.*?) \| (.*?) \| .*? \|$", table.partition("\n\n")[0], re.MULTILINE):
         values = re.split(r", (?=\S)", defaults)
@@ -97,11 +97,6 @@ def test_every_command_in_the_documents_exists(document: str, line: str) -> None
     assert result.exit_code == 0, f"{document}: {line}"
     for option in (word for word in takewhile("--".__ne__, words[2:]) if word.startswith("--")):
         assert option in result.output, f"{document}: {option} in {line}"
-
-
-def test_the_loop_in_the_readme_is_that_of_the_example() -> None:
-    [code] = re.findall(r"```python\nimport anabranch\n\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
-    assert code in (ROOT / "examples/shared_loop.py").read_text()
 
 
 @pytest.mark.parametrize("document", [*DOCUMENTS, *NOTES], ids=lambda path: str(path.relative_to(ROOT)))

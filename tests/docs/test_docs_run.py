@@ -67,7 +67,7 @@ GRANTED = {  # document, beginning of a line: what is typed before it, since the
         "anabranch orchestrator redis://host/0?run=NAME --spec run.toml --dir runs/old --no-page",
         "anabranch worker redis://host/0?run=NAME",
     ],
-    ("tasks.md", "anabranch sample runs/own"): ["anabranch checkpoint URL"],
+    ("task-options.md", "anabranch sample runs/own"): ["anabranch checkpoint URL"],
     ("examples/README.md", "anabranch sample"): ["anabranch checkpoint URL"],
     ("examples/README.md", "anabranch export"): ["anabranch checkpoint URL"],
 }
@@ -439,6 +439,10 @@ class TestSecurity(_Told):
 
 class TestTasks(_Told):
     document = "tasks.md"
+
+
+class TestTaskOptions(_Told):
+    document = "task-options.md"
 
 
 class TestUpgrade(_Told):

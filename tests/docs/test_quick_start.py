@@ -76,8 +76,8 @@ def _kill(process: subprocess.Popen[bytes]) -> None:
 @pytest.mark.timeout(900)
 def test_the_quick_start_trains_two_experiments_from_an_installed_wheel(tmp_path):
     up, launch, torchrun, _ssh, status, export, second, jobs, export_first = lines_of(ROOT / "docs/guides/join.md")
-    short_install, listing, keeping, *others = lines_of(ROOT / "docs/guides/quick-start.md")
-    venv, install, path, over_ssh, _per_gpu, locally = others
+    short_install, over_ssh, _per_gpu, locally, *others = lines_of(ROOT / "docs/guides/quick-start.md")
+    listing, keeping, venv, install, path = others
     assert lines_of(ROOT / "README.md")[:2] == [over_ssh, short_install]
     subprocess.run(["git", "clone", "--quiet", ROOT, clone := tmp_path / "clone"], check=True)
     with ExitStack() as stack:
@@ -123,7 +123,7 @@ def test_the_quick_start_trains_two_experiments_from_an_installed_wheel(tmp_path
 @pytest.mark.processes
 @pytest.mark.timeout(900)
 def test_the_quick_start_trains_with_a_launcher_that_has_no_torch(tmp_path):
-    install, _, _, venv, _, path, _, _, locally = lines_of(ROOT / "docs/guides/quick-start.md")
+    install, _, _, locally, _, _, venv, _, path = lines_of(ROOT / "docs/guides/quick-start.md")
     subprocess.run(["git", "clone", "--quiet", ROOT, clone := tmp_path / "clone"], check=True)
     with ExitStack() as stack:
         terminals = Terminals(clone, stack)

@@ -24,7 +24,7 @@ from tests.support.training.examples import EXAMPLES, in_process, spec_of
 from tests.support.wait import wait_until
 
 ROOT = EXAMPLES.parent
-TASKS = (ROOT / "docs/guides/tasks.md").read_text()
+TASKS = (ROOT / "docs/guides/tasks.md").read_text() + (ROOT / "docs/reference/task-options.md").read_text()
 README = (EXAMPLES / "README.md").read_text()
 
 

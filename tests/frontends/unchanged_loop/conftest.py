@@ -112,7 +112,7 @@ class Machines:
 
     def has_learned(self, name="a"):
         """The untrained error is over ten times that of the script alone. Such short steps merge rarely, and how
-        rarely depends on the machine's load, so the quality is measured elsewhere (benchmarks/public-scripts.md)."""
+        rarely depends on the machine's load, so the quality is measured elsewhere (docs/design/quality.md)."""
         return self.error_ratio(name) < 2
 
 

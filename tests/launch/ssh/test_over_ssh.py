@@ -330,7 +330,6 @@ def test_an_unchanged_loop_that_a_repetition_has_ended_is_started_again(laptop):
 def test_an_unchanged_loop_resumes_from_the_files_that_ctrl_c_has_fetched(laptop):
     shutil.copy(ROOT / "tests/support/training/resuming_loop.py", laptop.project / "train.py")
     [line] = lines_of(ROOT / "docs/guides/unchanged-loop.md")
-    assert line in lines_of(ROOT / "README.md")
     launch = laptop.type(line)
     launch.says("anabranch: batch ")
     launch.says("saved epoch 2")

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from benchmarks.common.machine import cores, processor
 
-VARIABLE = "ANABRANCH_RESULTS"  # a folder; docs/results by default
-DEFAULT = Path(__file__).parents[3] / "docs" / "results"
+VARIABLE = "ANABRANCH_RESULTS"  # a folder; build/results by default
+DEFAULT = Path(__file__).parents[3] / "build" / "results"
 
 
 def progress(line: str) -> None:

@@ -18,8 +18,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from benchmarks.clock import machines
-from benchmarks.clock.releases import ROOT
+from benchmarks.common import ssh_machines
+from benchmarks.common.checkout import ROOT
 from benchmarks.common.hosts import linked_hosts, traffic
 
 MACHINES = 3
@@ -47,16 +47,18 @@ torch.save(model.state_dict(), "model.pt")
 
 
 @contextmanager
-def _network(folder: Path) -> Iterator[machines.Network]:
+def _network(folder: Path) -> Iterator[ssh_machines.Network]:
     with ExitStack() as stack:
-        _, laptop, *others = stack.enter_context(linked_hosts(machines.FAST_LINK, MACHINES + 1))
+        _, laptop, *others = stack.enter_context(linked_hosts(ssh_machines.FAST_LINK, MACHINES + 1))
         servers: list[subprocess.Popen[bytes]] = []
-        stack.callback(machines.end_processes, [laptop, *others], servers)
-        network = machines.Network(folder, laptop, {f"m{number}": one for number, one in enumerate(others, start=1)})
-        machines.set_up_laptop(network)
+        stack.callback(ssh_machines.end_processes, [laptop, *others], servers)
+        network = ssh_machines.Network(
+            folder, laptop, {f"m{number}": one for number, one in enumerate(others, start=1)}
+        )
+        ssh_machines.set_up_laptop(network)
         (folder / "laptop").mkdir()
         for name in network.machines:
-            servers.append(machines.boot(network, name))
+            servers.append(ssh_machines.boot(network, name))
             hiding = ["mount", "-t", "tmpfs", "tmpfs", str(folder / "laptop")]
             subprocess.run(["nsenter", "--mount", f"--target={servers[-1].pid}", *hiding], check=True)
         yield network
@@ -71,7 +73,7 @@ def _write_dataset(folder: Path, files: int, size: int) -> None:
         (part / f"{number:07}.txt").write_bytes(LABEL)
 
 
-def _launch(network: machines.Network, data: Path, files: int) -> tuple[float, int]:
+def _launch(network: ssh_machines.Network, data: Path, files: int) -> tuple[float, int]:
     """Return the seconds of the whole command, and the bytes that have left the laptop."""
     project = data.with_name(f"{data.name}-project")
     project.mkdir(exist_ok=True)

@@ -1,6 +1,6 @@
 """Calculate H and the speed-up at equal loss of published GPU jobs, and rewrite the table of them.
 
-    python -m benchmarks.clock.advice
+    python -m benchmarks.speed.advice
 
 Nothing is trained. The formulas are those with which the host chooses a small H and its spares. README.md lists
 the sources and the assumptions.

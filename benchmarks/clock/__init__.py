@@ -1,1 +1,0 @@
-"""Times whole jobs with real processes on rate-limited links."""

@@ -1,0 +1,101 @@
+"""Machines with real SSH servers, and a laptop that can log in to them.
+
+Each is a network namespace. Needs root, iproute2 and OpenSSH.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import sysconfig
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from benchmarks.common import live
+from benchmarks.common.hosts import Host
+
+FAST_LINK = "1gbit"
+
+_SSHD = """HostKey {folder}/host-key
+AuthorizedKeysFile {folder}/key.pub
+PidFile none
+StrictModes no
+UsePAM no
+PasswordAuthentication no
+SetEnv HOME={home} HF_HOME={cache} HF_HUB_OFFLINE=1 OMP_NUM_THREADS=1 TOKENIZERS_PARALLELISM=false
+"""
+_SSH = """Host {name}
+  HostName {address}
+  IdentityFile {folder}/key
+  HostKeyAlias machine
+  UserKnownHostsFile {folder}/known
+"""
+
+
+@dataclass(frozen=True)
+class Network:
+    folder: Path  # that all of them see
+    laptop: Host
+    machines: dict[str, Host]
+
+    @property
+    def python(self) -> Path:
+        """An environment with this one's packages, but without Anabranch."""
+        return self.folder / "env/bin/python"
+
+    @property
+    def on_laptop(self) -> list[str]:
+        """The start of a command that runs on the laptop, with its own SSH configuration."""
+        return [*self.laptop.prefix, f"PATH={self.folder}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}"]
+
+
+def _run(*command: object) -> str:
+    return subprocess.run(list(map(str, command)), check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def end_processes(hosts: Sequence[Host], started: Sequence[subprocess.Popen[bytes]]) -> None:
+    for host in hosts:
+        for pid in _run("ip", "netns", "pids", host.namespace).split():
+            with suppress(ProcessLookupError):
+                os.kill(int(pid), signal.SIGKILL)
+    for process in started:
+        process.communicate()
+
+
+def _start(host: Host, *command: object) -> subprocess.Popen[bytes]:
+    words = [*host.prefix, *map(str, command)]
+    return subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, cwd="/")
+
+
+def set_up_laptop(net: Network) -> None:
+    folder = net.folder
+    for key in ("key", "host-key"):
+        _run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / key)
+    (folder / "known").write_text(f"machine {(folder / 'host-key.pub').read_text()}")
+    entries = (_SSH.format(name=name, address=one.address, folder=folder) for name, one in net.machines.items())
+    (folder / "ssh").write_text("".join(entries))
+    (folder / "bin").mkdir()
+    (folder / "bin/ssh").write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {folder}/ssh "$@"\n')
+    (folder / "bin/ssh").chmod(0o755)
+    _run(sys.executable, "-m", "venv", "--without-pip", folder / "env")
+    [packages] = folder.glob("env/lib/*/site-packages")
+    (packages / "benchmark.pth").write_text(sysconfig.get_path("purelib"))
+
+
+def boot(net: Network, name: str) -> subprocess.Popen[bytes]:
+    place = net.folder / name
+    (place / "home").mkdir(parents=True)
+    cache = os.environ.get("HF_HOME", Path.home() / ".cache/huggingface")
+    (place / "sshd").write_text(_SSHD.format(folder=net.folder, home=place / "home", cache=cache))
+    log = place / "log"
+    log.touch()
+    script = f"""hostname {name} && mount -t tmpfs tmpfs /run && mkdir -m 755 /run/sshd &&
+        exec {shutil.which("sshd")} -D -E {log} -f {place}/sshd"""
+    server = _start(net.machines[name], "unshare", "--mount", "--uts", "sh", "-c", script)
+    live.until(lambda: "Server listening" in log.read_text(), f"{name} listens", by=[server])
+    return server
