@@ -12,6 +12,7 @@ import pickle
 import sys
 import time
 from importlib import import_module
+from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
 
 import torch
@@ -145,12 +146,13 @@ if KIND == "lightning":
             self.model = model
 
         def training_step(self, batch, index):
-            pickle.dumps(self.trainer)
             return self.model(**batch)["loss"]
 
         def validation_step(self, batch, index):
-            pickle.dumps(self.trainer)
             self.log("val_loss", self.model(**batch)["loss"], batch_size=16)
+
+        def on_validation_end(self):
+            ForkingPickler.dumps(self.trainer)  # as a loader does that starts its processes now
 
         def configure_optimizers(self):
             return torch.optim.Adam(self.parameters(), 0.01)

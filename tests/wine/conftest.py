@@ -26,7 +26,9 @@ class Command:
         stack.enter_context(self._copying)
         stack.callback(self._copying.kill)
         streams = {"stdin": subprocess.DEVNULL, "stdout": self._copying.stdin, "stderr": subprocess.STDOUT}
-        self.process = subprocess.Popen(list(map(str, words)), cwd=folder, env=os.environ | variables, **streams)
+        self.process = subprocess.Popen(
+            list(map(str, words)), cwd=folder, start_new_session=True, env=os.environ | variables, **streams
+        )
         stack.enter_context(self.process)
         stack.callback(self.process.kill)
         self._copying.stdin.close()

@@ -1,6 +1,7 @@
 """Windows' own Python and torch train with a host on Linux."""
 
 import json
+import re
 import shutil
 import sys
 
@@ -20,7 +21,7 @@ TWO_GPUS = "@echo 0, 580.1, 900, 24000, 3, GPU-a\r\n@echo 1, 580.1, 0, 24000, 0,
 
 @pytest.fixture
 def run(tmp_path):
-    with up(tmp_path / "run", "--stay") as running:
+    with up(tmp_path / "run", "--stay", "--tls") as running:
         yield running
 
 
@@ -40,7 +41,8 @@ def settings(meeting, workers=2):
 
 
 def contributors(run):
-    return [member["name"] for member in run.status()["members"] if member["merged"]]
+    status = run.status()
+    return {member["name"] for member in (*status["members"], *status["departed"]) if member["applied"]}
 
 
 @pytest.mark.parametrize(
@@ -69,7 +71,9 @@ def test_windows_and_linux_train_one_model(pc, project, run, meeting, tmp_path, 
 def test_each_gpu_gets_a_worker_and_one_set_of_results_stays(pc, project, run, meeting, tmp_path, kind, installed_by):
     (project / "nvidia-smi.bat").write_text(TWO_GPUS)
     on_another_drive = tmp_path / "out"
-    launch = ["anabranch", "launch", "--per-gpu", run.url, "--", "python", "train.py", kind]
+    [typed] = re.findall(r"```bat\s+(.*)", (wine.ROOT / "docs/guides/windows.md").read_text())
+    (project / "typed.bat").write_text(f"{typed.replace('URL', run.url)} {kind} %1\r\n")
+    launch = ["cmd", "/c", "typed.bat"]
     variables = settings(windows_path(meeting))
     output = pc.run(*launch, windows_path(on_another_drive), folder=project, installed_by=installed_by, **variables)
 

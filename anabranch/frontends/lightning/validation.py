@@ -68,6 +68,10 @@ class _Placeholder:
     def __iter__(self) -> Iterator[_Placeholder]:
         return iter([self] * self._count)
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """The trainer keeps it after the validation, and a loader may pickle that trainer."""
+        return list, ()
+
 
 def _reset(loop: Any, loaders: Any, original: Callable[[], None]) -> None:
     """Only the loop's fetcher gets the placeholders. The script may read `trainer.val_dataloaders`."""

@@ -102,7 +102,7 @@ class PrivateFiles:
         shared = [tempfile.gettempdir(), sys.prefix, sys.base_prefix, os.path.dirname(own_folder)]
         shared += [os.path.expanduser(name) for name in ("~/.triton", "~/.matplotlib")]
         shared += filter(None, map(os.environ.get, _CACHE_VARIABLES))
-        self._shared = {os.path.normcase(os.path.abspath(folder)) for folder in shared}
+        self._shared = {os.path.normcase(os.path.realpath(folder)) for folder in shared}
 
     def private_path(self, path: str) -> str:
         rest = _below(path, self._project)
@@ -129,6 +129,9 @@ class PrivateFiles:
         """Yield the private files."""
         for top in (PROJECT, _OUTSIDE):
             yield from filter(Path.is_file, sorted(Path(self._own_folder, top).rglob("*")))
+
+    def created_by_first(self) -> list[Path]:
+        return list(map(Path, self._created.paths()))
 
     def discard(self) -> None:
         for top in (PROJECT, _OUTSIDE):

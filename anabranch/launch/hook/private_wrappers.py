@@ -16,7 +16,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import lru_cache, partial
 from types import ModuleType
 from typing import Any
 
@@ -47,6 +47,12 @@ METHODS = {
     "torch.jit._script": ("RecursiveScriptModule", "save", "f"),
     "h5py._hl.files": ("File", "__init__", "name"),
 }
+
+
+@lru_cache(maxsize=4096)
+def _real_folder(folder: str) -> str:
+    """A mapped drive or a junction gives a file a second path."""
+    return os.path.realpath(folder)
 
 
 class _State(threading.local):
@@ -121,13 +127,14 @@ class PrivateWrappers:
             self.watch_library(sys.modules[name])
 
     def _update_copies(self, names: list[str]) -> None:
-        """Python 3.10 and 3.13 keep some of the functions in classes."""
+        """The standard library keeps some of the functions under other names, depending on its version."""
         accessor = getattr(pathlib, "_NormalAccessor", None)
         globber = getattr(sys.modules.get("glob"), "_StringGlobber", None)
-        for name in names:
-            wrapper = getattr(io if name == "open" else os, name)
-            for holder in (accessor, globber):
-                if getattr(holder, name, None) is wrapper.__wrapped__:
+        wrappers = {name: getattr(os, name) for name in names} | {"lexists": os.path.lexists}
+        wrappers |= dict.fromkeys(("open", "_builtin_open", "bltn_open"), io.open)
+        for holder in (accessor, globber, sys.modules.get("bz2"), sys.modules.get("tarfile")):
+            for name, wrapper in wrappers.items():
+                if getattr(holder, name, None) is getattr(wrapper, "__wrapped__", False):
                     setattr(holder, name, wrapper)
 
     def watch_library(self, module: ModuleType) -> None:
@@ -166,6 +173,10 @@ class PrivateWrappers:
         if not name or "\0" in name or ":" in name[2:]:  # such as a URL, or SQLite's `:memory:`
             return ""
         path = self._files.script_path(os.path.abspath(name))
+        if self._files.is_shared(path):
+            return ""
+        with self._unwrapped():
+            path = os.path.join(_real_folder(os.path.dirname(path)), os.path.basename(path))
         return "" if self._files.is_shared(path) else path
 
     def _redirected(self, file: Any, use: str) -> Any:
@@ -248,7 +259,7 @@ class PrivateWrappers:
         if not meant:
             return scan(path)
         with self._unwrapped():
-            return _Listing([_Entry(entry, os.fspath(folder)) for entry in self._files.entries(meant)])
+            return _Listing([_Entry(entry, os.fspath(folder)) for entry in self._files.entries(_real_folder(meant))])
 
     def _list(self, list_folder: Any, path: Any = None) -> Any:
         if not self._path_of("." if path is None else path):

@@ -25,7 +25,7 @@ from anabranch.launch.hook.private_files import PrivateFiles
 from anabranch.launch.local import gpus
 from anabranch.queue.client.url import URL_VARIABLE
 
-LATE_WORKERS_S = 5.0  # for the others, once the first worker has the whole result
+LATE_WORKERS_S = 5.0  # for the others, once the first worker has ended
 UNFINISHED = 75
 _POLL_INTERVAL_S = 0.1
 _FIRST_RANK_PORT = 29500  # torchrun's default
@@ -85,10 +85,10 @@ def launch(
     signals.queued(("SIGINT", "SIGBREAK"))  # The workers get Ctrl-C themselves, and may need time to save.
     if len(free) < 2:
         environment = os.environ | {URL_VARIABLE: url} | (_variables_for(free[0]) if free else {})
-        start = partial(subprocess.Popen, [sys.executable, *launcher, "--", *command], env=environment)
+        start = partial(subprocess.Popen[bytes], [sys.executable, *launcher, "--", *command], env=environment)
         with processes.owned(start) as only_worker:
             return only_worker.wait()
-    folder = Path.cwd() / ".anabranch" / f"gpus-{secrets.token_hex(3)}"
+    folder = Path.cwd().resolve() / ".anabranch" / f"gpus-{secrets.token_hex(3)}"
     folder.mkdir(parents=True)
     (folder.parent / ".gitignore").write_text("*")
     notify(f"starting a worker on each of {len(free)} GPUs. This terminal shows that of GPU {free[0]}")
@@ -112,7 +112,7 @@ def _started(
     folder.mkdir()
     environment = os.environ | variables
     with ExitStack() as stack:
-        start = partial(subprocess.Popen, command, env=environment)
+        start = partial(subprocess.Popen[bytes], command, env=environment)
         if index:
             # A file would get the local code page, in which a script cannot print all that it can in a console.
             environment |= {"PYTHONIOENCODING": "utf-8", "PYTHONUNBUFFERED": "1"}
@@ -127,24 +127,34 @@ def _await_ends(workers: list[_Worker], notify: Notify) -> bool:
     first = workers[0]
     running = list(workers)
     have_failed = False
-    needed_at = time.monotonic()
-    while running and time.monotonic() < needed_at + LATE_WORKERS_S:
+    first_ran_at = time.monotonic()
+    is_wait_shown = False
+    while running:
         time.sleep(_POLL_INTERVAL_S)
         for worker in [worker for worker in running if worker.process.poll() is not None]:
             running.remove(worker)
-            ending = f"the worker on GPU {worker.gpu} has ended with status {worker.process.returncode}"
-            if worker is first and running and not first.has_all_files:
-                notify(f"{ending}. Waiting for the others, whose output is in {first.folder.parent}")
-            elif worker is not first and not worker.has_result:
+            if worker is not first and not worker.has_result:
                 have_failed = True
+                ending = f"the worker on GPU {worker.gpu} has ended with status {worker.process.returncode}"
                 notify(f"{ending}: {_last_line(worker.folder / _LOG)} ({worker.folder / _LOG})")
-        if not first.has_all_files:
-            needed_at = time.monotonic()
+        if first in running:
+            first_ran_at = time.monotonic()
+        elif time.monotonic() > first_ran_at + LATE_WORKERS_S:
+            if not any(_is_awaited(worker, first) for worker in running):
+                break
+            if not is_wait_shown:
+                is_wait_shown = True
+                notify(f"waiting for the other workers, whose output is in {first.folder.parent}")
     for worker in running:
         if marks.JOINED not in worker.marks:
             have_failed = True
             notify(f"the worker on GPU {worker.gpu} has not joined the job. {worker.folder / _LOG} has its output")
     return have_failed
+
+
+def _is_awaited(worker: _Worker, first: _Worker) -> bool:
+    """A worker with the final model may be writing it to a shared place, where a kill would leave half of it."""
+    return marks.TRAINED in worker.marks or (marks.JOINED in first.marks and not first.has_all_files)
 
 
 def _last_line(log: Path) -> str:
@@ -158,6 +168,8 @@ def _settle(workers: list[_Worker], notify: Notify, *, keeps_logs: bool) -> int:
     folder = first.folder.parent
     views = {worker.gpu: PrivateFiles(str(worker.folder), str(first.folder)) for worker in others}
     best = max(workers, key=lambda worker: (worker.has_all_files, worker.has_result))
+    if marks.JOINED not in first.marks:  # Nothing shows that the others have trained what the script does alone.
+        best = first
     if not best.has_result:
         if any(any(view.written()) for view in views.values()):
             notify(f"the files of the further workers, which may include later checkpoints, stay in {folder}")
@@ -176,16 +188,22 @@ def _settle(workers: list[_Worker], notify: Notify, *, keeps_logs: bool) -> int:
 
 
 def _deliver(view: PrivateFiles, own_folder: Path, replaced: Path) -> None:
-    for file in view.written():
-        target = Path(view.script_path(str(file)))
-        backup = replaced / file.relative_to(own_folder)
-        try:
-            target.parent.mkdir(parents=True, exist_ok=True)
-            if target.exists():
-                backup.parent.mkdir(parents=True, exist_ok=True)
-                shutil.move(target, backup)
-            shutil.move(file, target)
-        except OSError as error:
-            raise UsageError(
-                f"{target} cannot be replaced ({error.strerror}): take the remaining results from {own_folder}"
-            ) from None
+    """The first worker's new files give way too, since it may have left one half written."""
+    targets = {file: Path(view.script_path(str(file))) for file in view.written()}
+    try:
+        for old in filter(Path.is_file, [*targets.values(), *view.created_by_first()]):
+            _move(old, replaced / Path(view.private_path(str(old))).relative_to(own_folder))
+        for file, target in targets.items():
+            _move(file, target)
+    except OSError as error:
+        raise UsageError(
+            f"{error.filename} cannot be moved ({error.strerror}): take the remaining results from {own_folder}"
+        ) from None
+    for folder in sorted(view.created_by_first(), reverse=True):
+        with suppress(OSError):  # An empty folder of a checkpoint would be taken for the newest.
+            folder.rmdir()
+
+
+def _move(file: Path, target: Path) -> None:
+    target.parent.mkdir(parents=True, exist_ok=True)
+    shutil.move(file, target)

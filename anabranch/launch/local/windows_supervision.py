@@ -15,8 +15,9 @@ import signal
 import subprocess
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, closing
+from ctypes.wintypes import HANDLE
 from pathlib import Path
 
 from anabranch._util.system import signals, windows
@@ -28,63 +29,75 @@ log = logging.getLogger("anabranch.launch")
 
 _POLL_INTERVAL_S = 0.1
 _SILENT_WAIT_S = 2.0
+_SHELLS = ("cmd.exe", "powershell.exe", "pwsh.exe")
 
 
 def supervise(start: Callable[..., subprocess.Popen[bytes]], started: Path, must_end: MustEnd) -> int:
     """Run a program to its end, and return its exit status, which is negative for a signal."""
     received = signals.queued(signals.ENDING)
-    with closing(windows.JobObject()) as job:
-        program = job.start(start)
-        supervisor = _Supervisor(job, started, received, must_end)
-        while program.poll() is None:
-            supervisor.poll()
-        status = program.returncode or supervisor.await_leftovers()
-    return -supervisor.ending_signal or status
+    with closing(windows.JobObject()) as job, ExitStack() as stack:
+        return _Supervisor(job, started, received, must_end, stack).run(job.start(start))
 
 
 class _Supervisor:
-    def __init__(self, job: windows.JobObject, started: Path, received: deque[int], must_end: MustEnd) -> None:
-        self.ending_signal = 0  # for which this process has ended the program
+    def __init__(
+        self, job: windows.JobObject, started: Path, received: deque[int], must_end: MustEnd, stack: ExitStack
+    ) -> None:
         self._job = job
         self._started = started
         self._received = received
         self._must_end = must_end
+        self._stack = stack
+        self._handles: dict[int, HANDLE] = {}  # of the processes whose status may count
 
-    def poll(self) -> None:
+    def run(self, program: subprocess.Popen[bytes]) -> int:
+        is_shell = os.path.basename(windows.program_of(program.pid)).lower() in _SHELLS
+        while program.poll() is None:
+            if is_shell:  # It goes on after a command has failed, and then often ends with status 0.
+                self._keep_statuses(self._live_trainers())
+            self._poll()
+        if program.returncode == 0:
+            self._await_leftovers()
+        if signal.SIGTERM in self._received:
+            return -signal.SIGTERM
+        trainer = next(reversed(trainers.started_trainers(self._started)), None)
+        if program.returncode or trainer not in self._handles:
+            return program.returncode
+        return windows.exit_status(self._handles[trainer])
+
+    def _keep_statuses(self, pids: Iterable[int]) -> None:
+        for pid in pids:
+            if pid not in self._handles:
+                self._handles[pid] = self._stack.enter_context(windows.opened_process(pid))
+
+    def _poll(self) -> None:
         if self._must_end(self._family):
             self._job.kill()
         if signal.SIGTERM in self._received:
-            self.ending_signal = signal.SIGTERM
             trainers.ask_to_terminate(self._started)
             if not self._live_trainers():  # Otherwise a batch file would go on with its next command.
                 self._job.kill()
         time.sleep(_POLL_INTERVAL_S)
 
-    def await_leftovers(self) -> int:
-        """Wait for trainers that a batch file has begun with `start`, and return the status of one that fails."""
+    def _await_leftovers(self) -> None:
+        """Wait for trainers in the background without a limit, also while they load, but not for a daemon."""
         ended_at = time.monotonic()
         give_up_at = ended_at + LINGER_S
         has_warned = False
-        handles = {}
-        with ExitStack() as stack:
-            while family := self._family():
-                for pid in family:
-                    if pid not in handles:
-                        handles[pid] = stack.enter_context(windows.opened_process(pid))
-                if self._live_trainers() or not self._started.exists():  # A trainer may still be loading.
-                    give_up_at = time.monotonic() + LINGER_S
-                names = ", ".join(f"{process.name} ({pid})" for pid, process in family.items())
-                if time.monotonic() > ended_at + _SILENT_WAIT_S and not has_warned:
-                    has_warned = True
-                    log.warning("the program has ended; waiting for the processes that it left: %s", names)
-                if has_warned and signal.SIGINT in self._received:  # They may have a console of their own.
-                    self._received.append(signal.SIGTERM)
-                if time.monotonic() > give_up_at:
-                    log.warning("ending the processes that the program left: %s", names)
-                    break
-                self.poll()
-            have_trained = handles.keys() & trainers.started_trainers(self._started).keys()
-            return max((windows.exit_status(handles[pid]) for pid in have_trained), default=0)
+        while family := self._family():
+            self._keep_statuses(family)
+            if self._live_trainers() or not self._started.exists():
+                give_up_at = time.monotonic() + LINGER_S
+            names = ", ".join(f"{process.name} ({pid})" for pid, process in family.items())
+            if time.monotonic() > ended_at + _SILENT_WAIT_S and not has_warned:
+                has_warned = True
+                log.warning("the program has ended; waiting for the processes that it left: %s", names)
+            if has_warned and signal.SIGINT in self._received:  # They may have a console of their own.
+                self._received.append(signal.SIGTERM)
+            if time.monotonic() > give_up_at:
+                log.warning("ending the processes that the program left: %s", names)
+                return
+            self._poll()
 
     def _live_trainers(self) -> set[int]:
         return trainers.started_trainers(self._started).keys() & self._job.pids()

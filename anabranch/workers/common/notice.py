@@ -45,7 +45,7 @@ class ShutdownNotice:
     def watching(self, *, leave_on: Container[int] = ()) -> Iterator[None]:
         """Note the signals for which the script has its own handlers. Those in `leave_on` also give notice."""
         names = ("SIGTERM", "SIGHUP", "SIGINT", "SIGUSR1", "SIGUSR2") if self._signals() else ()
-        handlers = {number: signal.getsignal(number) for number in existing(names)}
+        handlers = {int(number): signal.getsignal(number) for number in existing(names)}
         theirs = {
             n: h for n, h in handlers.items() if callable(h) and h not in (self._take, signal.default_int_handler)
         }

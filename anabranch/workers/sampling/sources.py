@@ -12,10 +12,12 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
+from multiprocessing.reduction import ForkingPickler
 from typing import Any, Protocol
 
 import numpy as np
 from torch.utils.data import DataLoader
+from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
 
 from anabranch._util.shuffle import Indices
 from anabranch.errors import UsageError
@@ -86,6 +88,8 @@ class PlannedSampler:
 
 def loader_following(original: DataLoader[Any], planned: PlannedSampler, **options: Any) -> DataLoader[Any]:
     """Copy a loader with its class and options, and let it load the planned batches."""
+    # A trainer may have started the original's persistent processes. Alone, it would not be pickled after that.
+    ForkingPickler.register(_MultiProcessingDataLoaderIter, lambda _: (type(None), ()))
     loader = copy.copy(original)
     if loader.batch_sampler is None:
         sampler = "sampler"

@@ -22,8 +22,12 @@ fate = sys.argv[int(gpu) - 2]
 pathlib.Path("model").write_text(gpu)
 if fate == "waits":
     time.sleep(600)
+if fate == "stops":
+    sys.exit(3)
 marks.add(folder, marks.JOINED)
 if fate == "fails":
+    os.mkdir("half")
+    pathlib.Path("half/written").touch()
     sys.exit("out of memory")
 if fate == "late":
     marks.add(folder, marks.MISSED_PAUSES)
@@ -42,6 +46,7 @@ if fate != "leaves":
         ("fails trains", 0, "1", ["0"], "those of GPU 1"),
         ("late trains", 0, "1", ["0"], "those of GPU 1"),
         ("fails late", 0, "1", ["0"], "later weights"),
+        ("stops trains", 3, "0", ["1"], "later checkpoints"),
         ("fails fails", 1, "0", ["1"], "later checkpoints"),
         ("leaves leaves", 75, "0", ["1"], "later checkpoints"),
     ],
@@ -54,6 +59,7 @@ def test_the_best_files_stay_and_no_result_is_lost(tmp_path, monkeypatch, fates,
     assert per_gpu.launch("", ["-c", WORKER], fates.split(), "pc", ["0", "1"], messages.append) == status
     assert (tmp_path / "model").read_text() == result
     assert [file.read_text() for file in (tmp_path / ".anabranch").rglob("model")] == kept
+    assert (tmp_path / "half").exists() == (fates == "fails fails")
     assert words in "\n".join(messages)
 
 

@@ -11,7 +11,7 @@ from anabranch.launch.hook.private_files import PrivateFiles
 pytestmark = pytest.mark.processes
 
 DRAWN = """
-import glob, os, pathlib, random, shutil
+import bz2, glob, os, pathlib, random, shutil
 
 def append(path, other):
     with open(path, "a") as file:
@@ -23,6 +23,7 @@ def create(path, other):
 ACTIONS = [
     append,
     create,
+    lambda path, other: bz2.open(path + ".bz2", "w").close(),
     lambda path, other: pathlib.Path(path).write_text(other),
     lambda path, other: pathlib.Path(path).read_text(),
     lambda path, other: pathlib.Path(path).touch(),

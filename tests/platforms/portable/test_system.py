@@ -19,7 +19,7 @@ def leave_on_request():
     launch.leave("preemption")
 
 threading.Thread(target=leave_on_request, daemon=True).start()
-exit_like(launch.launch("redis://127.0.0.1:1/0?run=x", [sys.executable, sys.argv[1]]))
+exit_like(launch.launch("redis://127.0.0.1:1/0?run=x", sys.argv[1:]))
 """
 TRAINER = """
 import pathlib, signal, sys, time
@@ -79,8 +79,9 @@ def start(tmp_path):
     with ExitStack() as stack:
 
         def start(script):
+            command = [sys.executable, script] if script.endswith(".py") else [script]
             streams = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
-            launcher = subprocess.Popen([sys.executable, "-c", LAUNCHER, script], cwd=tmp_path, **streams)
+            launcher = subprocess.Popen([sys.executable, "-c", LAUNCHER, *command], cwd=tmp_path, **streams)
             stack.enter_context(launcher)
             stack.callback(launcher.kill)
             assert launcher.stdout.readline() == "training\n", launcher.stderr.read()
@@ -112,3 +113,11 @@ def test_the_failure_of_a_script_in_the_background_is_passed_back(start, tmp_pat
         assert "waiting for the processes" in launcher.stderr.readline()
     (tmp_path / "fail").touch()
     assert launcher.wait(60) == 7
+
+
+if sys.platform == "win32":
+
+    def test_a_batch_file_does_not_hide_the_failure_of_its_script(start, tmp_path):
+        (tmp_path / "slow.py").write_text(TRAINER.replace("range(3000)", "range(50)") + "sys.exit(7)")
+        (tmp_path / "train.bat").write_text(f'@"{sys.executable}" slow.py\n@exit /b 0\n')
+        assert start("train.bat").wait(60) == 7
