@@ -22,7 +22,7 @@ import time
 from enum import Enum, auto
 from typing import Any
 
-from anabranch._util.loops import end_tasks
+from anabranch._util.loops import end_tasks, run_beside
 from anabranch._util.system import processes
 from anabranch._util.system.signals import calling_in_loop
 from anabranch.errors import AnabranchError, ServerError, UsageError
@@ -51,6 +51,7 @@ STOP = "stop"
 ADD = "add"
 
 LATE_WORKERS_S = 60.0  # for the other workers that have trained, once one has finished
+UNNEEDED_HOST_S = 10.0  # for the host to exit, once the results have replaced its model
 POLL_INTERVAL_S = 0.05
 
 
@@ -334,7 +335,7 @@ class Controller:
             self._plan.is_trained = True
         self._plan.is_detached = False  # From here on, nothing runs without a launcher.
         self._launch.store_plan()
-        ending_host = asyncio.create_task(self._hosting.end(stops=True), name="end the host")
+        ending_host = asyncio.create_task(self._end_host(), name="end the host")
         retrieval = Retrieval(self._launch, self._machines)
         # Files outside the project are where the user wants them, unless their machine is about to be given up.
         wants_outside = bool(self._plan.at_end) and not self._was_stopped
@@ -356,3 +357,13 @@ class Controller:
             return self._status_without_results
         self._error = None
         return EXIT_ERROR if retrieval.is_incomplete else 0
+
+    async def _end_host(self) -> None:
+        await run_beside(self._hosting.end(stops=True), self._kill_unneeded_host(), "end the host")
+
+    async def _kill_unneeded_host(self) -> None:
+        """On a full disk, the host keeps trying to write a checkpoint that the launcher would only delete."""
+        while self._plan.state != "finished" or self._plan.keeps_host_model:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_INTERVAL_S)
+        await asyncio.sleep(UNNEEDED_HOST_S)
+        self._hosting.kill()

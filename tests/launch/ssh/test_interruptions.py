@@ -8,6 +8,7 @@ import re
 
 import pytest
 
+from anabranch.launch.hook import marks
 from anabranch.launch.ssh import controller
 from tests.support.network.stand_in_fleet import AT_END, EPOCHS, KILLED, STAGES, Fleet, newest_epoch
 
@@ -147,6 +148,28 @@ def test_a_lost_machine_neither_delays_the_results_nor_hides_the_other_workers_o
 @pytest.mark.parametrize("stage", STAGES)
 def test_that_holds_for_further_seeds(tmp_path, monkeypatch, stage, fault, seed):
     interrupt(tmp_path, monkeypatch, stage, fault, seed)
+
+
+@pytest.mark.parametrize("host_on", ["", "gpu1"])
+def test_a_host_that_cannot_save_does_not_hold_up_a_launch_whose_results_are_here(tmp_path, monkeypatch, host_on):
+    monkeypatch.setattr(controller, "UNNEEDED_HOST_S", 0.0)
+    fleet = Fleet(tmp_path, monkeypatch)
+    fleet.host_saves_s = math.inf
+    assert fleet.launch(host_on=host_on) == 0
+    assert fleet.was_host_killed
+    assert newest_epoch(fleet.project, "model.pt") == EPOCHS
+
+
+@pytest.mark.parametrize("script_fails", [False, True])
+def test_a_host_gets_its_time_to_save_if_the_results_may_lack_the_model(tmp_path, monkeypatch, script_fails):
+    monkeypatch.setattr(controller, "UNNEEDED_HOST_S", 0.0)
+    monkeypatch.setattr(marks, "add_save_folder", lambda *_: None)  # Nobody sees the script save.
+    fleet = Fleet(tmp_path, monkeypatch)
+    fleet.fails_after_training = script_fails
+    fleet.host_saves_s = 0.2
+    assert fleet.launch(host_on="gpu1", at_end=AT_END) == int(script_fails)
+    assert not fleet.was_host_killed
+    assert newest_epoch(fleet.project, HOST) == EPOCHS
 
 
 def test_a_script_that_starts_just_after_its_connection_has_ended_is_started_again(tmp_path, monkeypatch):

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from anabranch.launch.ssh.display.screen import Screen
+from anabranch.launch.ssh.machines import remote_process
 from anabranch.launch.ssh.machines.remote_process import RemoteProcess, StartRequest
 from anabranch.launch.ssh.machines.subprocesses import started
 from anabranch.launch.ssh.remote import log_only
@@ -33,10 +34,16 @@ except KeyboardInterrupt:
     time.sleep(1.2)
     print("saved")
 """
+IGNORES_SIGTERM = """
+import signal, time
+signal.signal(signal.SIGTERM, lambda *_: print("cannot save", flush=True))
+print("serving", flush=True)
+time.sleep(60)
+"""
 WORKER = "from anabranch.launch.hook import marks; marks.add_note('.', 'größe\\nis missing')"
 
 
-async def run(folder, code, variables, **stop):
+async def run(folder, code, variables, *, stop_s=1.0, fatal_line=None, **stop):
     """Return the program's exit, and the lines that the launcher would show. With `stop`, its first line ends it."""
     launch = SimpleNamespace(
         folder=SimpleNamespace(log=lambda _: folder / "log"),
@@ -49,11 +56,13 @@ async def run(folder, code, variables, **stop):
         installation=SimpleNamespace(command=lambda module: f"exec {PYTHON} -m {module}"),
     )
     shown = []
-    start = StartRequest(f"exec {PYTHON} -c {shlex.quote(code)}", variables, is_detached=False, stop_s=1.0)
+    start = StartRequest(f"exec {PYTHON} -c {shlex.quote(code)}", variables, is_detached=False, stop_s=stop_s)
 
     def show(line):
         shown.append(line)
-        if stop:
+        if line == fatal_line:
+            process.kill()
+        elif stop:
             process.stop(**stop)
 
     process = RemoteProcess(launch, machine, "name", show)
@@ -66,6 +75,14 @@ async def test_ctrl_c_reaches_the_program_as_a_keyboard_interrupt_and_leaves_it_
     assert ended.was_stopped
     ended, shown = await run(tmp_path, SAVES_SLOWLY, {}, as_ctrl_c=False)
     assert (shown, ended.status) == (["training"], -signal.SIGTERM)
+
+
+async def test_a_program_can_be_killed_during_its_time_to_save(tmp_path, monkeypatch):
+    monkeypatch.setattr(remote_process, "HEARTBEAT_INTERVAL_S", 0.05)
+    ended, shown = await run(tmp_path, IGNORES_SIGTERM, {}, stop_s=600.0, fatal_line="cannot save", as_ctrl_c=False)
+    assert shown == ["serving", "cannot save"]
+    assert ended.status == -signal.SIGKILL
+    assert ended.was_stopped
 
 
 async def test_the_host_decides_what_is_shown_and_both_logs_keep_everything(tmp_path):

@@ -190,9 +190,10 @@ def test_a_machine_without_room_for_the_project_says_so(laptop, small_disk):
 
 
 @pytest.mark.release
-def test_a_disk_that_fills_up_costs_only_its_machine(laptop, small_disk):
+@pytest.mark.parametrize("host_on", ["local", "gpu1"])
+def test_a_disk_that_fills_up_costs_only_its_machine(laptop, small_disk, host_on):
     laptop.variables["WRITE_BYTES"] = str(120_000_000)
-    launch = laptop.launch("gpu1,gpu2", "--remote-dir", small_disk, "--env", "WRITE_BYTES")
+    launch = laptop.launch("gpu1,gpu2", "--remote-dir", small_disk, "--env", "WRITE_BYTES", "--host-on", host_on)
     laptop.joined("gpu1", "gpu2")
     laptop.pace.touch()
     assert "gpu1 cannot be used: its disk is full" in launch.ends()

@@ -122,6 +122,7 @@ class Fleet:
         self.outside = None  # a folder of the machines to which the script also saves
         self.is_laptop_full = False
         self.may_host_listen = lambda: True
+        self.host_saves_s = 0.0  # once it was asked to end
         self.waits_for_machines = False  # A lost one never answers, and never refuses either.
         self.on_stage = lambda stage: None
         self.before_deleting = lambda path: None  # gets each folder of a machine that is about to lose its files
@@ -129,6 +130,7 @@ class Fleet:
         self.waits_for_mirror = False  # Each epoch lasts until its checkpoint is here.
         self.has_mirrored_enough = lambda: True  # a further condition for that
         self.uploaded_bytes = 0
+        self.was_host_killed = False
         self.stages = Counter()
         self.ended = []  # the machines on which the command of --at-end has run
         self.first_epochs = []  # of each script that has started
@@ -521,8 +523,12 @@ class Fleet:
         while not process._stopping.is_set():
             await asyncio.sleep(_TICK_S)
             self._box(process._machine.address)
+        saved_at = time.monotonic() + self.host_saves_s
+        while time.monotonic() < saved_at and process._stop_sign != keeper.KILL:  # noqa: ASYNC110
+            await asyncio.sleep(_TICK_S)
+        self.was_host_killed = process._stop_sign == keeper.KILL
         process._stopping.clear()
-        return ProcessExit(0, was_stopped=True)
+        return ProcessExit(KILLED if self.was_host_killed else 0, was_stopped=True)
 
     async def _run_worker(self, process, place: Path, start) -> ProcessExit:
         """A script that loses its launcher ends where it is, and its keeper stores that."""

@@ -110,6 +110,10 @@ class HostProcess:
             self._process.stop()
             await self._has_returned.wait()
 
+    def kill(self) -> None:
+        """Cut `stop` short, and lose whatever the host has not saved."""
+        self._process.kill()
+
     async def run(self, *, is_ready: bool = False) -> None:
         """Return once the host has exited after its job. Raises `ServerError` if it keeps failing.
 

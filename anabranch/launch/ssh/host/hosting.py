@@ -18,6 +18,7 @@ class Hosting:
     3. Each worker awaits `route` before each start of its script.
     4. Meanwhile, the controller polls `failure`, and the displays poll `current_url`.
     5. The controller calls `end` when it begins to fetch the files, and again before it exits.
+    6. It calls `kill` if the host outlasts the arrival of results that replace its model.
     """
 
     def __init__(self, launch: LaunchContext) -> None:
@@ -45,6 +46,9 @@ class Hosting:
 
     async def end(self, *, stops: bool) -> None:
         """Stop the host, or only stop following it."""
+
+    def kill(self) -> None:
+        """Cut `end` short, and lose whatever the host has not saved."""
 
     async def route(self, machine: Machine) -> tuple[RunUrl, bool]:
         """Return a machine's URL, and whether it leads through the launcher's SSH connection."""

@@ -131,6 +131,9 @@ class OwnHosting(Hosting):
         finally:
             await end_tasks(self._main_task, *self._background)
 
+    def kill(self) -> None:
+        self._host.kill()
+
     def _is_up(self) -> bool:
         return self._stage is _Stage.SERVING and self._host.is_up
 

@@ -97,6 +97,11 @@ class RemoteProcess:
         self._stop_sign = keeper.INTERRUPT if as_ctrl_c else keeper.STOP
         self._stopping.set()
 
+    def kill(self) -> None:
+        """End the program by SIGKILL. After `stop`, this takes effect with the next sign of life."""
+        self._stop_sign = keeper.KILL
+        self._stopping.set()
+
     async def run(self, folder: str, start: StartRequest | None) -> ProcessExit:
         """Start the program, or with None follow the earlier start. Cancelling ends it, unless it is detached."""
         request: dict[str, Any] = {"place": folder, "launch": self._launch.plan.id, "offset": self._offset}

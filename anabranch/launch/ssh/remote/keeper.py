@@ -38,6 +38,7 @@ from anabranch.launch.ssh.remote import log_only
 ALIVE = b"."  # the launcher's sign of life
 STOP = b"s"
 INTERRUPT = b"i"  # like STOP, but the command gets SIGINT, as from Ctrl-C
+KILL = b"k"  # like STOP, but the command gets no time to save
 INTERRUPTED_S = 600.0  # from SIGINT to SIGKILL, for a script that saves a large model
 SILENT_S = 60
 ORPHAN_S = 10.0  # from SIGTERM to SIGKILL when the launcher is gone, and probably the host with it
@@ -183,7 +184,9 @@ def _keep(request: dict[str, Any], listener: socket.socket) -> None:
         if listener in readable:
             followers.append(listener.accept()[0])
         signs = _read_followers(followers, readable)
-        if STOP in signs:
+        if KILL in signs:
+            grace_s = 0.0
+        elif STOP in signs:
             grace_s = request["stop_s"]
         elif INTERRUPT in signs:
             grace_s = INTERRUPTED_S
