@@ -209,6 +209,20 @@ def test_repetitions_end_once_they_have_saved_nothing():
     assert examined(lambda _: penalties.pop(), layer, [0, 1] * 8).obstacle is Obstacle.SIDE_EFFECTS
 
 
+@pytest.mark.parametrize(("changing_calls", "obstacle"), [(1, None), (2, Obstacle.OTHER_INPUTS)])
+def test_repetitions_go_on_while_they_save_half_of_the_calls(changing_calls, obstacle):
+    def body(model):
+        inputs, labels, _ = worker.data
+        scales = [1] + [1 + 1e-6 * (1 + worker.position)] * changing_calls
+        for scale in scales:
+            mse_loss(model(inputs, scale), labels).backward()
+
+    with ExitStack() as stack:
+        worker = TurnTaker(stack)
+        worker.run(body, [1] * WINDOW_BATCHES + [0, 1] * 9)
+    assert worker.evidence.obstacle is obstacle
+
+
 @pytest.mark.parametrize(("factor", "obstacle"), [(1.0, None), (1.1, Obstacle.OWN_SCHEDULE)])
 def test_a_schedule_within_the_optimizers_step_is_found(factor, obstacle):
     evidence = Evidence()

@@ -24,7 +24,8 @@ class Savings:
         self._real.append(token)
 
     def end_batch(self) -> None:
-        is_futile = self._repeated <= sum(token.size for token in self._real)
+        # A tie saves half of the work, as when one of a step's two calls has other arguments.
+        is_futile = not self._repeated or self._repeated < sum(token.size for token in self._real)
         self._futile_batches = self._futile_batches + 1 if is_futile else 0
         if self._futile_batches >= MAX_FUTILE_BATCHES:
             self._give_up()
