@@ -46,7 +46,8 @@ def test_a_hung_worker_is_replaced_and_then_ends_without_a_result(machines):
 
 @pytest.mark.release
 def test_a_suspended_worker_catches_up(machines):
-    machines.together("long", a={"epochs": 20}, b={"at": 60, "does": "SIGSTOP", "epochs": 20})
+    yielding = {"yields_to": "b", "yields_after": 200, "epochs": 20}
+    machines.together("long", a=yielding, b={"at": 60, "does": "SIGSTOP", "epochs": 20})
     machines.until(lambda: len(machines.sizes("a")) > 200, "a has continued")
     os.kill(machines.notes("b", "pid")[0], signal.SIGCONT)
     machines.all_succeed()

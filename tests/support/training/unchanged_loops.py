@@ -26,6 +26,8 @@ from anabranch.job import step_clock
 
 BATCH = 32
 EXAMPLE_S = 0.0006
+CLOSE_BATCHES = 4
+YIELD_S = 0.5  # in each batch; far less than a hang
 
 
 class Machine:
@@ -56,6 +58,15 @@ class Machine:
         time.sleep(seconds)
         if self.batches == self.quirks.get("at"):
             self.misbehave(self.quirks["does"])
+        if "yields_to" in self.quirks and self.batches > self.quirks["yields_after"]:
+            self.yield_to(self.quirks["yields_to"])
+
+    def yield_to(self, other):
+        """Slow down while the other is behind. On busy cores, passing a batch takes about as long as training it."""
+        notes = self.folder / f"{other}.notes"
+        deadline = time.monotonic() + YIELD_S
+        while notes.read_text().count('"rate"') < self.batches - CLOSE_BATCHES and time.monotonic() < deadline:
+            time.sleep(0.01)
 
     def misbehave(self, how):
         if how == "hang":
