@@ -18,6 +18,7 @@ from anabranch.cli import app
 from anabranch.cli.common import or_default
 from anabranch.errors import MachineFailed, UsageError
 from anabranch.launch.ssh.display import status_page
+from anabranch.launch.ssh.holdings import HOST_FOLDER, MachineHolding
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.host import TEXT_LENGTH, Announcement, MachineState, ScriptFile
@@ -180,10 +181,16 @@ def test_suggested_commands_work_as_they_are_printed(tmp_path):
     command("export", "afterwards", "--format", "safetensors")
     (record.path / "host/run").unlink()
     shutil.copytree(run.directory / "checkpoints", record.path / "host/copy/checkpoints")
-    as_printed(refusal("export", "copied").split("`")[1].replace("weights", "copied --format safetensors"))
-    folders = ("weights", "afterwards", "copied", "earlier")
+    command("export", "fetched", "--format", "safetensors")
+
+    # While the host's machine may have a later model, the user must ask for the copy by name.
+    plan = record.plan()
+    plan.holdings = [MachineHolding(kind="host", machine="gpu1", address="gpu1", folder=HOST_FOLDER)]
+    record.store(plan)
+    as_printed(refusal("export", "copied").split("`")[-2].replace("weights", "copied --format safetensors"))
+    folders = ("weights", "afterwards", "fetched", "copied", "earlier")
     models = [Path(folder, "model.safetensors").read_bytes() for folder in folders]
-    assert models[0] == models[1] == models[2] != models[3]
+    assert models[0] == models[1] == models[2] == models[3] != models[4]
 
 
 @pytest.mark.parametrize(
