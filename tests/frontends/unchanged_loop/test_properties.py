@@ -142,6 +142,7 @@ def test_a_random_loop_ends_as_alone_or_says_why(machines, seed):
         Scenario(("early_stopping", "checkpoints", "best_by_validation"), "replaced", "", 4),
         pytest.param(Scenario(("early_stopping",), "replaced", "", 3), marks=pytest.mark.release),
         Scenario(("two_optimizers", "accumulation"), "on time", ""),
+        Scenario(("accumulation", "best_by_training_loss", "eval_mode", "folds"), "on time", ""),
         pytest.param(Scenario(("cycle",), "late"), marks=pytest.mark.release),
         pytest.param(Scenario(("two_optimizers", "checkpoints", "folds"), "late"), marks=pytest.mark.release),
     ],

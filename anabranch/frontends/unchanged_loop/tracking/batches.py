@@ -192,6 +192,8 @@ class BatchTracker:
             self._has_ever_mixed = True
         elif running and not self.combines_loaders:
             self._mixed = 0
+        if running:
+            candidates = [source for source in candidates if not _was_only_scored(source)]
         source = max(reversed(candidates), key=lambda source: (self.is_for_training(source), not source.is_exhausted))
         if self.source is not None and source.dataset is not self.source.dataset:
             self._step.clear()  # Those were the gradients of an evaluation, or of another part of the model.
@@ -248,6 +250,13 @@ class BatchTracker:
             if loader is not None:
                 self._training_loaders.add(loader)
         return batches
+
+
+def _was_only_scored(source: LoaderPass) -> bool:
+    """Whether a pass has ended without a backward pass, although the script trains such batches as they arrive."""
+    if source.read_ahead is None or source.used or source.thread != threading.get_ident():
+        return False
+    return source.is_exhausted and len(source.unused) > source.read_ahead
 
 
 def _is_altered(batch: TrackedBatch) -> bool:
