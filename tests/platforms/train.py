@@ -145,6 +145,9 @@ if KIND == "lightning":
             super().__init__()
             self.model = model
 
+        def on_train_batch_start(self, *_):
+            meet("steps")
+
         def training_step(self, batch, index):
             return self.model(**batch)["loss"]
 

@@ -20,6 +20,7 @@ from anabranch.launch.hook import marks
 #: By module, the function that saves and the name of its second parameter, which is the file.
 SAVERS = {
     "torch.serialization": ("save", "f"),
+    "torch.jit._script": ("RecursiveScriptModule.save", "f"),
     "safetensors.torch": ("save_file", "filename"),
     "lightning_fabric.utilities.cloud_io": ("_atomic_save", "filepath"),
     "lightning.fabric.utilities.cloud_io": ("_atomic_save", "filepath"),
@@ -28,8 +29,10 @@ SAVERS = {
 
 def watch(own_folder: str, before_write: Callable[[Any], None], module: ModuleType) -> None:
     """Wrap the saving function of a module of `SAVERS`, before any other module imports it from there."""
-    name, parameter = SAVERS[module.__name__]
-    save = getattr(module, name, None)
+    path, parameter = SAVERS[module.__name__]
+    kind, _, name = path.rpartition(".")
+    owner = getattr(module, kind, None) if kind else module
+    save = getattr(owner, name, None)
     if save is None:
         return
     noted: set[str] = set()
@@ -45,7 +48,7 @@ def watch(own_folder: str, before_write: Callable[[Any], None], module: ModuleTy
             marks.add_save_folder(own_folder, folder)
         return save(*args, **named)
 
-    setattr(module, name, noting_save)
+    setattr(owner, name, noting_save)
 
 
 def unshare(path: str) -> None:

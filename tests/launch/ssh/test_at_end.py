@@ -94,6 +94,18 @@ def test_only_saves_since_the_training_are_noted(tmp_path):
     assert marks.read_save_folders(str(tmp_path)) == [f"{tmp_path}/by name", f"{tmp_path}/open file"]
 
 
+@pytest.mark.filterwarnings("ignore:.*deprecated")
+def test_a_saved_torchscript_model_is_noted(tmp_path, monkeypatch):
+    import torch
+
+    kind = torch.jit.RecursiveScriptModule
+    monkeypatch.setattr(kind, "save", kind.save)
+    saves.watch(str(tmp_path), lambda file: None, torch.jit._script)
+    marks.add(str(tmp_path), marks.JOINED)
+    torch.jit.save(torch.jit.trace(torch.nn.Tanh(), torch.ones(1)), tmp_path / "model.pt")
+    assert marks.read_save_folders(str(tmp_path)) == [str(tmp_path)]
+
+
 @pytest.mark.processes
 @pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="this needs a host name of its own")
 async def test_a_machine_reports_other_launches_but_not_its_own(tmp_path):
