@@ -21,6 +21,7 @@ from types import ModuleType
 from typing import Any
 
 from anabranch.launch.hook.private_files import PrivateFiles
+from anabranch.launch.hook.saves import TORCHSCRIPT_CLASSES
 from anabranch.launch.hook.wrapping import FunctionWrapper, wrap_function, wrap_safe_open
 
 # The uses of a path, as methods of `PrivateFiles`.
@@ -42,10 +43,10 @@ LIBRARIES: dict[str, list[tuple[str, int, str, str]]] = {
     "_winapi": [("CopyFile2", 0, "existing_file_name", READS), ("CopyFile2", 1, "new_file_name", WRITES)],
 }
 #: These methods hand paths below their first argument to compiled code: their classes, names and that argument.
-METHODS = {
-    "transformers.tokenization_utils_base": ("PreTrainedTokenizerBase", "save_pretrained", "save_directory"),
-    "torch.jit._script": ("RecursiveScriptModule", "save", "f"),
-    "h5py._hl.files": ("File", "__init__", "name"),
+METHODS: dict[str, tuple[tuple[str, ...], str, str]] = {
+    "transformers.tokenization_utils_base": (("PreTrainedTokenizerBase",), "save_pretrained", "save_directory"),
+    "torch.jit._script": (TORCHSCRIPT_CLASSES, "save", "f"),
+    "h5py._hl.files": (("File",), "__init__", "name"),
 }
 
 
@@ -147,14 +148,15 @@ class PrivateWrappers:
 
     def watch_method(self, module: ModuleType) -> None:
         """Wrap the method of a module of `METHODS`."""
-        kind, name, keyword = METHODS[module.__name__]
+        kinds, name, keyword = METHODS[module.__name__]
 
         def call(method: Any, *args: Any, **named: Any) -> Any:
             is_read = name == "__init__" and (args[2] if len(args) > 2 else named.get("mode", "r")) == "r"
             return self._call(1, keyword, READS if is_read else CHANGES, method, *args, **named)
 
-        if hasattr(getattr(module, kind, None), name):
-            wrap_function(getattr(module, kind), name, call)
+        for kind in kinds:
+            if hasattr(getattr(module, kind, None), name):
+                wrap_function(getattr(module, kind), name, call)
 
     @contextmanager
     def _unwrapped(self) -> Iterator[None]:

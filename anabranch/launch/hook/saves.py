@@ -20,18 +20,24 @@ from anabranch.launch.hook import marks
 #: By module, the function that saves and the name of its second parameter, which is the file.
 SAVERS = {
     "torch.serialization": ("save", "f"),
-    "torch.jit._script": ("RecursiveScriptModule.save", "f"),
+    "torch.jit._script": ("save", "f"),
     "safetensors.torch": ("save_file", "filename"),
     "lightning_fabric.utilities.cloud_io": ("_atomic_save", "filepath"),
     "lightning.fabric.utilities.cloud_io": ("_atomic_save", "filepath"),
 }
+TORCHSCRIPT_CLASSES = ("ScriptModule", "RecursiveScriptModule")  # Each has its own copy of the method.
 
 
 def watch(own_folder: str, before_write: Callable[[Any], None], module: ModuleType) -> None:
     """Wrap the saving function of a module of `SAVERS`, before any other module imports it from there."""
-    path, parameter = SAVERS[module.__name__]
-    kind, _, name = path.rpartition(".")
-    owner = getattr(module, kind, None) if kind else module
+    owners: list[Any] = [module]
+    if module.__name__ == "torch.jit._script":
+        owners = [getattr(module, kind, None) for kind in TORCHSCRIPT_CLASSES]
+    for owner in owners:
+        _wrap(own_folder, before_write, owner, *SAVERS[module.__name__])
+
+
+def _wrap(own_folder: str, before_write: Callable[[Any], None], owner: Any, name: str, parameter: str) -> None:
     save = getattr(owner, name, None)
     if save is None:
         return

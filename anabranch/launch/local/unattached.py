@@ -17,7 +17,8 @@ from anabranch.launch.local.process_family import Family
 
 def find(family: Family, started: Path) -> str:
     """Return the program of such a process, or ""."""
-    with_torch = [process for process in family.values() if processes.has_library(process.pid, "torch_python")]
+    unknown = sorted(family.keys() - _attached(started))
+    with_torch = [family[pid] for pid in unknown if processes.has_library(pid, "torch_python")]
     attached = _attached(started)  # A process is listed before it loads torch, so the order of these lines matters.
     for process in with_torch:
         line_of_descent = [process, *family.ancestors(process)]

@@ -28,14 +28,11 @@ class _PatchedMethod(partial[Any]):
         return self.original
 
 
-class UncopiedHook:
-    """A module's hook that does nothing in a copy or a pickle of that module."""
+class UncopiedHook(partial[None]):
+    """A module's hook that does nothing in a copy or a pickle of that module.
 
-    def __init__(self, hook: Callable[..., None]) -> None:
-        self._hook = hook
-
-    def __call__(self, *args: Any) -> None:
-        self._hook(*args)
+    As a `partial`, it adds no Python frame, which `torch.compile` would try to compile.
+    """
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A saved model must load without Anabranch. This standard function ignores any arguments at that level."""

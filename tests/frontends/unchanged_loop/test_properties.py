@@ -15,7 +15,7 @@ import torch
 from tests.frontends.unchanged_loop.conftest import seeds
 from tests.support.training import mixed_loop
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.timeout(300), pytest.mark.long]
 
 PATTERNS = [
     "accumulation", "two_optimizers", "average", "best_by_validation", "best_by_training_loss", "checkpoints",

@@ -98,8 +98,8 @@ def test_only_saves_since_the_training_are_noted(tmp_path):
 def test_a_saved_torchscript_model_is_noted(tmp_path, monkeypatch):
     import torch
 
-    kind = torch.jit.RecursiveScriptModule
-    monkeypatch.setattr(kind, "save", kind.save)
+    for kind in (torch.jit.ScriptModule, torch.jit.RecursiveScriptModule):
+        monkeypatch.setattr(kind, "save", kind.save)
     saves.watch(str(tmp_path), lambda file: None, torch.jit._script)
     marks.add(str(tmp_path), marks.JOINED)
     torch.jit.save(torch.jit.trace(torch.nn.Tanh(), torch.ones(1)), tmp_path / "model.pt")
