@@ -94,7 +94,8 @@ def test_each_tier_installs_only_its_own_tools(monkeypatch):
     in_ci = {*tools.missing("quick"), *tools.missing("slow")}
     assert "openssh-server" in in_ci
     assert not in_ci & {"slurm-wlm", "kubernetes-server", "llama.cpp", *tools.APART}
-    assert in_ci | set(tools.missing("release")) == set(tools.missing("all")) == set(tools.TOOLS)
+    assert in_ci | set(tools.missing("release")) == set(tools.missing("all"))
+    assert set(tools.TOOLS) - set(tools.missing("all")) == set(tools.missing("windows"))
 
 
 def test_the_smoke_tests_exist_and_are_few(pytestconfig):
