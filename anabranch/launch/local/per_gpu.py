@@ -17,6 +17,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from anabranch._util.system import processes, signals
 from anabranch.errors import UsageError
@@ -85,7 +86,7 @@ def launch(
     signals.queued(("SIGINT", "SIGBREAK"))  # The workers get Ctrl-C themselves, and may need time to save.
     if len(free) < 2:
         environment = os.environ | {URL_VARIABLE: url} | (_variables_for(free[0]) if free else {})
-        start = partial(subprocess.Popen[bytes], [sys.executable, *launcher, "--", *command], env=environment)
+        start: partial[Any] = partial(subprocess.Popen, [sys.executable, *launcher, "--", *command], env=environment)
         with processes.owned(start) as only_worker:
             return only_worker.wait()
     folder = Path.cwd().resolve() / ".anabranch" / f"gpus-{secrets.token_hex(3)}"
@@ -112,7 +113,7 @@ def _started(
     folder.mkdir()
     environment = os.environ | variables
     with ExitStack() as stack:
-        start = partial(subprocess.Popen[bytes], command, env=environment)
+        start: partial[Any] = partial(subprocess.Popen, command, env=environment)
         if index:
             # A file would get the local code page, in which a script cannot print all that it can in a console.
             environment |= {"PYTHONIOENCODING": "utf-8", "PYTHONUNBUFFERED": "1"}
