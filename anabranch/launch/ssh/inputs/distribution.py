@@ -58,7 +58,7 @@ class _Holder:
         return seconds < MIN_PATIENCE_S or SLOWER_FACTOR * self.batch_bytes / seconds > own_rate
 
 
-class Distribution:
+class DataDistribution:
     """All stores of a launch. Each `WorkerFolder` calls `fill`, but only one of a machine at a time."""
 
     def __init__(self, launch: LaunchContext) -> None:

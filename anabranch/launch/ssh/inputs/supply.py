@@ -9,7 +9,7 @@ from typing import Any
 from anabranch.launch.hook.file_layout import is_within
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.inputs import copies
-from anabranch.launch.ssh.inputs.distribution import Distribution
+from anabranch.launch.ssh.inputs.distribution import DataDistribution
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.remote import manifest
 
@@ -36,7 +36,7 @@ class Supply:
     """What the workers' folders of one launch share."""
 
     def __init__(self, launch: LaunchContext) -> None:
-        self.distribution = Distribution(launch)
+        self.distribution = DataDistribution(launch)
         self._launch = launch
         self._own_copies: dict[tuple[str, int], copies.OwnCopies] = {}  # by the machine and its connection
         self._parts: dict[tuple[str, ...], tuple[set[str], dict[str, list[int]], str]] = {}  # by what is left out
