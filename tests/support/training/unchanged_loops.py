@@ -461,6 +461,22 @@ def ready_batches():
     machine.note(odometer=model.odometer.item())
 
 
+def looks_at_its_first_batch():
+    """It does not train that one, so its first epoch resembles a loader that reads ahead."""
+    model, optimizer = with_odometer()
+    loader = DataLoader(NotedRows(1920), batch_size=None, shuffle=True)
+    for epoch in range(3):
+        batches = iter(loader)
+        if epoch == 0:
+            next(batches)
+        for batch in batches:
+            optimizer.zero_grad()
+            odometer_loss(model, batch).backward()
+            optimizer.step()
+    evaluate(model)
+    machine.note(odometer=model.odometer.item())
+
+
 def drawn_batches():
     """Like nanoGPT, it has no loader, accumulates, and draws its next batch before the backward pass."""
     model, optimizer = with_odometer()

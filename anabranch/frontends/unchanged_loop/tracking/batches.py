@@ -205,7 +205,8 @@ class BatchTracker:
         if source.read_ahead is None:
             held = waiting - 1
             source.read_ahead = held if held <= MAX_READ_AHEAD else 0
-        return self._take(source, max(1, waiting - source.read_ahead))
+        source.read_ahead = min(source.read_ahead, waiting - 1)  # An earlier pass may only have skipped its first.
+        return self._take(source, waiting - source.read_ahead)
 
     def _take_kept(self, source: LoaderPass) -> list[TrackedBatch]:
         """Without a new batch, a backward pass belongs to the last one, unless the script has a store of them."""

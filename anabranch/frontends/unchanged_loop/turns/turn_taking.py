@@ -202,9 +202,8 @@ class TurnTaking:
 
     def before_backward(self, backward: BackwardPass, loaded: list[TrackedBatch]) -> TrackedBatch:
         """Return the batch of this pass. `loaded` has the loader's batches that it is the first to use."""
-        if self.batch is None:  # Nothing has announced this batch.
-            self.batch = TrackedBatch(1, 1)
-            self._deal(self.batch, None)
+        if self.batch is None:
+            self.batch = self._unannounced_batch(loaded)
         batch = self.batch
         if loaded and batch is not loaded[-1]:
             batch.whole = loaded[-1].whole
@@ -221,6 +220,18 @@ class TurnTaking:
             self.step_batches.append(batch)
         batch.note_backward()
         self._replay.before_backward(backward)
+        return batch
+
+    def _unannounced_batch(self, loaded: list[TrackedBatch]) -> TrackedBatch:
+        """If its data was dealt in the loader, the other workers rely on that decision."""
+        batch = TrackedBatch(1, 1)
+        dealt = loaded[-1].state if loaded and self._may_repeat else None
+        if dealt is BatchState.OWN:
+            batch.take(loaded[-1].share)
+        elif dealt is BatchState.FOREIGN:
+            batch.leave()
+        else:
+            self._deal(batch, None)
         return batch
 
     def after_backward(self) -> None:
