@@ -124,7 +124,7 @@ class Launch:
                 raise TimeoutError(f"the job has not ended within {patience_s:.0f} s")
             if case.kill_in_epoch and not self._killed:
                 self._kill_if_paused()
-            time.sleep(POLL_S)
+            time.sleep(POLL_S if case.kill_in_epoch else SAMPLE_S / 2)
 
     def _have_all_ended(self) -> bool:
         """The results may come from any worker, so the links stay scaled while one is still on its way."""
