@@ -484,6 +484,14 @@ class RunSpec(Section):
             f"{key} = {value!r}: expected {'above 0, at most 1' if is_rate else 'a whole number of tokens'}"
         )
 
+    @property
+    def rounds_follow_links(self) -> bool:
+        """Whether the rounds of a script's job wait for its workers' steps and transfers.
+
+        Only `rebase` keeps the steps that are made during a round, and a window that the user has set is respected.
+        """
+        return self.workers.adoption == "rebase" and self.rounds.grace_cap_s is None and self.rounds.grace_factor > 0
+
     def paced(self, inner_steps: int) -> RunSpec:
         """A copy in which `rounds.adaptive` has chosen another H."""
         return self.model_copy(update={"rounds": self.rounds.model_copy(update={"inner_steps": inner_steps})})

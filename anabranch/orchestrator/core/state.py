@@ -15,6 +15,7 @@ from pydantic import PlainSerializer
 from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.job.earned_stride import Stability
 from anabranch.orchestrator.core.job.pace_check import PaceCheck
+from anabranch.orchestrator.core.job.pause_forecast import PauseForecast
 from anabranch.orchestrator.core.ledger import Account
 from anabranch.orchestrator.core.rounds.grace import RoundTimes
 from anabranch.orchestrator.core.rounds.stages import TRANSITIONS, Stage
@@ -45,8 +46,8 @@ DROPPED_KEPT = 1000
 #: Revision of the decision rules. A leader always uses the newest; a journal is replayed under the revision that
 #: recorded it. Revision 1 is every release before 0.3.0, 2 is 0.3.0, 3 is 0.4.0, 4 is 0.5.0, 5 is 0.5.1, 6 is
 #: 0.6.0, 7 is 0.7.0, 8 is 0.8.0, 9 is 0.8.1 to 0.10.0, 10 is 0.11.0, 11 is 0.12.0 to 0.15.0, 12 is 0.16.0,
-#: 13 is 0.17.0 and 14 is 0.18.0.
-REVISION = 15
+#: 13 is 0.17.0, 14 is 0.18.0, and 15 is 0.19.0 to 0.20.0.
+REVISION = 16
 ASSUMED_STEPS = 1000  # at least, of a job whose length is unknown
 
 Closed = Literal["all arrived", "grace expired"]
@@ -153,6 +154,7 @@ class Slicing:
     rebalances: int = 0  # new divisions that only the workers' speeds have asked for
     unbalanced_since: float | None = None
     pace_check: PaceCheck = field(default_factory=PaceCheck)
+    pauses: PauseForecast = field(default_factory=PauseForecast)
 
 
 @dataclass

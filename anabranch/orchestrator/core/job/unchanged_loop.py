@@ -56,6 +56,7 @@ def review(state: State, now: float, *, rebalances: bool = False) -> Iterator[In
     before = (job.batches, slicing.turns, job.spares, job.stage)
     if job.stage == "training":
         _watch_stalls(state, paces, now)
+        _watch_pauses(state, job, paces)
         ready = {number: fleet[number] for number, pace in paces.items() if _is_ready(state, job, number, pace)}
         has_changed = not job.batches.keys() <= ready.keys() or not paces.keys() <= {*job.batches, *job.spares}
         if rebalances or has_changed:
@@ -80,6 +81,14 @@ def end(state: State, job: JobState, member: Member) -> None:
         job.stage = "closing"
         job.reason = f"the script of {member.name} has made its last step"
         state.slicing.announced = None
+
+
+def _watch_pauses(state: State, job: JobState, paces: Mapping[int, ScriptPace]) -> None:
+    """The script pauses where all workers that train wait at one position with unmerged work."""
+    training = [state.members[number] for number in job.batches if number in paces]
+    reached = {paces[member.incarnation].position for member in training}
+    if len(reached) == 1 and all(member.idle and any(member.held) for member in training):
+        state.slicing.pauses.note_pause(reached.pop())
 
 
 # --- who trains -------------------------------------------------------------------------------------------

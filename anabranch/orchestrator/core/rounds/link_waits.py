@@ -11,6 +11,7 @@ seconds at most.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from statistics import fmean
 
 from anabranch.orchestrator.core import tuning
 from anabranch.orchestrator.core.rounds import eligibility
@@ -21,16 +22,16 @@ MIN_PATIENCE_S = 60.0  # A transfer counts as progress for so long,
 PATIENCE_UPDATES = 4  # or for as long as so many updates of the whole model usually take.
 ARRIVAL_S = 60.0  # A job's first merge waits so long for the other workers of its launch,
 ARRIVAL_DRIFT_STEPS = 32  # or until those that have joined the first one have made so many steps together.
+MAX_PAUSE_DELAY = 0.5  # A round waits for an expected pause for at most this share of H.
+REPORT_STEPS = 1  # A reported position trails its worker by so many steps.
 LARGE_MODEL_PARAMETERS = 1 << 19  # A smaller model is soon downloaded.
 
 
 def applies(state: State) -> bool:
-    """Only `rebase` keeps the steps that are made during a round, and a window that the user has set is respected."""
     job = state.job
     if state.revision < 14 or job is None or not job.recipe.is_of_a_script:
         return False
-    rounds = state.spec.rounds
-    return state.spec.workers.adoption == "rebase" and rounds.grace_cap_s is None and rounds.grace_factor > 0
+    return state.spec.rounds_follow_links
 
 
 def followed(state: State) -> list[Member]:
@@ -96,6 +97,25 @@ def awaits_arrivals(state: State, now: float) -> bool:
     return now - first.joined_at < ARRIVAL_S and sum(member.steps for member in others) < ARRIVAL_DRIFT_STEPS
 
 
+def awaits_pause(fragment: FragmentState, state: State) -> bool:
+    """Whether an unchanged loop will pause before a round could end. The pause would have to repeat that round."""
+    job = state.job
+    workers = followed(state)
+    if state.revision < 16 or job is None or len(workers) < 2 or state.has_short_interval:
+        return False
+    capacity = workers[0].capacity
+    step_s = state.averages.step_s
+    if capacity is None or capacity.pace is None or not step_s:
+        return False
+    transfer_s = max(member.transfer_s for member in workers) * fragment.size / fmean(state.sizes)
+    round_s = 2 * transfer_s + (state.averages.sync_s or 0.0)
+    steps = min(REPORT_STEPS + round_s / step_s, MAX_PAUSE_DELAY * state.inner_steps)
+    turns = state.slicing.turns.values()
+    batches_per_turn = job.discount * sum(turns) / max(turns, default=1)
+    batches_per_step = max(1, capacity.pace.accumulation, batches_per_turn)
+    return state.slicing.pauses.is_within(steps * batches_per_step, job.done / job.recipe.batch)
+
+
 def is_joiner(state: State, member: Member) -> bool:
     """Whether this worker has yet to enter an unchanged loop's job. It has no work, and may download for minutes."""
     is_loop = state.revision >= 14 and state.job is not None and state.job.recipe.is_unchanged_loop
@@ -103,12 +123,14 @@ def is_joiner(state: State, member: Member) -> bool:
 
 
 def holds_rounds(state: State, now: float) -> bool:
-    """Whether the next round waits for a transfer or a joiner, which is no standstill."""
+    """Whether the next round waits for a transfer, a joiner or a pause, which is no standstill."""
     if not applies(state) or not state.fragments:
         return False
     if awaits_arrivals(state, now):
         return True
     fragment = state.fragments[state.next_fragment]
+    if awaits_pause(fragment, state):
+        return True
     is_awaited = awaits_downloads(fragment, state, now) or awaits_spares(fragment, state, now)
     return is_awaited or any(awaits_uploads(round_, state, now) for round_ in state.rounds.values())
 

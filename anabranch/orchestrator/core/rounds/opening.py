@@ -54,6 +54,8 @@ def makes_due(state: State, message: messages.Message) -> bool:
         member = state.members.get(message.incarnation)
         if state.revision >= 14 and message.idle and message.capacity and message.capacity.pace and any(message.held):
             return True  # An unchanged loop may be waiting for this work to be merged.
+        if state.revision >= 16 and message.idle and any(message.held) and _scripts_await_merges(state):
+            return True
         if member is None or member.deferred or state.due_at is not None:  # `became_able` handles a due round.
             return False
         return member.synchronizing or member.steps - member.mark >= state.interval_steps
@@ -127,6 +129,8 @@ def _next_fragment(state: State, now: float) -> tuple[FragmentState, list[Member
             return None  # Workers take their snapshots in the order of the cycle.
         if link_waits.awaits_downloads(fragment, state, now) or link_waits.awaits_spares(fragment, state, now):
             return None
+        if link_waits.awaits_pause(fragment, state):
+            return None
         called = eligibility.callable_for(fragment, state, now)
         if called and len(eligibility.counting(fragment, state) | eligibility.counted(called)) >= wanted:
             return fragment, called
@@ -179,7 +183,7 @@ def _open_for_what_is_left(state: State, now: float) -> Iterator[Instruction]:
         needed = state.spec.rounds.quorum
     verifying = {fragment for _, fragment in state.verifying}
     in_flight = state.spec.rounds.in_flight
-    if state.job is not None and state.job.recipe.is_unchanged_loop:  # Its scripts wait for this at every evaluation.
+    if _scripts_await_merges(state):
         in_flight = len(state.fragments)
     for fragment in state.fragments:
         if len(state.rounds) >= in_flight:
@@ -194,6 +198,15 @@ def _open_for_what_is_left(state: State, now: float) -> Iterator[Instruction]:
         if len(held) + len(eligibility.counted(called)) >= needed and state.round_of(fragment.index) is None:
             what = "the remaining work" if called else "the buffered work"
             yield from _open(state, fragment, called, f"no worker is training: {what} is merged", now)
+
+
+def _scripts_await_merges(state: State) -> bool:
+    """Whether the workers wait for the merge of their remaining work at every evaluation."""
+    if state.job is None:
+        return False
+    if state.revision < 16:
+        return state.job.recipe.is_unchanged_loop
+    return state.job.recipe.is_of_a_script
 
 
 def _open(
