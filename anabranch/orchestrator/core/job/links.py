@@ -11,7 +11,14 @@ from anabranch.orchestrator.core.state import JobState, State
 
 def update_s(state: State, workers: Iterable[int]) -> float:
     """Return the time in which an update of the whole model crosses the slowest link of these workers."""
-    return len(state.fragments) * max((state.members[number].transfer_s for number in workers), default=0.0)
+    times_s = [_measured_update_s(state, number) for number in workers]
+    if state.revision >= 16 and not all(times_s):
+        times_s.append(_unmeasured_update_s(state))
+    return max(times_s, default=0.0)
+
+
+def _measured_update_s(state: State, number: int) -> float:
+    return len(state.fragments) * state.members[number].transfer_s
 
 
 def least_update_s(state: State, number: int) -> float:
@@ -31,12 +38,21 @@ def least_update_s(state: State, number: int) -> float:
 
 def known_update_s(state: State, number: int) -> float:
     """Return the measured time or, since a very slow link takes long to measure, the least that it can be."""
-    measured_s = update_s(state, [number])
+    measured_s = _measured_update_s(state, number)
     if measured_s or state.revision < 15:
         return measured_s
-    # The workers share the host's link, so it counts like the slowest of them.
-    present = state.slicing.stalls.keys() & state.members.keys()
-    least_s = max((update_s(state, [other]) or least_update_s(state, other) for other in present), default=0.0)
+    return _unmeasured_update_s(state)
+
+
+def _unmeasured_update_s(state: State) -> float:
+    """The workers share the host's link, so one without a measurement counts like the slowest of them."""
+    if state.revision >= 16:
+        present = {number for number, member in state.members.items() if member.live and member.capacity is not None}
+    else:
+        present = state.slicing.stalls.keys() & state.members.keys()
+    least_s = max(
+        (_measured_update_s(state, other) or least_update_s(state, other) for other in present), default=0.0
+    )
     return least_s if least_s >= tuning.VERY_SLOW_LINK_S else 0.0
 
 

@@ -89,7 +89,7 @@ def _choose(state: State, job: JobState, fleet: Fleet) -> Fleet:
     if is_safe(chosen):
         return chosen
     gain = partial(_speedup, state, job, _alone_s(job, fleet))
-    best = max(filter(is_safe, _smaller(state, chosen)), key=gain)
+    best = _best(state, list(filter(is_safe, _smaller(state, chosen))), gain)
     if training and is_safe(training) and margin * gain(training) >= gain(best):
         return training
     return best
@@ -104,7 +104,7 @@ def _choose_by_speed(state: State, job: JobState, fleet: Fleet) -> Fleet:
     if has_fast_links or margin * alone_s < tuning.MIN_JOB_FOR_SPARES_S:
         return fleet
     gain = partial(_speedup, state, job, alone_s)
-    best = max(_smaller(state, fleet), key=gain)
+    best = _best(state, _smaller(state, fleet), gain)
     if gain(fleet) >= margin * min(1.0, gain(best)):
         return fleet
     training = {number: capacity for number, capacity in fleet.items() if number not in job.spares}
@@ -114,9 +114,19 @@ def _choose_by_speed(state: State, job: JobState, fleet: Fleet) -> Fleet:
     return best
 
 
+def _best(state: State, groups: list[Fleet], gain: Callable[[Fleet], float]) -> Fleet:
+    """The estimate omits the evaluations, each of which waits for the link. So a fast link beats a slight gain."""
+    best = max(groups, key=gain)
+    if state.revision < 16 or len(best) > 1:
+        return best
+    least_gain = gain(best) / tuning.SPARES_HYSTERESIS
+    near = (group for group in groups if links.update_s(state, group) < tuning.SLOW_LINK_S)
+    return max((group for group in near if gain(group) >= least_gain), key=gain, default=best)
+
+
 def _smaller(state: State, fleet: Fleet) -> list[Fleet]:
     """List each worker alone, and groups of those with the fastest links."""
-    by_link = sorted(fleet.items(), key=lambda item: state.members[item[0]].transfer_s)
+    by_link = sorted(fleet.items(), key=lambda item: links.update_s(state, [item[0]]))
     groups = [dict(by_link[:count]) for count in range(2, len(fleet), 1 + len(fleet) // tuning.MAX_FLEET_SIZES_TRIED)]
     return [*(dict([pair]) for pair in by_link), *groups]
 

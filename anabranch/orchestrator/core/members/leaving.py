@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from anabranch.orchestrator.core import ranges
+from anabranch.orchestrator.core import ranges, tuning
 from anabranch.orchestrator.core.events import Received
 from anabranch.orchestrator.core.instructions import (
     NO_HINTS,
@@ -17,10 +17,13 @@ from anabranch.orchestrator.core.instructions import (
     Note,
     Send,
 )
+from anabranch.orchestrator.core.job import links
 from anabranch.orchestrator.core.ledger import COLUMNS, imbalance, weighted
 from anabranch.orchestrator.core.rounds import eligibility
 from anabranch.orchestrator.core.state import DROPPED_KEPT, Departed, Member, State
 from anabranch.queue.protocol import messages
+
+FULL_LINK_HEARTBEATS = 10.0  # A full link drops packets, and so delays heartbeats.
 
 
 def who(member: Member) -> dict[str, object]:
@@ -43,12 +46,35 @@ def leave(state: State, event: Received, message: messages.Farewell) -> Iterator
     yield from go(state, member, reason, LogHints(departure="done" if message.reason == "done" else ""))
 
 
+def _is_expired(member: Member, state: State, now: float) -> bool:
+    silent_s = now - member.seen_at
+    heartbeat_s = state.spec.workers.heartbeat_s
+    if silent_s <= eligibility.EXPIRY_HEARTBEATS * heartbeat_s:
+        return False
+    return silent_s > FULL_LINK_HEARTBEATS * heartbeat_s or not _may_have_a_full_link(member, state)
+
+
+def _may_have_a_full_link(member: Member, state: State) -> bool:
+    """Nobody needs to take over from a spare. On a very slow link, joining again would cost minutes of downloads."""
+    job = state.job
+    if state.revision < 15 or job is None or not member.is_worker:
+        return False
+    is_busy_spare = state.is_spare(member) and (member.downloading or member.uploading)
+    joins_spares = member.capacity is None and bool(job.spares)
+    if is_busy_spare or joins_spares:
+        return True
+    if state.revision < 16 or not job.recipe.is_of_a_script:
+        return False
+    is_in_first_transfers = not member.transfer_s and (member.downloading or member.uploading)
+    return is_in_first_transfers or links.known_update_s(state, member.incarnation) >= tuning.VERY_SLOW_LINK_S
+
+
 def expire(state: State, now: float) -> Iterator[Instruction]:
     """Mark members whose heartbeats stopped as gone. A heartbeat revives them until their ledger is closed."""
     if state.full:  # the server refuses heartbeats, too
         return
     for member in list(state.members.values()):
-        if member.live and eligibility.is_expired(member, state, now):
+        if member.live and _is_expired(member, state, now):
             reason = f"{member.name}: no heartbeat for {now - member.seen_at:.1f} s"
             yield from go(state, member, reason, LogHints(departure="silent"))
 

@@ -41,7 +41,10 @@ def excessive_norm(state: State, member: Member, offer: Offer, now: float) -> st
         return None
     fragment = state.fragments[offer.message.fragment]
     stride = offer.length / _possible_steps(state, member, offer, now)
-    fragment.lengths[member.incarnation] = offer.length, stride
+    # On a slow link, an update from a warm-up's first steps arrives when its worker is far beyond them.
+    is_early = member.counted.get(fragment.index, 0) + offer.message.steps < WARM_UP_STEPS
+    if not (is_early and _has_common_schedule(state)):
+        fragment.lengths[member.incarnation] = offer.length, stride
     if offer.length <= MAX_NORM_RATIO * fragment.length or stride <= MAX_NORM_RATIO * fragment.stride:
         return None
     found = _median_norms(state, fragment)
@@ -55,10 +58,16 @@ def excessive_norm(state: State, member: Member, offer: Offer, now: float) -> st
     return f"update norm is {brief(offer.length / usual)} times the median for fragment {fragment.index}"
 
 
+def _has_common_schedule(state: State) -> bool:
+    return state.revision >= 16 and state.job is not None and state.job.recipe.is_of_a_script
+
+
 def _median_norms(state: State, fragment: FragmentState) -> tuple[float, float] | None:
     """Return the median norm and norm per step, if known. Zero updates (frozen or unused weights) are ignored."""
     members = state.members
     moved = {i: both for i, both in fragment.lengths.items() if both[0] > 0 and i in members}
+    if _has_common_schedule(state):  # A spare's last update is from another learning rate, and is never replaced.
+        moved = {i: both for i, both in moved.items() if not state.is_spare(members[i])}
     settled = [both for i, both in moved.items() if members[i].steps >= WARM_UP_STEPS]
     if len(settled) < MIN_WORKERS_FOR_MEDIAN:
         return None

@@ -13,7 +13,6 @@ from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.state import FragmentState, Member, Round, State
 
 EXPIRY_HEARTBEATS = 2.5  # a sweep every half heartbeat then finds it within 3
-BUSY_SPARE_HEARTBEATS = 10.0  # A full link delays heartbeats, and nobody needs to take over from a spare.
 STUCK_MINIMUM_HEARTBEATS = 3.0  # Progress is coalesced, so a shorter gap proves nothing.
 
 MAX_HELD = 256  # leases per worker: as many as a heartbeat may list (`messages.Holding`)
@@ -53,15 +52,6 @@ def condition(member: Member, state: State, now: float, longest_s: float) -> Con
     if member.step_s <= longest_s:
         return "live"
     return "step too long for H"
-
-
-def is_expired(member: Member, state: State, now: float) -> bool:
-    heartbeats = EXPIRY_HEARTBEATS
-    is_busy_spare = state.is_spare(member) and (member.downloading or member.uploading)
-    joins_spares = member.is_worker and member.capacity is None and state.job is not None and bool(state.job.spares)
-    if state.revision >= 15 and (is_busy_spare or joins_spares):
-        heartbeats = BUSY_SPARE_HEARTBEATS
-    return now - member.seen_at > heartbeats * state.spec.workers.heartbeat_s
 
 
 def advances(member: Member, state: State, now: float) -> bool:
