@@ -106,6 +106,8 @@ class RedisBlobs:
         self._wires = wires_of(redis)
         self._slots: dict[int, RedisBlobs] = {0: self}
         self._uploaded = Counter[int]()  # bytes uploaded, by payload slot
+        self._knows_limit = False
+        self._known_limit: int | None = None  # in bytes per value; None if the server does not tell
 
     def _at(self, slot: int) -> RedisBlobs:
         """Return the store of a payload slot. Raises `BlobMissing` if the run has no such slot."""
@@ -128,24 +130,31 @@ class RedisBlobs:
     async def put(self, owner: str, data: memoryview, codec: str, ttl_s: float) -> Claim:
         """Upload under a fresh id; every chunk expires after `ttl_s` unless refreshed or kept."""
         data = data.cast("B")
-        most = await self._most_bytes(data.nbytes)
+        if self._knows_limit and data.nbytes > MIN_BULK_BYTES:  # Asking would leave the link idle for a round trip.
+            with suppress(CommandRefused):  # The server's limit may have been lowered.
+                return await self._put(owner, data, codec, ttl_s, self._known_limit)
+        return await self._put(owner, data, codec, ttl_s, await self._most_bytes(data.nbytes))
+
+    async def _put(self, owner: str, data: memoryview, codec: str, ttl_s: float, most: int | None) -> Claim:
         slot = self._next_slot(data.nbytes)
         blob_id = payload_id(slot)
         parts = _chunks(data, _chunk_bytes(data.nbytes, most))
         keys = [self._keys.blob(owner, blob_id, number) for number in range(len(parts))]
         hashes = [b""] * len(parts)
-        await self._at(slot)._store(keys, parts, ttl_s, hashes)
+        try:
+            await self._at(slot)._store(keys, parts, ttl_s, hashes)
+        except BaseException:  # A server answers too long a command by closing the connection.
+            self._knows_limit = False
+            raise
         return make_claim(owner, data, codec, blob_id, most, hashes)
 
     async def _most_bytes(self, size: int) -> int | None:
-        # Asked each time: it may be lowered while we run, and costs little beside an upload.
-        if size > MIN_BULK_BYTES:
-            limit = await value_limit(self._redis)
-        else:
-            limit = None
-        if limit is not None:
-            return limit.bytes
-        return None
+        if size <= MIN_BULK_BYTES:
+            return None
+        limit = await value_limit(self._redis)
+        self._known_limit = None if limit is None else limit.bytes
+        self._knows_limit = True
+        return self._known_limit
 
     async def digests(self, payloads: Sequence[memoryview]) -> list[bytes]:
         """Return the digests that `put` would give these payloads, in one round trip."""

@@ -102,7 +102,8 @@ class Client:
         self._server_wait_s = server_wait_s
         self.identity = identity
         self.connection = RunConnection.to(url, identity.name)
-        self.vitals = Vitals()
+        vitals = Vitals()
+        self.vitals = vitals
         self.is_host_lost = False  # Any thread may set this. The session is then going to move to another host.
         self._serving = serving
         self.waiting = Waiting()
@@ -114,6 +115,7 @@ class Client:
             warm_start,
             description=description or {},
             on_initialized=on_initialized,
+            is_idle=lambda: vitals.idle,
             has_own_weights=has_own_weights,
             may_start_ahead=may_start_ahead,
         )

@@ -118,6 +118,7 @@ class Incarnation:
             prepare=self.learner.expect,
             own=store.initial if lasting.has_own_weights else None,
             held_versions=lasting.held_versions,
+            is_awaited=lambda: lasting.is_idle() and self._trains_a_script,
         )
         lasting.has_own_weights = False  # A later incarnation would read them during a training step.
         upload = InitialUpload(connection, self.record, layout, store, lasting.weights)
@@ -138,6 +139,14 @@ class Incarnation:
     @property
     def is_downloading(self) -> bool:
         return any(map(self._fetcher.is_fetching, range(len(self._layout.fragments))))
+
+    @property
+    def _trains_a_script(self) -> bool:
+        """Whether this worker has a part in a script's job, and is no spare."""
+        job = self._lasting.job
+        if job is None or not job.recipe.is_of_a_script or self.number not in job.incarnations:
+            return False
+        return job.gains[job.incarnations.index(self.number)] > 0
 
     async def post(self, message: messages.Message) -> None:
         await self._connection.post(message, self.record.schema)
@@ -244,6 +253,7 @@ class Incarnation:
 
     def _on_call(self, call: messages.Call) -> None:
         self.learner.receive(call)
+        self.learner.is_awaited = self._trains_a_script and self.settings.rounds_follow_links
         self._fetcher.defer(self.number in call.deferred and self._stage is _Stage.PARTICIPATING)
         self._set_push_mode(self.number in call.distant)
         if self.number not in call.called:

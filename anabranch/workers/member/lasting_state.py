@@ -43,6 +43,7 @@ class LastingState:
     bytes_sent: int = 0  # payloads of contributions
     description: Mapping[str, Any] = field(default_factory=dict)  # sent with the initial model, if this supplies it
     on_initialized: Callable[[RunRecord], None] = lambda _: None  # called when a run without a model gets its first
+    is_idle: Callable[[], bool] = lambda: False  # whether the training thread waits
     has_own_weights: bool = False  # whether the store still holds the script's weights, which may be version 0
     may_start_ahead: bool = False  # whether it may train while the initial model is uploaded
     weights: OwnWeights = field(default_factory=OwnWeights)

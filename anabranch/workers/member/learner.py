@@ -96,6 +96,7 @@ class Learner:
         self._uplink_idle_at = 0.0  # otherwise, when it is expected to be
         self.upload_s = 0.0  # upload time of a pushed update; 0 if unknown
         self.distant = False  # push mode, as set by the latest call
+        self.is_awaited = False  # whether a round waits for the end of its step
         self.pushes_buffers = True  # False if the synchronizer would add up pushed buffers, as before 0.8.0
         self._downloading: int | None = None  # fragment being downloaded
         self._forecast = CallForecast(clock)
@@ -483,7 +484,7 @@ class Learner:
             if self.distant:
                 due = []
             else:
-                due = self._forecast.due(step_s, len(ledger))
+                due = self._forecast.due(step_s, len(ledger), is_awaited=self.is_awaited)
             # An idle worker passes many boundaries without a step, and its snapshots stay valid.
             self._snapshots = {
                 fragment: snapshot

@@ -61,4 +61,5 @@ class Membership:
 
     def report_soon(self) -> None:
         """Ask the I/O thread for an early heartbeat."""
-        self.background.call_soon(self.client.progressed)
+        if not self.client.will_report:  # Waking the I/O thread costs this one the interpreter's lock.
+            self.background.call_soon(self.client.progressed)

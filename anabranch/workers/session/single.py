@@ -321,8 +321,7 @@ class Session(Participation):
         self._boundary.run(trained_s)
         self._rests.rest(trained_s, first=self._steps == 1)
         self._timer.count_step(vitals)
-        if not membership.client.will_report:  # Waking the I/O thread costs this one the interpreter's lock.
-            membership.report_soon()
+        membership.report_soon()
         self._evaluate_if_asked()
 
     def _count_tokens(self, tokens: int) -> None:

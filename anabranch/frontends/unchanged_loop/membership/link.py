@@ -213,25 +213,21 @@ class RunLink:
 
     def report(self, capacity: Capacity) -> None:
         self._client.vitals.capacity = capacity
-        self._report_soon()
+        self._controls.membership.report_soon()
 
     def set_evaluating(self, *, is_evaluating: bool) -> None:
         self._client.vitals.evaluating = is_evaluating
         self._controls.restart_clock()
-        self._report_soon()
+        self._controls.membership.report_soon()
 
     def set_loading(self, *, is_loading: bool) -> None:
         if is_loading != self._client.vitals.loading:
             self._client.vitals.loading = is_loading
-            self._report_soon()
+            self._controls.membership.report_soon()
 
     def set_idle(self, *, is_idle: bool) -> None:
         self._client.vitals.idle = is_idle
         self._client.vitals.waiting_for_data = False
-
-    def _report_soon(self) -> None:
-        if not self._client.will_report:
-            self._controls.background.call_soon(self._client.progressed)
 
     def wait(self, is_over: Callable[[], bool], *, adopts: bool = True) -> bool:
         """Wait, and if it `adopts`, exchange updates meanwhile. Returns False if the worker must stop or move."""

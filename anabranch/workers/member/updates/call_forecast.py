@@ -11,6 +11,7 @@ from anabranch.queue.protocol import messages
 SPACING_FACTOR = 0.25  # smoothing factor of the time between calls
 LONG_STEP_SHARE = 0.5  # fraction of that time; shorter steps answer soon enough at their boundaries
 EARLY_CALL_SHARE = 0.25  # fraction of that time by which a call may come early
+SINGLE_CALL_SHARE = 1.25  # multiple of that time; shorter steps rarely get a second call
 STEPS_KEPT = 4
 
 
@@ -55,8 +56,11 @@ class CallForecast:
             return math.inf
         return max(self._spacing_s, self._clock() - self._called_at)
 
-    def due(self, step_s: float, count: int) -> list[int]:
-        """Return the fragments likely to be called during the next step. Short steps need no forecast."""
+    def due(self, step_s: float, count: int, *, is_awaited: bool = False) -> list[int]:
+        """Return the fragments likely to be called during the next step. Short steps need no forecast.
+
+        If the worker `is_awaited`, a missing snapshot only delays a round, and a needless one costs training time.
+        """
         if self._called_at is None or self._spacing_s is None or step_s <= LONG_STEP_SHARE * self._spacing_s:
             return []
         spacing_s = max(self._spacing_s, 1e-6)
@@ -65,4 +69,6 @@ class CallForecast:
         # With a small H, calls come in bursts, and their spacing overestimates how many are due.
         if len(self._per_step) == STEPS_KEPT:
             due = min(due, max(self._per_step) + 1)
+        if is_awaited and step_s < SINGLE_CALL_SHARE * spacing_s:
+            due = min(due, 1)
         return [(self._next_fragment + offset) % count for offset in range(due)]

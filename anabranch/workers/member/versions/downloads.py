@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -57,6 +57,7 @@ class Fetcher:
     prepare: Callable[[NewVersion], None] = lambda version: None  # runs in another thread, before delivery
     own: Callable[[int], Float32] | None = None  # reads a fragment of the joiner's model, in another thread
     held_versions: dict[int, HeldVersion] = field(default_factory=dict)  # They may come from an earlier incarnation.
+    is_awaited: Callable[[], bool] = lambda: False  # whether a job stands still until the downloads end
     deferred: bool = False
     downloading: int | None = None  # the fragment that is fetched now
     _wanted: dict[int, FragmentRecord] = field(default_factory=dict, init=False)
@@ -64,6 +65,7 @@ class Fetcher:
     _with_difference: dict[int, list[FragmentRecord]] = field(default_factory=dict, init=False)
     _running: dict[int, asyncio.Task[None]] = field(default_factory=dict, init=False)
     _one_at_a_time: asyncio.Lock = field(default_factory=asyncio.Lock, init=False)
+    _two_at_a_time: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(2), init=False)
     _encoding: asyncio.Lock = field(default_factory=asyncio.Lock, init=False)
     _fetched_once: set[int] = field(default_factory=set, init=False)  # fragments of which a version was fetched
 
@@ -107,11 +109,17 @@ class Fetcher:
             work = self._fetch_all(fragment)
             self._running[fragment] = self.tasks.create_task(work, name=f"fetch fragment {fragment}")
 
+    def _turn(self, fragment: int) -> AbstractAsyncContextManager[None]:
+        """Parallel downloads are faster, but would starve the uploads of a training worker on a slow link."""
+        if fragment not in self._fetched_once:
+            return nullcontext()
+        if self.is_awaited():  # One has the link while the other waits for its first byte, or is verified.
+            return self._two_at_a_time
+        return self._one_at_a_time
+
     async def _fetch_all(self, fragment: int) -> None:
         while fragment in self._wanted:
-            # Parallel downloads are faster, but would starve uploads on a slow link.
-            turn = self._one_at_a_time if fragment in self._fetched_once else nullcontext()
-            async with turn:
+            async with self._turn(fragment):
                 record = self._wanted.pop(fragment, None)
                 if record is None:
                     continue
