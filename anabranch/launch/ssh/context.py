@@ -6,11 +6,12 @@ import re
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from anabranch.errors import MachineFailed, UsageError
+from anabranch.launch.ssh.background_transfers import MergeWaits
 from anabranch.launch.ssh.display.screen import Screen
 from anabranch.launch.ssh.holdings import HoldingKind, MachineHolding
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan, LaunchStage
@@ -32,6 +33,7 @@ class LaunchContext:
     project: Project
     screen: Screen
     sockets: Path  # a private folder with a short path
+    merge_waits: MergeWaits = field(default_factory=MergeWaits)
     _has_warned: bool = False  # that the plan cannot be stored
 
     def store_plan(self) -> None:
@@ -54,6 +56,7 @@ class LaunchContext:
 
     def note_progress(self, status: Mapping[str, Any]) -> None:
         """Record what the host's status says about the job, which a later launch needs if this launcher is killed."""
+        self.merge_waits.update(status)
         plan = self.plan
         progress = status.get("progress")
         job = status.get("job") or {}

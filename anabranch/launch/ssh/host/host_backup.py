@@ -48,7 +48,7 @@ class HostBackup:
     def __init__(self, launch: LaunchContext) -> None:
         self.folder = launch.folder.path / "host"
         self._launch = launch
-        self._copy = HostCopy(self.folder)
+        self._copy = HostCopy(self.folder, launch.merge_waits)
 
     def record_machine(self, name: str) -> None:
         RunDirectory(self.folder).write(_MACHINE, name)

@@ -11,20 +11,22 @@ import json
 import os
 import secrets
 import shutil
-import time
 import zlib
 from asyncio.subprocess import Process
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 
 from anabranch._util.values import size_text
 from anabranch.checkpoints.location import MANIFEST
 from anabranch.errors import ConnectionLost, MachineFailed
+from anabranch.launch.ssh.background_transfers import MergeWaits, TransferPacer
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.subprocesses import read_report, write
 from anabranch.launch.ssh.outputs.room import NoRoomHere
 from anabranch.launch.ssh.remote import host_files
 
+LINK_SHARE = 0.5
 SPARE_BYTES = 200e6  # of this machine's disk, which a copy leaves free
 _COPY = "copy"
 
@@ -35,8 +37,9 @@ class HostCopy:
     `Retrieval` calls `finish` when the launch has ended without results that replace the host's model.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, merge_waits: MergeWaits | None = None) -> None:
         self._folder = folder
+        self._merge_waits = merge_waits or MergeWaits()
         self._link = folder / _COPY
 
     async def update(self, machine: Machine, run: str, is_wanted: Callable[[], bool]) -> None:
@@ -70,7 +73,7 @@ class HostCopy:
                     target = _within(new, name)
                     if self._has(name, size, time_ns):
                         await asyncio.to_thread(_duplicate, self._link / name, target)
-                    elif await _receive(process, number, size, target, is_wanted):
+                    elif await self._receive(process, number, size, target, is_wanted):
                         os.utime(target, ns=(time_ns, time_ns))
                     else:
                         return False
@@ -78,6 +81,31 @@ class HostCopy:
             return bool(report["is_newest"])
         finally:
             self._delete_unused_copies()
+
+    async def _receive(
+        self, process: Process, number: int, size: int, target: Path, is_wanted: Callable[[], bool] | None
+    ) -> bool:
+        """Return False if the file is no longer wanted."""
+        # A file of zeros shrinks to nothing, so its pace says nothing about the next file's.
+        pacer = TransferPacer(LINK_SHARE, host_files.PIECE_BYTES, self._merge_waits)
+        offset = 0
+        with target.open("wb") as file:
+            while offset < size:
+                if is_wanted is not None and not is_wanted():
+                    return False
+                most = min(host_files.PIECE_BYTES, size - offset)
+                async with nullcontext(most) if is_wanted is None else pacer.turn(most) as count:
+                    data = await _read_piece(process, number, offset, count)
+                if len(data) != count:
+                    raise MachineFailed(f"{target.name} has changed on the host")
+                if data.count(0) < count:  # Zeros stay a hole, as on the host.
+                    file.seek(offset)
+                    file.write(data)
+                offset += count
+            file.truncate(size)
+            file.flush()
+            await asyncio.to_thread(os.fsync, file.fileno())
+        return True
 
     def restore(self, run: Path) -> bool:
         """Make the copy the run directory `run`, and return whether there is one. This can be repeated."""
@@ -138,27 +166,8 @@ def _duplicate(source: str | Path, target: str | Path) -> None:
         shutil.copy2(source, target)
 
 
-async def _receive(
-    process: Process, number: int, size: int, target: Path, is_wanted: Callable[[], bool] | None
-) -> bool:
-    """Return False if the file is no longer wanted. One piece at a time keeps the shared connection responsive."""
+async def _read_piece(process: Process, number: int, offset: int, count: int) -> bytes:
     assert process.stdout is not None
-    with target.open("wb") as file:
-        for offset in range(0, size, host_files.PIECE_BYTES):
-            if is_wanted is not None and not is_wanted():
-                return False
-            began = time.monotonic()
-            write(process, f"{number} {offset}\n".encode())
-            length = int.from_bytes(await process.stdout.readexactly(host_files.LENGTH_BYTES), "big")
-            data = zlib.decompress(await process.stdout.readexactly(length))
-            if len(data) != min(host_files.PIECE_BYTES, size - offset):
-                raise MachineFailed(f"{target.name} has changed on the host")
-            if data.count(0) < len(data):  # Zeros stay a hole, as on the host.
-                file.seek(offset)
-                file.write(data)
-            if is_wanted is not None:
-                await asyncio.sleep(time.monotonic() - began)
-        file.truncate(size)
-        file.flush()
-        await asyncio.to_thread(os.fsync, file.fileno())
-    return True
+    write(process, f"{number} {offset} {count}\n".encode())
+    length = int.from_bytes(await process.stdout.readexactly(host_files.LENGTH_BYTES), "big")
+    return zlib.decompress(await process.stdout.readexactly(length))

@@ -20,6 +20,7 @@ from typing import Any
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.launch.hook import marks
 from anabranch.launch.hook.machine_paths import is_weights
+from anabranch.launch.ssh.background_transfers import TransferPacer
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines.subprocesses import read_report, write
 from anabranch.launch.ssh.outputs import collection, mirror_order, results
@@ -32,14 +33,12 @@ from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState
 from anabranch.queue.protocol.host import ScriptFile
 
 LINK_SHARE = 0.25
-TURN_S = 0.25  # for which the link is used at a time, beyond its round trip
 MIN_INTERVAL_S = 2.0  # between two surveys of the worker's files
 MAX_INTERVAL_S = 10.0
 INTERVAL_PER_FILE_S = 1e-4  # is added, because a survey looks at every file of the data too
 SPARE_BYTES = 200e6  # of this machine's disk
 
 _ARRIVING = "mirror"  # in the launch's folder
-_MIN_TURN_BYTES = 1 << 16
 _MAX_TURN_BYTES = 1 << 24
 
 #: Returns so many further bytes of a group.
@@ -58,8 +57,7 @@ class Mirror:
         self._origins: dict[str, tuple[RemoteWorker, int]] = {}  # of each mirrored file, with its folder's number
         self._held_back: set[str] = set()  # The user has changed these here.
         self._equal: dict[str, list[int]] = {}  # the versions whose content was here already
-        self._turn_bytes = _MIN_TURN_BYTES
-        self._round_trip_s = TURN_S
+        self._pacer = TransferPacer(LINK_SHARE, _MAX_TURN_BYTES, launch.merge_waits)
         self._shown_messages: set[str] = set()
 
     async def run(self, current_workers: Callable[[], list[RemoteWorker]]) -> None:
@@ -188,21 +186,13 @@ class Mirror:
     def _paced(self, read: _Read, size: int) -> _Read:
         """Return a function that gives up to so many bytes, and leaves the link free between its turns."""
         rest = memoryview(b"")
-        pause_s = 0.0
 
         async def take(count: int) -> bytes:
-            nonlocal rest, size, pause_s
+            nonlocal rest, size
             if not rest:
-                await asyncio.sleep(pause_s)
-                began = time.monotonic()
-                rest = memoryview(await read(min(size, self._turn_bytes)))
-                seconds = time.monotonic() - began
+                async with self._pacer.turn(size) as turn_bytes:
+                    rest = memoryview(await read(turn_bytes))
                 size -= len(rest)
-                pause_s = seconds * (1 / LINK_SHARE - 1)
-                self._round_trip_s = min(self._round_trip_s, seconds)
-                if len(rest) == self._turn_bytes:
-                    factor = 2.0 if seconds < TURN_S + self._round_trip_s else 0.5
-                    self._turn_bytes = min(max(_MIN_TURN_BYTES, int(factor * self._turn_bytes)), _MAX_TURN_BYTES)
             taken = rest[:count]
             rest = rest[count:]
             return bytes(taken)

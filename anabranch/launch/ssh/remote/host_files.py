@@ -71,7 +71,7 @@ def needed(run: Path, *, has_ended: bool = False) -> list[Path]:
 
 
 def send(run: str, ended_launch: str = "") -> None:
-    """List the files with their sizes and times. Then answer each line `NUMBER OFFSET` with a compressed piece.
+    """List the files with their sizes and times. Answer each line `NUMBER OFFSET BYTES` with a compressed piece.
 
     With the id of an `ended_launch`, first end its host. The list then says whether that has saved its last model.
     """
@@ -95,8 +95,8 @@ def send(run: str, ended_launch: str = "") -> None:
         report = {"files": listed, "is_newest": is_newest}
         _answer(f"\n{json.dumps(report)}\n".encode())
         for line in sys.stdin:
-            number, offset = map(int, line.split())
-            data = os.pread(files[number].fileno(), PIECE_BYTES, offset)
+            number, offset, count = map(int, line.split())
+            data = os.pread(files[number].fileno(), count, offset)
             # Weights hardly shrink, so only a piece without any is worth the time. Unused momentum is all zeros.
             piece = zlib.compress(data, 1 if data.count(0) > len(data) // 2 else 0)
             _answer(len(piece).to_bytes(LENGTH_BYTES, "big") + piece)
