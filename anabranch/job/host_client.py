@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from anabranch.errors import AnabranchError, ServerError, UsageError
+from anabranch.job.evaluation.merge_wait import MergeWait, ResultUse
 from anabranch.job.optimizer.scaling import Factors, Scaling, exchange_tuned_rates, noise_of
 from anabranch.job.spares import SpareNotice
 from anabranch.job.step_clock import StepClock
@@ -26,7 +27,6 @@ SCHEMA = 5  # the first message schema with jobs
 ARRIVALS_SCHEMA = 15  # the first whose workers say how many their launcher has started
 NOISE_SCHEMA = 9  # the first message schema with `Capacity.noise`
 POLL_S = 0.02
-MERGE_TIMEOUT_S = 10.0  # to wait for the merge of this worker's work before an evaluation
 RESULT_TIMEOUT_S = 1800.0  # to wait for the final or the best model, and to download it
 RETRY_S = 1.0
 ASK_AGAIN_S = 10.0  # A new leader has forgotten a request for the best model.
@@ -75,6 +75,7 @@ class HostClient:
         self._reserved: deque[Items] = deque()
         self._current: Items | None = None
         self._spares = SpareNotice()
+        self._merge_wait = MergeWait(controls)
         self.placement = controls.store.placement if controls.store is not None else None
         self._clock = StepClock(controls.store.accelerators if controls.store is not None else ())
         background.call_soon(partial(client.feed, feed))
@@ -181,22 +182,13 @@ class HostClient:
             time.sleep(POLL_S)
         self._vitals.waiting_for_data = False
 
-    def await_merges(self) -> bool:
-        """Wait briefly until the local model is the global one, so that its loss describes the run's checkpoint.
+    def await_merges(self, use: ResultUse = ResultUse.UNKNOWN) -> bool:
+        """Wait until the local model is the global one, so that its loss describes the run's checkpoint.
 
         Returns whether it is.
         """
         self._await_model()
-        controls = self._controls
-        deadline = time.monotonic() + MERGE_TIMEOUT_S
-        while (incarnation := controls.client.current) and incarnation.ledger.max_tokens_since_base():
-            if controls.stopped() or controls.client.paused or time.monotonic() > deadline:
-                break
-            controls.await_data(True)
-            time.sleep(POLL_S)
-        self._vitals.idle = False
-        self._vitals.waiting_for_data = False
-        return incarnation is not None and not incarnation.ledger.max_tokens_since_base()
+        return self._merge_wait.wait(use)
 
     def set_paused(self, paused: bool) -> None:
         """Keep an evaluation or a save out of the speed, and tell the run that this worker is not stuck."""

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 from anabranch.frontends.huggingface.predictions import divide_predictions
 from anabranch.identity.disclosure.schema import is_needed_metric
+from anabranch.job.evaluation.merge_wait import ResultUse
 from anabranch.job.metrics import shareable
 from anabranch.job.worker import JobWorker
 from anabranch.workers.common.patching import replace, wrap
@@ -112,7 +113,7 @@ class Evaluations:
         self.announce_delegated(waits=worker.finished)
         is_needed = results is None or (own_data and (self.has_trained or self._own is None))
         if is_needed:
-            worker.evaluation.prepare(key, step, ranked=is_ranked)
+            worker.evaluation.prepare(key, step, ranked=is_ranked, use=self._use_of_result(is_ranked=is_ranked))
             if not own_data:  # Another worker may have finished meanwhile.
                 results = worker.known(key)
                 is_needed = results is None
@@ -130,6 +131,11 @@ class Evaluations:
         if is_ranked:
             self._rank(step, metrics)
         return metrics
+
+    def _use_of_result(self, *, is_ranked: bool) -> ResultUse:
+        if self._metric and is_ranked:
+            return ResultUse.BEST_MODEL
+        return ResultUse.LOG if self._only_logs() else ResultUse.UNKNOWN
 
     def _delegate(self, key: str) -> bool:
         """Leave the evaluation to another worker, if nothing depends on its result. Returns whether one has it."""

@@ -21,6 +21,7 @@ from anabranch.frontends.lightning.checkpoints import progress_of, read_checkpoi
 from anabranch.frontends.lightning.checks import callbacks_of_kind
 from anabranch.frontends.lightning.validation import divide_validation
 from anabranch.identity.disclosure.schema import is_needed_metric
+from anabranch.job.evaluation.merge_wait import ResultUse
 from anabranch.job.metrics import shareable
 from anabranch.job.worker import JobWorker
 from anabranch.workers.common.patching import replace, wrap, wrap_class
@@ -104,7 +105,7 @@ class Monitors:
         is_known = self.is_for_job and worker.known(self._key) is not None
         is_needed = not self._is_before_the_job and (not is_known or (worker.script.own_data and self.has_trained))
         if is_needed and self.is_for_job:
-            worker.evaluation.prepare(self._key, step, ranked=self._is_ranked())
+            worker.evaluation.prepare(self._key, step, ranked=self._is_ranked(), use=self._use_of_result())
             is_needed = worker.script.own_data or worker.known(self._key) is None
         with ExitStack() as stack:
             stack.enter_context(worker.evaluation.running() if is_needed and self.is_for_job else worker.paused())
@@ -116,6 +117,11 @@ class Monitors:
             elif worker.evaluation.divider is not None and worker.evaluation.divider.is_prepared:
                 divide_validation(self._trainer, worker.evaluation.divider, stack)
             return original()
+
+    def _use_of_result(self) -> ResultUse:
+        if self._savers and self._savers[0].monitor and self._is_ranked():
+            return ResultUse.BEST_MODEL
+        return ResultUse.UNKNOWN
 
     def _is_ranked(self) -> bool:
         """Whether the checkpoint callback considers this validation, if it monitors one at all."""

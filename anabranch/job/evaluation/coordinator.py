@@ -10,6 +10,7 @@ import torch
 
 from anabranch.identity.script import Script
 from anabranch.job.evaluation.division import EvaluationDivider
+from anabranch.job.evaluation.merge_wait import ResultUse
 from anabranch.job.host_client import HostClient
 from anabranch.job.rank_zero import RankZero
 from anabranch.workers.common.notes import rank_and_size
@@ -73,10 +74,10 @@ class EvaluationCoordinator:
         if client is not None and ranked:
             client.report("evaluating", step=self._worker.to_job_step(step))
 
-    def prepare(self, key: str, step: int, *, ranked: bool) -> None:
+    def prepare(self, key: str, step: int, *, ranked: bool, use: ResultUse) -> None:
         """Like `begin`, but also meet the other workers, to divide the evaluation whose result is the fact `key`."""
         worker = self._worker
-        is_merged = worker.has_steps_left and self._rank_zero.with_client(HostClient.await_merges)
+        is_merged = worker.has_steps_left and self._rank_zero.with_client(lambda client: client.await_merges(use))
         self._with_divider(lambda divider: divider.prepare(key, is_merged=is_merged, is_final=worker.finished))
         self._with_divider(lambda _: self._rank_zero.facts.forget_evaluations(worker.to_job_step(step)))
         self.begin(step, ranked=ranked, waits=False)

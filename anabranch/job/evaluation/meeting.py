@@ -22,7 +22,7 @@ def versions(controls: Controls) -> list[int]:
     incarnation = controls.client.current
     if incarnation is None:
         return []
-    return list(incarnation.ledger.report()["adopted"])
+    return [incarnation.ledger.version(fragment) for fragment in range(len(incarnation.ledger))]
 
 
 def training_workers(controls: Controls) -> list[int]:

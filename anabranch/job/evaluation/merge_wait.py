@@ -1,0 +1,71 @@
+"""Waits before an evaluation until a worker's work is merged, for as long as that evaluation is worth it."""
+
+from __future__ import annotations
+
+import time
+from enum import Enum, auto
+
+from anabranch.job.evaluation.meeting import versions
+from anabranch.workers.session.controls import Controls
+
+POLL_S = 0.02
+MERGE_TIMEOUT_S = 10.0
+PATIENCE_TRANSFERS = 4  # A slow link may need so many average transfers to merge the largest fragment.
+MAX_CYCLES = 3  # Work that is unmerged after so many versions of each fragment will stay so.
+SKIPPED_WAITS = 7  # after one for which the links were too slow
+
+
+class ResultUse(Enum):
+    """What depends on an evaluation's result."""
+
+    LOG = auto()
+    UNKNOWN = auto()
+    BEST_MODEL = auto()  # The script may end with the run's checkpoint, which must be the model that it evaluates.
+
+
+class MergeWait:
+    """Only the training thread of rank 0 uses it."""
+
+    def __init__(self, controls: Controls) -> None:
+        self._controls = controls
+        self._waits_to_skip = 0
+
+    def wait(self, use: ResultUse) -> bool:
+        """Return whether the local model is now the global one."""
+        if use is ResultUse.LOG and self._waits_to_skip:
+            self._waits_to_skip -= 1
+            return self._is_merged()
+        has_advanced = self._adopt_until_merged(is_patient=use is ResultUse.BEST_MODEL)
+        vitals = self._controls.client.vitals
+        vitals.idle = False
+        vitals.waiting_for_data = False
+        if has_advanced and not self._is_merged():
+            self._waits_to_skip = SKIPPED_WAITS
+        return self._is_merged()
+
+    def _is_merged(self) -> bool:
+        incarnation = self._controls.client.current
+        return incarnation is not None and not incarnation.ledger.max_tokens_since_base()
+
+    def _adopt_until_merged(self, *, is_patient: bool) -> bool:
+        """Return whether any version has arrived. Each one restarts the time limit of a wait that `is_patient`."""
+        controls = self._controls
+        incarnation = controls.client.current
+        if incarnation is None:
+            return False
+        patience_s = MERGE_TIMEOUT_S
+        if is_patient:
+            patience_s = max(patience_s, PATIENCE_TRANSFERS * incarnation.transfers.transfer_s)
+        deadline = time.monotonic() + patience_s
+        held = versions(controls)
+        arrivals = 0
+        while not (self._is_merged() or controls.stopped() or controls.client.paused or time.monotonic() > deadline):
+            controls.await_data(True)
+            if versions(controls) == held:
+                time.sleep(POLL_S)
+                continue
+            held = versions(controls)
+            arrivals += 1
+            if is_patient and arrivals <= MAX_CYCLES * len(held):
+                deadline = time.monotonic() + patience_s
+        return arrivals > 0
