@@ -25,7 +25,7 @@ from pathlib import Path
 from benchmarks.common.checkout import ROOT, warm_up
 from benchmarks.common.tables import rewrite
 from benchmarks.full_size import baselines, fleet, launched, report, results
-from benchmarks.full_size.cases import LAPTOP_MBIT, SEEDS, STRETCHES, Case, Folders, whole_plan
+from benchmarks.full_size.cases import LAPTOP_MBIT, SEEDS, Case, Folders, stretch_of, whole_plan
 from benchmarks.full_size.script.jobs import JOBS
 
 RESULTS = ROOT / "docs/results/full_size.jsonl"
@@ -71,7 +71,7 @@ def _parser() -> argparse.ArgumentParser:
 
 def _chosen_cases(options: argparse.Namespace, job: str) -> Iterator[Case]:
     epochs = options.epochs or JOBS[job].epochs
-    stretch = options.stretch or STRETCHES.get(job, 1.0)
+    stretch = options.stretch or 1.0
     if options.command == "seeds":
         yield from (Case("unpadded", job, epochs, seed) for seed in options.seed or SEEDS)
         return
@@ -89,6 +89,8 @@ def _chosen_cases(options: argparse.Namespace, job: str) -> Iterator[Case]:
             "kill_in_epoch": options.kill,
         }
     for seed, mbit, speeds in itertools.product(seeds, options.mbit, fleets):
+        if options.command == "launch":
+            stretch = options.stretch or stretch_of(job, mbit, len(speeds))
         yield Case(options.command, job, epochs, seed, mbit, speeds, stretch, **extras)
 
 

@@ -77,8 +77,21 @@ TARGETS = {
     "bert-trainer": _BERT_TARGETS,
 }
 
-#: These jobs would otherwise keep two cores too busy.
-STRETCHES = {"bert-trainer": 2.0, "resnet-50": 2.0, "unet-3d": 2.0, "robot-policy": 4.0}
+#: These launches would otherwise keep two cores too busy. They are given by job, Mbit/s and number of workers.
+STRETCHES = {
+    ("sdxl-lora", 100, 4): 2.0,
+    ("resnet", 1000, 4): 2.0,
+    ("bert", 1000, 4): 2.0,
+    ("bert-trainer", 1000, 2): 2.0,
+    ("bert-trainer", 1000, 4): 4.0,
+    ("resnet-50", 1000, 2): 2.0,
+    ("unet-3d", 1000, 2): 2.0,
+    ("robot-policy", 1000, 2): 4.0,
+}
+
+
+def stretch_of(job: str, mbit: int, workers: int) -> float:
+    return STRETCHES.get((job, mbit, workers), 1.0)
 
 
 def target_of(case: Case) -> float | None:
@@ -91,15 +104,15 @@ def whole_plan() -> list[Case]:
     """The seeds come first, so that their range is fixed before any launch is seen."""
     cases = [Case("unpadded", name, job.epochs, seed) for name, job in JOBS.items() if job.learns for seed in SEEDS]
     for name, job in JOBS.items():
-        stretch = STRETCHES.get(name, 1.0)
-        cases.append(Case("alone", name, job.epochs, stretch=stretch))
         for mbit, fleets in TARGETS.get(name, {1000: {2: None}}).items():
             for workers in fleets:
                 speeds = (1.0,) * workers
+                stretch = stretch_of(name, mbit, workers)
+                cases.append(Case("alone", name, job.epochs, stretch=stretch))
                 cases.append(Case("launch", name, job.epochs, mbit=mbit, speeds=speeds, stretch=stretch))
-                cases.append(Case("ddp", name, job.epochs, mbit=mbit, speeds=speeds, stretch=stretch))
+                cases.append(Case("ddp", name, job.epochs, mbit=mbit, speeds=speeds))
     epochs = JOBS["resnet"].epochs
     cases.append(Case("launch", "resnet", epochs, mbit=100, speeds=(1.0, 0.5)))
     cases.append(Case("ddp", "resnet", epochs, mbit=100, speeds=(1.0, 0.5)))
     cases.append(Case("launch", "resnet", epochs, mbit=100, speeds=(1.0,) * 4, kill_in_epoch=3))
-    return cases
+    return list(dict.fromkeys(cases))
