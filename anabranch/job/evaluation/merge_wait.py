@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from enum import Enum, auto
 
 from anabranch.job.evaluation.meeting import versions
 from anabranch.workers.session.controls import Controls
 
+log = logging.getLogger("anabranch.worker")
+
 POLL_S = 0.02
 MERGE_TIMEOUT_S = 10.0
-PATIENCE_TRANSFERS = 4  # A slow link may need so many average transfers to merge the largest fragment.
+SLOW_ROUND_S = 60.0  # A round may wait so long for any worker's upload.
 MAX_CYCLES = 3  # Work that is unmerged after so many versions of each fragment will stay so.
 SKIPPED_WAITS = 7  # after one for which the links were too slow
 
@@ -32,7 +35,9 @@ class MergeWait:
 
     def wait(self, use: ResultUse) -> bool:
         """Return whether the local model is now the global one."""
-        if use is ResultUse.LOG and self._waits_to_skip:
+        incarnation = self._controls.client.current
+        may_stop_the_run = incarnation is not None and incarnation.settings.evaluation.patience
+        if use is ResultUse.LOG and self._waits_to_skip and not may_stop_the_run:
             self._waits_to_skip -= 1
             return self._is_merged()
         has_advanced = self._adopt_until_merged(is_patient=use is ResultUse.BEST_MODEL)
@@ -41,6 +46,8 @@ class MergeWait:
         vitals.waiting_for_data = False
         if has_advanced and not self._is_merged():
             self._waits_to_skip = SKIPPED_WAITS
+        if use is ResultUse.BEST_MODEL and not self._is_merged() and not self._controls.stopped():
+            log.warning("the last steps are not merged yet, so the run's checkpoint of this evaluation may lack them")
         return self._is_merged()
 
     def _is_merged(self) -> bool:
@@ -50,16 +57,13 @@ class MergeWait:
     def _adopt_until_merged(self, *, is_patient: bool) -> bool:
         """Return whether any version has arrived. Each one restarts the time limit of a wait that `is_patient`."""
         controls = self._controls
-        incarnation = controls.client.current
-        if incarnation is None:
-            return False
-        patience_s = MERGE_TIMEOUT_S
-        if is_patient:
-            patience_s = max(patience_s, PATIENCE_TRANSFERS * incarnation.transfers.transfer_s)
-        deadline = time.monotonic() + patience_s
+        since = time.monotonic()
         held = versions(controls)
         arrivals = 0
-        while not (self._is_merged() or controls.stopped() or controls.client.paused or time.monotonic() > deadline):
+        while not (self._is_merged() or controls.stopped() or controls.client.paused):
+            patience_s = SLOW_ROUND_S if is_patient and self._is_exchanging() else MERGE_TIMEOUT_S
+            if time.monotonic() - since > patience_s:
+                break
             controls.await_data(True)
             if versions(controls) == held:
                 time.sleep(POLL_S)
@@ -67,5 +71,12 @@ class MergeWait:
             held = versions(controls)
             arrivals += 1
             if is_patient and arrivals <= MAX_CYCLES * len(held):
-                deadline = time.monotonic() + patience_s
+                since = time.monotonic()
         return arrivals > 0
+
+    def _is_exchanging(self) -> bool:
+        """Whether it has sent an update, and lacks the version with it."""
+        incarnation = self._controls.client.current
+        if incarnation is None:
+            return False
+        return not all(map(incarnation.ledger.nothing_sent, range(len(incarnation.ledger))))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
@@ -41,7 +42,7 @@ class TransferPacer:
         self._max_turn_bytes = max_turn_bytes
         self._merge_waits = merge_waits
         self._turn_bytes = MIN_TURN_BYTES
-        self._round_trip_s = TURN_S
+        self._round_trip_s = math.inf
         self._next_turn_at = 0.0
 
     @asynccontextmanager

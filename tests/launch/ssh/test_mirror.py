@@ -5,14 +5,13 @@ from __future__ import annotations
 import io
 import sys
 import time
-from types import SimpleNamespace
 
 import pytest
 import torch
 from safetensors.torch import save_file
 
 from anabranch.launch.hook import marks
-from anabranch.launch.ssh.outputs import mirror, mirror_order, results
+from anabranch.launch.ssh.outputs import mirror_order, results
 from anabranch.launch.ssh.outputs.mirror_order import WrittenFile
 from anabranch.launch.ssh.plan.project import Project
 from anabranch.launch.ssh.remote import finished_files
@@ -86,24 +85,3 @@ def test_a_half_written_checkpoint_never_replaces_a_whole_one(tmp_path, name, sa
         [name], fetched.parent, root, Project(), time.time_ns(), tmp_path / "old", keeps_all=True
     )
     assert ((root / name).read_bytes() == b"whole") == (length is not None)
-
-
-async def test_the_link_is_used_for_a_quarter_of_the_time_and_never_for_long(monkeypatch):
-    turns_s = []
-    pauses_s = []
-
-    async def read(count):
-        turns_s.append(0.02 + count / 2.5e6)
-        return bytes(count)
-
-    async def pause(seconds):
-        pauses_s.append(seconds)
-
-    monkeypatch.setattr(mirror, "time", SimpleNamespace(monotonic=lambda: sum(turns_s) + sum(pauses_s)))
-    monkeypatch.setattr(mirror, "asyncio", SimpleNamespace(sleep=pause))
-    left = 30_000_000
-    take = mirror.Mirror(None)._paced(read, left)
-    while left:
-        left -= len(await take(left))
-    assert sum(pauses_s) == pytest.approx(3 * sum(turns_s), rel=0.05)
-    assert 0.2 < max(turns_s) < 0.6

@@ -279,6 +279,16 @@ async def test_chunks_fit_what_the_server_takes_in_one_value(server_factory: Ser
     await redis.aclose()
 
 
+async def test_only_the_first_upload_asks_for_the_limit(server_factory, run_name):
+    redis = connect(RunUrl.parse(server_factory().url), name="test")
+    blobs = RedisBlobs(redis, Keys(run_name))
+    await redis.config_resetstat()
+    for _ in range(3):
+        await blobs.put("w", memoryview(bytes(MB)), "fp32", 60.0)
+    assert (await redis.info("commandstats"))["cmdstat_config|get"]["calls"] == 1
+    await redis.aclose()
+
+
 async def test_chunks_fit_what_the_server_reads_of_one_command(server_factory: ServerFactory, run_name: str) -> None:
     redis = connect(RunUrl.parse(server_factory().url), name="test")
     await redis.config_set("client-query-buffer-limit", MB)

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import islice
 
 from anabranch.orchestrator.core import tuning
 from anabranch.orchestrator.core.rounds import short_interval
 from anabranch.orchestrator.core.state import JobState, State
 
+MAX_COMPARED = 32  # workers from whose links an unmeasured one is estimated
+
 
 def update_s(state: State, workers: Iterable[int]) -> float:
     """Return the time in which an update of the whole model crosses the slowest link of these workers."""
-    times_s = [_measured_update_s(state, number) for number in workers]
+    numbers = list(workers)
+    if state.revision >= 16 and len(numbers) == 1:
+        return known_update_s(state, numbers[0])
+    times_s = [_measured_update_s(state, number) for number in numbers]
     if state.revision >= 16 and not all(times_s):
-        times_s.append(_unmeasured_update_s(state))
+        times_s.append(_very_slow_update_s(state, numbers))
     return max(times_s, default=0.0)
 
 
@@ -41,18 +47,16 @@ def known_update_s(state: State, number: int) -> float:
     measured_s = _measured_update_s(state, number)
     if measured_s or state.revision < 15:
         return measured_s
-    return _unmeasured_update_s(state)
+    # The workers share the host's link, so it counts like the slowest of them.
+    if state.revision < 16:
+        return _very_slow_update_s(state, state.slicing.stalls.keys() & state.members.keys())
+    present = (other for other, member in state.members.items() if member.live and member.capacity is not None)
+    return _very_slow_update_s(state, islice(present, MAX_COMPARED))
 
 
-def _unmeasured_update_s(state: State) -> float:
-    """The workers share the host's link, so one without a measurement counts like the slowest of them."""
-    if state.revision >= 16:
-        present = {number for number, member in state.members.items() if member.live and member.capacity is not None}
-    else:
-        present = state.slicing.stalls.keys() & state.members.keys()
-    least_s = max(
-        (_measured_update_s(state, other) or least_update_s(state, other) for other in present), default=0.0
-    )
+def _very_slow_update_s(state: State, workers: Iterable[int]) -> float:
+    """Return the least time on the slowest of their links, or 0 if a busy machine could explain that."""
+    least_s = max((_measured_update_s(state, one) or least_update_s(state, one) for one in workers), default=0.0)
     return least_s if least_s >= tuning.VERY_SLOW_LINK_S else 0.0
 
 

@@ -19,7 +19,7 @@ from anabranch.orchestrator.core.instructions import (
 )
 from anabranch.orchestrator.core.job import links
 from anabranch.orchestrator.core.ledger import COLUMNS, imbalance, weighted
-from anabranch.orchestrator.core.rounds import eligibility
+from anabranch.orchestrator.core.rounds import eligibility, link_waits
 from anabranch.orchestrator.core.state import DROPPED_KEPT, Departed, Member, State
 from anabranch.queue.protocol import messages
 
@@ -66,7 +66,9 @@ def _may_have_a_full_link(member: Member, state: State) -> bool:
     if state.revision < 16 or not job.recipe.is_of_a_script:
         return False
     is_in_first_transfers = not member.transfer_s and (member.downloading or member.uploading)
-    return is_in_first_transfers or links.known_update_s(state, member.incarnation) >= tuning.VERY_SLOW_LINK_S
+    if is_in_first_transfers and sum(state.sizes) >= link_waits.LARGE_MODEL_PARAMETERS:
+        return True
+    return links.known_update_s(state, member.incarnation) >= tuning.VERY_SLOW_LINK_S
 
 
 def expire(state: State, now: float) -> Iterator[Instruction]:

@@ -23,10 +23,13 @@ def open_due(state: State, now: float) -> Iterator[Instruction]:
         return
     if state.job is not None and state.job.stage in ("closing", "trained"):  # All workers must end on one model.
         return
+    if state.revision >= 16 and _scripts_await_merges(state) and not _is_anybody_training(state, now):
+        yield from _open_for_what_is_left(state, now)  # The rounds that are open already must not hold these up.
+        return
     while len(state.rounds) < state.spec.rounds.in_flight:
         pacer = _pacer(state, now)
         if pacer is None:
-            if not any(eligibility.advances(m, state, now) for m in state.members.values()):
+            if not _is_anybody_training(state, now):
                 yield from _open_for_what_is_left(state, now)
             return
         if state.due_at is None:
@@ -48,6 +51,10 @@ def open_due(state: State, now: float) -> Iterator[Instruction]:
         yield from _open(state, fragment, called, f"{pacer.name} {why}", now)
 
 
+def _is_anybody_training(state: State, now: float) -> bool:
+    return any(eligibility.advances(member, state, now) for member in state.members.values())
+
+
 def makes_due(state: State, message: messages.Message) -> bool:
     """Whether a message can make a round due. This avoids scanning all members after every heartbeat."""
     if isinstance(message, messages.Progress):
@@ -55,7 +62,7 @@ def makes_due(state: State, message: messages.Message) -> bool:
         if state.revision >= 14 and message.idle and message.capacity and message.capacity.pace and any(message.held):
             return True  # An unchanged loop may be waiting for this work to be merged.
         if state.revision >= 16 and message.idle and any(message.held) and _scripts_await_merges(state):
-            return True
+            return len(state.members) <= LARGE_RUN_MEMBERS
         if member is None or member.deferred or state.due_at is not None:  # `became_able` handles a due round.
             return False
         return member.synchronizing or member.steps - member.mark >= state.interval_steps

@@ -26,6 +26,25 @@ def test_every_merge_has_all_workers_and_a_pause_costs_about_one_exchange(worker
     assert job["speedup"] == pytest.approx(measured, rel=0.03)
 
 
+@pytest.mark.parametrize(("revision", "is_one_exchange"), [(15, False), (None, True)])
+def test_no_round_opens_that_an_expected_pause_would_have_to_repeat(revision, is_one_exchange):
+    loop = LinkedLoop(4, 1.1, revision)
+    loop.run(epochs=1)
+    loop.run_until(lambda: loop.workers["w0"].stage == "merging", most_s=60)
+    merges = len(loop.merges)
+    loop.run_until(lambda: loop.workers["w0"].stage == "evaluating", most_s=60)
+    assert (len(loop.merges) - merges == FRAGMENTS) == is_one_exchange
+
+
+def test_the_rounds_go_on_if_an_expected_pause_does_not_come():
+    loop = LinkedLoop(2, 1.1)
+    loop.bench.state.slicing.pauses.note_pause(30)
+    loop.run_until(lambda: loop.workers["w0"].position > 62, most_s=60)
+    merges = len(loop.merges)
+    loop.run_until(lambda: loop.workers["w0"].position > 100, most_s=60)
+    assert len(loop.merges) >= merges + FRAGMENTS
+
+
 def test_the_rules_of_0_17_have_left_the_other_workers_behind():
     loop = LinkedLoop(4, 4.7, revision=13)
     loop.run_until(lambda: reasons(loop, "distant"), most_s=60)

@@ -66,6 +66,13 @@ def test_while_no_call_comes_only_so_many_are_due_as_a_step_can_miss(forecast: C
     assert forecast.due(2.0, 4) == [3, 0]
 
 
+def test_a_worker_that_the_rounds_await_takes_one_snapshot_for_one_call_per_step(forecast, clock):
+    clock.now = 105.9
+    assert forecast.due(2.0, 4) == [3, 0]
+    assert forecast.due(2.0, 4, is_awaited=True) == [3]
+    assert forecast.due(8.0, 4, is_awaited=True) == [3, 0, 1, 2]
+
+
 def test_the_time_between_calls_follows_slowly(forecast: CallForecast, clock: Clock) -> None:
     receive(forecast, clock, (112.0, 4, 3))  # 8 s: expected every 3.5 s from now on
     assert forecast.due(1.7, 4) == []

@@ -4,6 +4,7 @@ import asyncio
 from dataclasses import replace
 
 import numpy as np
+import pytest
 
 from anabranch._util import compat
 from anabranch.errors import BlobMissing
@@ -147,6 +148,30 @@ async def test_who_was_deferred_fetches_only_the_newest_afterwards():
 
     assert await versions_of(server, miss) == []
     assert await versions_of(server, miss, lambda fetcher: fetcher.defer(False)) == [5]
+
+
+@pytest.mark.parametrize(("is_awaited", "at_once"), [(False, 1), (True, 2)])
+async def test_two_downloads_overlap_only_while_a_job_waits_for_them(is_awaited, at_once):
+    server = Server()
+    running = []
+    counts = []
+
+    async def persist(work, what, bounded):
+        running.append(work)
+        await asyncio.sleep(0)
+        counts.append(len(running))
+        return await running.pop()()
+
+    server.persist = persist
+    came = []
+    async with compat.TaskGroup() as tasks:
+        transfers = Transfers([SIZE] * 4)
+        fetcher = Fetcher(server, [FRAGMENT] * 4, None, came.append, tasks, KEPT_S, transfers)
+        fetcher.is_awaited = lambda: is_awaited
+        for fragment in range(4):
+            fetcher.note_held(fragment, server.records[0], server.given[0])
+            fetcher.want(fragment, server.records[1])
+    assert (len(came), max(counts)) == (4, at_once)
 
 
 async def test_a_worker_that_joins_again_downloads_only_what_has_changed():

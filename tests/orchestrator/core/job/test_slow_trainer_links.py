@@ -1,0 +1,80 @@
+"""A trainer's job whose host shares one worker's machine, while the others need many seconds for each fragment."""
+
+import pytest
+
+from anabranch.orchestrator.core.state import REVISION
+from anabranch.queue.protocol.messages import Capacity, JobRecipe, RangeRequest
+from anabranch.spec import RunSpec
+from tests.support.core.bench import Bench, notes
+
+NEAR = "near"
+FAR = ("far1", "far2", "far3")
+FRAGMENTS = 8
+RECIPE = JobRecipe(steps=4000, batch=32, averaged=True)
+before_and_after = pytest.mark.parametrize(("revision", "is_fixed"), [(15, False), (REVISION, True)])
+
+
+def started(revision, far_transfer_s):
+    """The far workers seem a tenth faster, and are always uploading."""
+    bench = Bench(RunSpec(), sizes=[100_000] * FRAGMENTS)
+    bench.state.revision = revision
+    for name in (*FAR, NEAR):
+        puppet = bench.worker(name)
+        speed = 200.0 if name == NEAR else 225.0
+        capacity = Capacity(least=1, most=32, grain=1, items_per_s=speed, alone_per_s=speed)
+        fields = {"items": 1000, "fingerprint": "a" * 16, "wanted": 1, "after": 0, "recipe": RECIPE}
+        bench.say(name, RangeRequest(incarnation=puppet.incarnation, capacity=capacity, **fields))
+        puppet.extra |= {"transfer_s": 0.001 if name == NEAR else far_transfer_s, "uploading": name != NEAR}
+    return bench
+
+
+def train(bench, seconds):
+    for _ in range(seconds):
+        bench.steps(**{name: 8 for name, puppet in bench.puppets.items() if not puppet.silent})
+        for round_ in list(bench.state.rounds.values()):
+            if not bench.state.fragments[round_.fragment].in_hand:
+                bench.contribute(NEAR, round_.fragment)
+
+
+def training(bench):
+    return [bench.state.members[number].name for number in bench.state.job.batches]
+
+
+@before_and_after
+@pytest.mark.parametrize("far_transfer_s", [0.0, 3.0], ids=["unmeasured", "measured"])
+def test_the_worker_beside_the_host_trains(revision, is_fixed, far_transfer_s):
+    bench = started(revision, far_transfer_s)
+    train(bench, 20)
+    assert (training(bench) == [NEAR]) == is_fixed
+
+
+@pytest.mark.parametrize(("far_transfer_s", "is_kept"), [(0.0, True), (3.0, True), (0.5, False)])
+def test_a_very_slow_link_may_delay_a_heartbeat_for_some_seconds(far_transfer_s, is_kept):
+    bench = started(REVISION, far_transfer_s)
+    train(bench, 1)
+    bench.puppets["far1"].silent = True
+    train(bench, 4)
+    assert (not notes("gone", bench.log)) == is_kept
+    train(bench, 7)
+    assert len(notes("gone", bench.log)) == 1
+
+
+@before_and_after
+@pytest.mark.parametrize(("far_transfer_s", "far_steps"), [(0.1, 5), (9.0, 60)], ids=["first steps", "spares"])
+def test_updates_from_the_warm_up_make_no_later_one_an_outlier(revision, is_fixed, far_transfer_s, far_steps):
+    bench = started(revision, far_transfer_s)
+    train(bench, 20)
+    for name in FAR:
+        bench.fetched(bench.contributed(name, 7, steps=far_steps, round=0), 0.001)
+    said = bench.fetched(bench.contributed(NEAR, 7, steps=150, round=0), 1.0)
+    assert (not notes("rejected", said)) == is_fixed
+
+
+@before_and_after
+def test_an_evaluation_merges_all_fragments_at_once(revision, is_fixed):
+    bench = started(revision, 0.1)
+    train(bench, 2)
+    for puppet in bench.puppets.values():
+        puppet.extra["idle"] = True
+        bench.send(puppet.heartbeat())
+    assert (len(bench.state.rounds) == FRAGMENTS) == is_fixed
