@@ -127,11 +127,12 @@ def _whole_command(case: Case, row: Row, finished: Mapping[Case, Row]) -> str:
     runs = [
         one for alone, one in finished.items() if (alone.method, alone.job, alone.stretch) == ("alone", case.job, 1)
     ]
-    if case.definition.learns or case.stretch != 1 or not runs:
+    if case.definition.learns or not runs:
         return NOTHING
     alone_s, _ = _seconds_alone(case, finished)
     start_and_end_s = runs[-1]["command_s"] - runs[-1]["seconds"]
-    return f"{(alone_s + start_and_end_s) / row['command_s']:.2f}×"
+    command_s = row["command_s"] - (case.stretch - 1) * row["seconds"]  # Only the training is stretched.
+    return f"{(alone_s + start_and_end_s) / command_s:.2f}×"
 
 
 def headline(rows: Iterable[Row]) -> str:
