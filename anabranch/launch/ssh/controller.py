@@ -248,7 +248,7 @@ class Controller:
             may_have_joined_unseen = self._attaches and not worker.restarts
             # Without its connection, only a detached script goes on.
             may_finish = worker.may_be_running and (self._plan.is_detached or worker.machine.shell.is_connected)
-            if may_finish and (has_joined or may_have_joined_unseen):
+            if may_finish and (has_joined or may_have_joined_unseen) and not self._pool.is_left_behind(worker):
                 return True
         return False
 

@@ -31,6 +31,7 @@ class JobWatcher:
         self.shares: dict[str, float] = {}  # of an unchanged loop's examples, by worker
         self.measured_speedup: float | None = None
         self.live_workers: set[str] = set()  # those that are in the run now
+        self.slow_spares: set[str] = set()  # those of them that only follow the job, over a slow link
         self.is_trained = False
         self.first_step_at: float | None = None  # by `time.monotonic`
         self._launch = launch
@@ -75,6 +76,7 @@ class JobWatcher:
                 self.merged_tokens[name] = merged.get(name, 0)
         progress = status.get("progress") or 0.0
         job = status.get("job") or {}
+        self.slow_spares = live.intersection(job.get("slow_spares", ()))
         self.shares = job.get("shares") or self.shares
         if job.get("is_measured") and job["speedup"]:
             self.measured_speedup = job["speedup"]

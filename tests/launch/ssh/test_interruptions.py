@@ -10,6 +10,7 @@ import pytest
 
 from anabranch.launch.hook import marks
 from anabranch.launch.ssh import controller
+from anabranch.launch.ssh.remote import keeper
 from tests.support.network.stand_in_fleet import AT_END, EPOCHS, KILLED, STAGES, Fleet, newest_epoch
 
 FAULTS = ("killed launcher", "lost machine", "full disk", "Ctrl-C", "two Ctrl-C")
@@ -123,6 +124,16 @@ def interrupt(tmp_path, monkeypatch, stage, fault, seed):
 @pytest.mark.parametrize("stage", STAGES)
 def test_the_newest_checkpoint_comes_here_or_is_named_before_anything_is_deleted(tmp_path, monkeypatch, stage, fault):
     interrupt(tmp_path, monkeypatch, stage, fault, seed=0)
+
+
+def test_a_spare_that_still_downloads_does_not_delay_the_results(tmp_path, monkeypatch):
+    fleet = Fleet(tmp_path, monkeypatch)
+    monkeypatch.setattr(controller, "LATE_WORKERS_S", math.inf)
+    fleet.slow_spares = ["gpu2"]
+    assert fleet.launch() == 0
+    assert fleet.stopped_spares == [keeper.KILL]
+    assert "no longer waiting for gpu2" in fleet.said
+    assert newest_epoch(fleet.project, "model.pt") == EPOCHS
 
 
 def test_a_lost_machine_neither_delays_the_results_nor_hides_the_other_workers_output(tmp_path, monkeypatch):

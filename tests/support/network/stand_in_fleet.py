@@ -119,6 +119,8 @@ class Fleet:
         self.is_unchanged_loop = False  # The script is an unchanged loop, which resumes from `last.pt`.
         self.fails_after_training = False
         self.fails_now = False
+        self.slow_spares = []  # These download until they are stopped.
+        self.stopped_spares = []  # the sign that each has got
         self.outside = None  # a folder of the machines to which the script also saves
         self.is_laptop_full = False
         self.may_host_listen = lambda: True
@@ -141,6 +143,7 @@ class Fleet:
         self._is_dead = False
         self._controller = None
         self._host_run = None
+        self._members = []
         self._awaited_urls = set()  # the scripts that would send them
         monkeypatch.chdir(self.project)
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
@@ -509,7 +512,9 @@ class Fleet:
         epoch = newest_epoch(self._host_run, "*.host")
         progress = None if self.is_unchanged_loop and epoch < EPOCHS else epoch / EPOCHS
         ledger = [{"name": name, "applied": epoch} for name in self.boxes]
-        return {"progress": progress, "job": {"step": epoch}, "tokens": epoch, "live": 0, "ledger": ledger}
+        job = {"step": epoch, "slow_spares": self.slow_spares}
+        members = self._members
+        return {"progress": progress, "job": job, "tokens": epoch, "live": 0, "ledger": ledger, "members": members}
 
     async def _run_host(self, process, place: Path, start) -> ProcessExit:
         plan = process._launch.plan
@@ -568,6 +573,13 @@ class Fleet:
         if status:
             return {"status": status}
         marks.note_join(str(place))
+        if place.name in self.slow_spares:
+            self._members.append({"name": place.name, "gone": ""})
+            await process._stopping.wait()
+            self.stopped_spares.append(process._stop_sign)
+            return {"status": KILLED, "was_stopped": True}
+        while any(name not in self._controller._job.slow_spares for name in self.slow_spares):  # noqa: ASYNC110
+            await asyncio.sleep(_TICK_S)
         if self.is_unchanged_loop:
             marks.add(str(place), marks.OWN_CHECKPOINTS)
             if self.waits_for_mirror:

@@ -96,6 +96,11 @@ class WorkerPool:
                 names.append(name)
         return names + [worker.name for worker in self._runs if worker.may_be_running]
 
+    def is_left_behind(self, worker: RemoteWorker) -> bool:
+        """Whether this spare may need minutes to download a result that another worker has saved already."""
+        has_results = any(not one.has_missed_pauses for one in self.in_state(WorkerState.FINISHED))
+        return has_results and worker.name in self._job.slow_spares
+
     def workers_with_results(self, mirrored: RemoteWorker | None = None) -> list[RemoteWorker]:
         """Return the workers whose files may stand for the job, the best first."""
         if self._plan.missing_inputs:
@@ -157,6 +162,8 @@ class WorkerPool:
             else:
                 others.append(task)
             worker.stop(as_ctrl_c=as_ctrl_c)
+            if self.is_left_behind(worker):  # It has no work to send, and its download would not heed the request.
+                worker.process.kill()
         await end_tasks(*others)
         if leaving:
             await asyncio.wait(leaving, timeout=REPORT_S + (INTERRUPTED_S if as_ctrl_c else LEAVE_S))

@@ -70,5 +70,9 @@ def has_slow_spares(state: State, job: JobState) -> bool:
     """Whether one worker trains, and a spare needs seconds to download an update."""
     if state.revision < 15 or len(job.batches) != 1:
         return False
-    spares = job.spares.keys() & state.members.keys()
-    return any(known_update_s(state, number) >= tuning.SLOW_LINK_S for number in spares)
+    return bool(slow_spares(state, job))
+
+
+def slow_spares(state: State, job: JobState) -> list[int]:
+    spares = (number for number in job.spares if number in state.members)
+    return [number for number in spares if known_update_s(state, number) >= tuning.SLOW_LINK_S]

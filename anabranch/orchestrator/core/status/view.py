@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from statistics import median_high
 from typing import Any
 
-from anabranch.orchestrator.core.job import progress
+from anabranch.orchestrator.core.job import links, progress
 from anabranch.orchestrator.core.ledger import weighted
 from anabranch.orchestrator.core.members import deferral, distance
 from anabranch.orchestrator.core.rounds import eligibility
@@ -228,6 +228,7 @@ def _job(state: State) -> dict[str, Any] | None:
         "batch": recipe.batch,
         "batches": {members[number].name: part for number, part in job.batches.items() if number in members},
         "spares": [members[number].name for number in job.spares if number in members],
+        "slow_spares": [members[number].name for number in links.slow_spares(state, job)],
         "discount": job.discount,
         "speedup": progress.speedup(state, job) if job.stage == "training" else None,
         "is_measured": progress.measured_speedup(state, job) is not None,

@@ -63,6 +63,7 @@ def test_one_worker_trains_if_the_pauses_cost_more_than_the_others_save():
     loop = LinkedLoop(2, 23.0)
     assert loop.run(epochs=8) > 0.95
     assert loop.training == ["w0"]
+    assert view(loop.bench.state, loop.bench.now)["job"]["slow_spares"] == ["w1"]
     [reason] = reasons(loop, "spares")
     assert "w1. An update of the model takes 23 s on its link" in reason
 
