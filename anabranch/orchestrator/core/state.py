@@ -144,6 +144,16 @@ class Stall:
 
 
 @dataclass
+class SpareRest:
+    """Some spares of an unchanged loop leave the host's link to the others (`job/resting_spares.py`)."""
+
+    spares: set[int]
+    pause_batches: int  # between two pauses, when it began
+    batch_s: float  # the time of each batch without the rest, which the others must beat
+    trial_end: float  # Up to this position, the others' measured waits may be those of the shared link.
+
+
+@dataclass
 class Slicing:
     """The timers of an unchanged loop (`job/unchanged_loop.py`), and what was last announced about it."""
 
@@ -155,6 +165,13 @@ class Slicing:
     unbalanced_since: float | None = None
     pace_check: PaceCheck = field(default_factory=PaceCheck)
     pauses: PauseForecast = field(default_factory=PauseForecast)
+    rest: SpareRest | None = None
+    is_rest_futile: bool = False
+    deferred: set[int] | None = None  # the resting spares without unmerged work, whose downloads the calls suspend
+
+    @property
+    def resting(self) -> set[int]:
+        return set() if self.rest is None else self.rest.spares
 
 
 @dataclass

@@ -49,6 +49,8 @@ class Retention:
 def _needs(member: Member, blob: _Blob, state: State, now: float) -> bool:
     if not member.live or member.adopted[blob.fragment] >= blob.version:
         return False
+    if member.incarnation in (state.slicing.deferred or ()) and not member.downloading:
+        return False
     fragment = state.fragments[blob.fragment]
     if member.is_worker or not member.transfer_s or blob.version == fragment.version:
         return True

@@ -359,7 +359,7 @@ class Incarnation:
 
     @property
     def is_deferred(self) -> bool:
-        """Whether the worker adopts nothing for now, because its machine serves requests."""
+        """Whether the worker adopts nothing for now, because its machine serves requests or it rests as a spare."""
         return self._fetcher.deferred
 
     async def fetch_deferred(self, within_s: float) -> None:

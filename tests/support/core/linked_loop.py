@@ -9,7 +9,16 @@ from dataclasses import dataclass, field
 from anabranch.frontends.unchanged_loop.membership.time_account import TimeAccount
 from anabranch.orchestrator.core.instructions import Merge
 from anabranch.orchestrator.core.job import progress
-from anabranch.queue.protocol.messages import ANY_DATASET, Call, Capacity, JobRecipe, Merged, RangeRequest, ScriptPace
+from anabranch.queue.protocol.messages import (
+    ANY_DATASET,
+    Call,
+    Capacity,
+    JobRecipe,
+    Merged,
+    RangeRequest,
+    Recall,
+    ScriptPace,
+)
 from anabranch.spec import parse_spec
 from tests.support.core.bench import Bench, only, told
 
@@ -21,6 +30,7 @@ BATCH_S = 0.2
 EPOCH_BATCHES = 200
 EVALUATION_S = 2.0
 LEAD_BATCHES = 20
+WHOLE_UPDATES = 7.5  # A whole version is as large as so many updates.
 
 
 @dataclass
@@ -39,6 +49,7 @@ class Worker:
     stage: str = "training"  # or "merging", "downloading", "evaluating", "hung"
     speed: float = 1.0  # as it reports it
     missed: int = 0
+    is_deferred: bool = False
     position: float = 0.0
     own_steps: float = 0.0
     epochs: int = 0
@@ -59,6 +70,8 @@ class LinkedLoop:
         self.merges = []  # the number of updates in each
         self.batch_s = {}  # the real time of a batch, by the number of workers that train. They report BATCH_S.
         self._expected_workers = expected_workers
+        self.shares_link = True  # Otherwise, each worker's own link is the slow one.
+        self.evaluation_s = EVALUATION_S
         self._seen = 0
         for number in range(workers):
             self.join(f"w{number}", update_s / FRAGMENTS if number else 0.0)
@@ -79,7 +92,7 @@ class LinkedLoop:
 
     def run(self, epochs):
         """Return the first worker's speed-up so far, once it has ended so many epochs."""
-        alone_s = epochs * (EPOCH_BATCHES * BATCH_S + EVALUATION_S)
+        alone_s = epochs * (EPOCH_BATCHES * BATCH_S + self.evaluation_s)
         self.run_until(lambda: self.workers["w0"].epochs == epochs, 4 * alone_s)
         return alone_s / (self.bench.now - self._began_at)
 
@@ -107,16 +120,26 @@ class LinkedLoop:
         for worker in self._connected():
             puppet = worker.puppet
             for call in told(Call, said):
+                self._defer(worker, puppet.incarnation in call.deferred)
                 if puppet.incarnation in call.called and worker.stage != "hung":
                     tokens = puppet.held[call.fragment]
                     worker.uploads.append(Transfer(call.fragment, call.base, tokens, worker.fragment_s))
-            for merged in told(Merged, said):
+            if any(puppet.incarnation in recall.incarnations for recall in told(Recall, said)):
+                self._defer(worker, False)
+            for merged in [] if worker.is_deferred else told(Merged, said):
                 own = [v.tokens for v in merged.verdicts if v.incarnation == puppet.incarnation and v.applied]
                 worker.downloads.append(Transfer(merged.fragment, merged.version, sum(own), worker.fragment_s))
 
+    def _defer(self, worker, is_deferred):
+        if worker.is_deferred and not is_deferred:
+            for fragment in self.bench.state.fragments:
+                updates = min(WHOLE_UPDATES, fragment.version - worker.puppet.adopted[fragment.index])
+                worker.downloads.append(Transfer(fragment.index, fragment.version, 0, updates * worker.fragment_s))
+        worker.is_deferred = is_deferred
+
     def _transfer(self, way, finish):
         busy = [worker for worker in self._connected() if getattr(worker, way)]
-        sharing = max(1, sum(worker.fragment_s > 0 for worker in busy))
+        sharing = max(1, sum(worker.fragment_s > 0 for worker in busy)) if self.shares_link else 1
         for worker in busy:
             queue = getattr(worker, way)
             budget_s = TICK_S / sharing
@@ -162,7 +185,7 @@ class LinkedLoop:
                 worker.account.end_wait(position, now - worker.since, is_training=is_training)
                 worker.stage = "evaluating"
                 worker.since = now
-        if worker.stage == "evaluating" and now - worker.since >= EVALUATION_S:
+        if worker.stage == "evaluating" and now - worker.since >= self.evaluation_s:
             worker.account.end_pause()
             worker.stage = "training"
             worker.epochs += 1

@@ -180,6 +180,12 @@ class RunLink:
             return False
         return status.own_weights or len(incarnation.ledger) * incarnation.transfers.transfer_s >= SLOW_PAUSE_S
 
+    @property
+    def is_resting(self) -> bool:
+        """Whether the run has suspended this spare's downloads."""
+        incarnation = self._client.current
+        return incarnation is not None and incarnation.is_deferred and not self.status.part
+
     def has_versions(self, versions: tuple[int, ...]) -> bool:
         incarnation = self._client.current
         if incarnation is None:

@@ -50,7 +50,7 @@ class Pauses:
     Attributes:
         is_paused: Whether a pause has begun, and not ended.
         is_merged: Whether the model has got the merged weights in this pause.
-        is_missed: Whether the job had passed this pause already, so that those weights are later ones.
+        is_missed: Whether the job had passed this pause already, or a spare lacks its versions.
         waited_s: The time that all pauses have taken from the script.
     """
 
@@ -150,6 +150,9 @@ class Pauses:
         heard_at = time.monotonic()
 
         def is_silent() -> bool:
+            nonlocal heard_at
+            if link.is_resting:  # It gets no version, however long the others evaluate.
+                heard_at = time.monotonic()
             return time.monotonic() - heard_at > SILENCE_S
 
         def is_merged_or_futile() -> bool:
@@ -179,6 +182,7 @@ class Pauses:
         link.wait(lambda: link.has_versions(latest.versions) or is_passed() or is_silent())
         if self._link.is_host_lost:
             return
+        self.is_missed |= not link.status.part and not link.has_versions(latest.versions)
         self.show_base()
         self.is_merged = True
         self._written.append(self.checksum())

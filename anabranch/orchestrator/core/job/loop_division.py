@@ -36,7 +36,11 @@ class LoopDivision(NamedTuple):
 class LoopCosts:
     """Estimates the time of each division among these workers. Those listed first are preferred."""
 
-    def __init__(self, state: State, job: JobState, workers: Mapping[int, Capacity]) -> None:
+    def __init__(
+        self, state: State, job: JobState, workers: Mapping[int, Capacity], *, assumed_wait_s: float | None = None
+    ) -> None:
+        """`assumed_wait_s` replaces the result of `wait_s` for all workers."""
+        self._assumed_wait_s = assumed_wait_s
         self._state = state
         self._job = job
         self._workers = workers
@@ -73,10 +77,12 @@ class LoopCosts:
 
     def _best_of(self, group: Iterable[int]) -> LoopDivision:
         workers = {number: self._workers[number] for number in group}
-        return LoopCosts(self._state, self._job, workers)._best_of_all()
+        return LoopCosts(self._state, self._job, workers, assumed_wait_s=self._assumed_wait_s)._best_of_all()
 
     def wait_s(self, number: int) -> float:
         """Return the time for which the pauses wait for this worker's link, for each of the script's batches."""
+        if self._assumed_wait_s is not None:
+            return self._assumed_wait_s
         pace = self._workers[number].pace
         update_s = links.known_update_s(self._state, number)
         if pace is None or pace.times is None or max(update_s, self._slowest_update_s) < SLOW_PAUSE_S:
@@ -141,6 +147,12 @@ class LoopCosts:
             passes = max(passes, self._passes_after_setback(chosen.turns))
             return wait_s + turns.batch_s(self._turn_costs, chosen.turns, passes)
         return wait_s + slice_sizes.step_s(self._slice_costs, chosen.sizes)
+
+    def least_batch_s(self, chosen: LoopDivision) -> float:
+        """Like `batch_s`, if the workers had their full stride."""
+        if chosen.turns:
+            return self._pauses_s(chosen) + turns.batch_s(self._turn_costs, chosen.turns)
+        return self.batch_s(chosen)
 
     def _has_unmeasured_gradients(self, chosen: LoopDivision) -> bool:
         """Such workers allow no stride yet, so that any pause would seem to cost more than they save."""

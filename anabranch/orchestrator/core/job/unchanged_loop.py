@@ -18,13 +18,13 @@ from collections.abc import Iterator, Mapping
 from anabranch._util.values import brief
 from anabranch.orchestrator.core import tuning
 from anabranch.orchestrator.core.instructions import Instruction, Note
-from anabranch.orchestrator.core.job import links, positions, progress, strides
+from anabranch.orchestrator.core.job import links, positions, progress, resting_spares, strides
 from anabranch.orchestrator.core.job.loop_division import LoopCosts, LoopDivision
 from anabranch.orchestrator.core.job.pace_check import PaceCheck
 from anabranch.orchestrator.core.rounds import link_waits
 from anabranch.orchestrator.core.state import JobState, Member, Stall, State
 from anabranch.orchestrator.core.status.findings import several
-from anabranch.queue.protocol.messages import Capacity, ScriptPace
+from anabranch.queue.protocol.messages import SLOW_PAUSE_S, Capacity, ScriptPace
 
 ADMITTED_LAG = 8  # batches by which a worker may trail the job when it gets a slice
 ADMITTED_VERSIONS = 4  # A worker that still downloads more of a fragment's versions would hold up every pause.
@@ -54,6 +54,7 @@ def review(state: State, now: float, *, rebalances: bool = False) -> Iterator[In
     paces = {number: worker.pace for number, worker in fleet.items() if worker.pace is not None}
     slicing = state.slicing
     before = (job.batches, slicing.turns, job.spares, job.stage)
+    ready: dict[int, Capacity] = {}
     if job.stage == "training":
         _watch_stalls(state, paces, now)
         _watch_pauses(state, job, paces)
@@ -61,6 +62,8 @@ def review(state: State, now: float, *, rebalances: bool = False) -> Iterator[In
         has_changed = not job.batches.keys() <= ready.keys() or not paces.keys() <= {*job.batches, *job.spares}
         if rebalances or has_changed:
             _check_pace(state, job, fleet)
+            yield from resting_spares.consider(state, job, ready)
+            ready = {number: worker for number, worker in ready.items() if number not in slicing.resting}
             yield from _divide(state, job, ready, now)
             strides.limit_turns(job, slicing.turns, ready, exact=state.spec.job.exact_epochs)
     elif not state.rounds:
@@ -68,6 +71,7 @@ def review(state: State, now: float, *, rebalances: bool = False) -> Iterator[In
         yield Note(f"the final model is ready: {job.reason}", "job")
     job.batches = {number: size for number, size in job.batches.items() if number in paces}
     slicing.turns = {number: count for number, count in slicing.turns.items() if number in paces}
+    yield from resting_spares.review(state, job, ready)
     job.spares = {number: fleet[number].least for number in paces if number not in job.batches}
     slowest = min((paces[number].position for number in job.batches), default=0)
     job.done = max(job.done, float(slowest * job.recipe.batch))
@@ -101,7 +105,8 @@ def _watch_stalls(state: State, paces: Mapping[int, ScriptPace], now: float) -> 
     reached = {
         number: (pace.position, _is_waiting_for_others(state.members[number])) for number, pace in paces.items()
     }
-    furthest = max(reached.values(), default=(0, False))
+    resting = state.slicing.resting  # Those wait until the others have evaluated, and nobody waits for them.
+    furthest = max((at for number, at in reached.items() if number not in resting), default=(0, False))
     longest_step_s = max((state.members[number].step_s for number in paces), default=0.0)
     for number, pace in paces.items():
         stall = earlier.get(number)
@@ -109,7 +114,7 @@ def _watch_stalls(state: State, paces: Mapping[int, ScriptPace], now: float) -> 
             stall = Stall(pace.position, now)
         state.slicing.stalls[number] = stall
         member = state.members[number]
-        if reached[number] == furthest:
+        if reached[number] == furthest or number in resting:
             stall.awaited_since = None
             stall.is_overdue = stall.is_overdue and not _is_waiting(member)
             continue
@@ -156,13 +161,16 @@ def _pause_s(state: State, number: int, own_pause_s: float) -> float:
 
 
 def _is_ready(state: State, job: JobState, number: int, pace: ScriptPace) -> bool:
-    if state.slicing.stalls[number].is_overdue:
+    if state.slicing.stalls[number].is_overdue or number in state.slicing.resting:
         return False
     if number in job.batches:
         return True
     member = state.members[number]
     versions = zip(state.fragments, member.adopted, strict=False)
-    is_far_behind = member.downloading and any(f.version - held > ADMITTED_VERSIONS for f, held in versions)
+    is_outdated = any(fragment.version - held > ADMITTED_VERSIONS for fragment, held in versions)
+    if is_outdated and state.revision >= 16 and links.known_update_s(state, number) >= SLOW_PAUSE_S:
+        return False  # It may have rested, and would train on old weights until its download ends.
+    is_far_behind = member.downloading and is_outdated
     has_no_model = state.revision >= 15 and min(member.adopted, default=0) < 0  # The run had lost this worker.
     are_others_left = job.batches.keys() & state.slicing.stalls.keys()
     if (is_far_behind or has_no_model) and are_others_left:
@@ -196,7 +204,9 @@ def _check_pace(state: State, job: JobState, fleet: Mapping[int, Capacity]) -> N
 
 def _divide(state: State, job: JobState, ready: Mapping[int, Capacity], now: float) -> Iterator[Instruction]:
     by_seniority = dict(sorted(ready.items(), key=lambda item: (item[0] not in job.batches, item[0])))
-    costs = LoopCosts(state, job, by_seniority)
+    rest = state.slicing.rest
+    is_on_trial = rest is not None and job.done / job.recipe.batch <= rest.trial_end
+    costs = LoopCosts(state, job, by_seniority, assumed_wait_s=0.0 if is_on_trial else None)
     old = LoopDivision(job.batches, state.slicing.turns)
     new = costs.best()
     has_lost_a_worker = not job.batches.keys() <= ready.keys()
@@ -238,7 +248,8 @@ def _is_urgent(state: State, costs: LoopCosts, old: LoopDivision, new: LoopDivis
 def _explain(
     state: State, costs: LoopCosts, old: LoopDivision, new: LoopDivision, ready: Mapping[int, Capacity]
 ) -> Iterator[Note]:
-    hung = [state.members[number].name for number in old.sizes.keys() & state.slicing.stalls.keys() - ready.keys()]
+    unready = state.slicing.stalls.keys() - ready.keys() - state.slicing.resting
+    hung = [state.members[number].name for number in old.sizes.keys() & unready]
     if hung:
         work = "turns" if old.turns else "slices"
         yield Note(f"the others take over the {work} of {several(sorted(hung))}, which makes no steps", "spares")

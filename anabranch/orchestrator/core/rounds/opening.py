@@ -243,13 +243,14 @@ def _open(
 
 def call_of(round_: Round, state: State, only: list[Member] | None = None) -> messages.Call:
     """Build a round's call message. `only` restricts it to members that are called late."""
+    deferred = {member.incarnation for member in state.members.values() if member.deferred}
     return messages.Call(
         round=round_.number,
         fragment=round_.fragment,
         timeline=state.timeline,
         base=round_.base,
         called=sorted(round_.called if only is None else {m.incarnation for m in only}),
-        deferred=sorted(m.incarnation for m in state.members.values() if m.deferred),
+        deferred=sorted(deferred.union(state.slicing.deferred or ())),
         distant=sorted(m.incarnation for m in state.members.values() if m.distant),
     )
 

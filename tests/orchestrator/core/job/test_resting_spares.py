@@ -1,0 +1,75 @@
+"""If the host's link is too slow for four workers of an unchanged loop, two train and the others download nothing."""
+
+import pytest
+
+from anabranch.orchestrator.core.state import Slicing
+from anabranch.queue.protocol.messages import JobReport
+from tests.support.core.bench import notes
+from tests.support.core.linked_loop import LinkedLoop
+
+UPDATE_S = 8.0
+
+
+def deferred(loop):
+    return [name for name, worker in loop.workers.items() if worker.is_deferred]
+
+
+def rested():
+    loop = LinkedLoop(4, UPDATE_S)
+    loop.run_until(lambda: len(deferred(loop)) == 2, most_s=150)
+    return loop
+
+
+def test_two_workers_are_faster_than_four_or_one():
+    loop = rested()
+    assert loop.run(epochs=5) > 1.15 * LinkedLoop(4, UPDATE_S, revision=15).run(epochs=5)
+    assert loop.training == ["w0", "w1"]
+    assert deferred(loop) == ["w2", "w3"]
+    assert "without downloads: w2 and w3" in notes("spares", loop.bench.log)[-1].reason
+
+
+@pytest.mark.slow
+def test_a_long_evaluation_does_not_look_like_a_hang_beside_the_waiting_spares():
+    loop = rested()
+    loop.evaluation_s = 45.0
+    said = len(notes("spares", loop.bench.log))
+    loop.run(epochs=loop.workers["w0"].epochs + 2)
+    assert len(notes("spares", loop.bench.log)) == said
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("update_s", "training"), [(20.0, 4), (28.0, 1)])
+def test_the_rest_ends_for_good_if_the_workers_own_links_are_the_slow_ones(update_s, training):
+    loop = LinkedLoop(4, update_s)
+    loop.shares_link = False
+    loop.run_until(lambda: deferred(loop), most_s=200)
+    loop.run_until(lambda: not deferred(loop), most_s=200)
+    loop.run_until(lambda: len(loop.training) == training, most_s=400)
+    assert loop.bench.state.slicing.is_rest_futile
+
+
+@pytest.mark.parametrize("event", ["death", "setting", "end", "new leader"])
+def test_the_spares_download_again(event):
+    loop = rested()
+    if event == "death":
+        loop.workers["w1"].puppet.silent = True
+    elif event == "setting":
+        loop.bench.command("set", "job.spares", False)
+    elif event == "end":
+        loop.bench.say("w0", JobReport(incarnation=loop.workers["w0"].puppet.incarnation, what="stop"))
+    else:
+        loop.bench.state.slicing = Slicing(is_rest_futile=True)
+    loop.run_until(lambda: not deferred(loop), most_s=12)
+
+
+@pytest.mark.slow
+def test_a_spare_takes_over_only_with_recent_weights():
+    loop = rested()
+    loop.run(epochs=5)
+    for name in loop.training:
+        loop.workers[name].puppet.silent = True
+    state = loop.bench.state
+    spare = loop.workers["w2"].puppet
+    assert state.fragments[0].version > spare.adopted[0] + 4
+    loop.run_until(lambda: spare.incarnation in state.job.batches, most_s=200)
+    assert spare.adopted == [fragment.version for fragment in state.fragments]
