@@ -417,6 +417,8 @@ class LoopWorker:
             self._admitted.controls.count_passed_step()
         self._exchange_updates()
         self._admitted.controls.weight_checks.after_adoption()
+        if self._link.is_resting:
+            self._catch_up.note_rest(self._position)
         if not status.part:
             self._advice.after_passing(self._position, status)
 
@@ -617,7 +619,7 @@ class LoopWorker:
             self._move_to,
             has_seen_result=has_seen_result,
             is_at_repetition=is_at_repetition,
-            problem_of_files=problem,
+            problem_of_files=problem or self._catch_up.problem_of_rest(self._batches.position),
         )
 
     def _move_to(self, position: int) -> None:
@@ -627,7 +629,7 @@ class LoopWorker:
 
     def abandon(self, reason: str, *, may_be_misled: bool) -> None:
         """Leave after an error or a signal. A step may be half done, so nothing more is sent."""
-        if may_be_misled and self.replay.repeated_calls and not self.ending.signal_name:
+        if may_be_misled and self.replay.repeated_calls and not (self.ending.signal_name or self._link.is_resting):
             self._course.ask_to_start_again(Obstacle.OTHER_COURSE)
             self.ending.start_again_if_asked()
         self.ending.abandon(reason, self._turns.batch, is_repeating=self.replay.repeated_calls > 0)

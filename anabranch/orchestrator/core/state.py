@@ -149,7 +149,7 @@ class SpareRest:
 
     spares: set[int]
     pause_batches: int  # between two pauses, when it began
-    batch_s: float  # the time of each batch without the rest, which the others must beat
+    kept: set[int]  # the workers that go on using the link
     trial_end: float  # Up to this position, the others' measured waits may be those of the shared link.
 
 
@@ -168,6 +168,7 @@ class Slicing:
     rest: SpareRest | None = None
     is_rest_futile: bool = False
     deferred: set[int] | None = None  # the resting spares without unmerged work, whose downloads the calls suspend
+    recalled: dict[int, list[int]] = field(default_factory=dict)  # the versions that each of them needs afterwards
 
     @property
     def resting(self) -> set[int]:

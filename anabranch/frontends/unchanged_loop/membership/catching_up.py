@@ -15,6 +15,7 @@ from anabranch.launch.hook.file_layout import FileLayout
 from anabranch.launch.hook.options import LaunchOptions, launched, note_about_files
 from anabranch.workers.common.notes import show
 
+MAX_RESTED_SHARE = 0.5  # A moving average has forgotten a rest that ended within this share of the batches.
 TRUSTED_EVALUATIONS = 3  # An early stop counts if so many true evaluations have followed the missed ones.
 
 
@@ -32,6 +33,7 @@ class CatchUp:
         self.missed_batches = 0
         self.missed_pauses = 0
         self.expected_workers = options.starting
+        self._rested_until = 0  # the last position at which its weights have stood still
         self._own_folder = options.own_folder
         self._shown_weights: set[int] = set()  # the checksums of the missed pauses
         self._missed_evaluations: set[int] = set()  # their positions, in the current job
@@ -54,6 +56,7 @@ class CatchUp:
             self._files.begin()
 
     def begin_job(self) -> None:
+        self._rested_until = 0
         self._missed_evaluations.clear()
         self._later_evaluations.clear()
 
@@ -68,6 +71,18 @@ class CatchUp:
     def may_have_stopped_early(self) -> bool:
         """Whether the script's end may be due to its missed evaluations, which have shown no progress."""
         return len(self._missed_evaluations) > 1 and len(self._later_evaluations) < TRUSTED_EVALUATIONS
+
+    def note_rest(self, position: int) -> None:
+        self._rested_until = position
+
+    def problem_of_rest(self, position: int) -> str:
+        """Say why the files of a script that ends here may be wrong, or return ""."""
+        if self._rested_until <= MAX_RESTED_SHARE * position:
+            return ""
+        return (
+            f"this worker had old weights up to batch {self._rested_until:,}, as a spare without downloads. Whatever "
+            "the script has computed from them, such as a moving average, is outdated"
+        )
 
     def before_save(self, file: Any) -> None:
         if self._files is not None:

@@ -159,7 +159,8 @@ class JobEnding:
     def _other_end(self, position: int, *, is_at_repetition: bool) -> str:
         """Say why the job has not ended at this position, or return ""."""
         if self._link.status.stage == "training":
-            is_misled = is_at_repetition and self._course.is_outlasted() and not self._course.has_missed_earlier
+            had_other_weights = self._course.has_missed_earlier or self._link.is_resting
+            is_misled = is_at_repetition and self._course.is_outlasted() and not had_other_weights
             if is_misled and not self._course.ask_to_start_again(Obstacle.OTHER_COURSE):
                 self._course.note_misled_end()
             if self._course.is_outlasted():

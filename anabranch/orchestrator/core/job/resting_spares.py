@@ -21,6 +21,7 @@ from anabranch.orchestrator.core.status.findings import several
 from anabranch.queue.protocol.messages import SLOW_PAUSE_S, Capacity, LoopTimes, Recall
 
 MIN_GAIN = 1.1  # A spare that has rested needs a whole download before it can take over, so less is not worth it.
+MAX_RISKED_GAIN = 1.15  # A job with a higher speed-up tries no rest, since a futile one may leave it one worker.
 PAUSE_UPDATES = 1.25  # A pause takes as long as so many updates, because its downloads begin after its uploads.
 TRIAL_PAUSES = 2  # The first may still wait for the last work of the new spares.
 RARE_PAUSES_FACTOR = 3  # The rest ends if the script pauses so many times more rarely.
@@ -29,7 +30,7 @@ Fleet = Mapping[int, Capacity]
 
 
 def consider(state: State, job: JobState, ready: Fleet) -> Iterator[Instruction]:
-    """Begin a rest if that promises a clear gain, and end one that has brought none."""
+    """Begin a rest if that promises a clear gain, and let later workers rest too."""
     slicing = state.slicing
     rest = slicing.rest
     if state.revision < 16 or slicing.is_rest_futile or not state.spec.job.spares:
@@ -37,10 +38,23 @@ def consider(state: State, job: JobState, ready: Fleet) -> Iterator[Instruction]
     if rest is None:
         yield from _begin_if_faster(state, job, ready)
         return
-    is_measured = job.done / job.recipe.batch > rest.trial_end and job.batches.keys() <= ready.keys()
-    if is_measured and _best_batch_s(state, job, ready) > rest.batch_s:
-        slicing.rest = None
-        slicing.is_rest_futile = True
+    newcomers = set(_on_the_link(state, ready)) - rest.kept
+    if newcomers:
+        rest.spares |= newcomers
+        rest.trial_end = _trial_end(job, rest.pause_batches)
+
+
+def _on_the_link(state: State, fleet: Fleet) -> list[int]:
+    return [number for number in fleet if links.update_s(state, [number]) >= SLOW_PAUSE_S]
+
+
+def _trial_end(job: JobState, pause_batches: int) -> float:
+    return job.done / job.recipe.batch + TRIAL_PAUSES * pause_batches
+
+
+def _can_repeat(worker: Capacity | None) -> bool:
+    """Any other spare trains a copy of its own, and applies no version while it waits."""
+    return worker is not None and worker.pace is not None and worker.pace.accumulation > 0
 
 
 def _begin_if_faster(state: State, job: JobState, ready: Fleet) -> Iterator[Instruction]:
@@ -48,10 +62,10 @@ def _begin_if_faster(state: State, job: JobState, ready: Fleet) -> Iterator[Inst
     times = _times(job, ready)
     if times is None or not times.script_s or slicing.pace_check.wants_one_worker:
         return  # A script that never pauses does not wait for the link.
-    if not all(state.members[number].transfer_s for number in ready):
+    if not all(state.members[number].transfer_s and _can_repeat(worker) for number, worker in ready.items()):
         return
     update_s = links.update_s(state, ready)
-    far = [number for number in ready if links.update_s(state, [number]) >= SLOW_PAUSE_S]
+    far = _on_the_link(state, ready)
     far.sort(key=lambda number: (state.members[number].distant, -ready[number].alone_per_s, number))
     kept_count = 2 if len(far) == len(ready) else 1
     resting = set(far[kept_count:])
@@ -61,8 +75,8 @@ def _begin_if_faster(state: State, job: JobState, ready: Fleet) -> Iterator[Inst
     pause_s = PAUSE_UPDATES * update_s * kept_count / len(far)
     if not _is_faster(state, job, ready, kept, pause_s / max(1, times.pause_batches)):
         return
-    trial_end = job.done / job.recipe.batch + TRIAL_PAUSES * times.pause_batches
-    slicing.rest = SpareRest(resting, times.pause_batches, _best_batch_s(state, job, ready), trial_end)
+    trial_end = _trial_end(job, times.pause_batches)
+    slicing.rest = SpareRest(resting, times.pause_batches, set(far[:kept_count]), trial_end)
     names = several(sorted(state.members[number].name for number in resting))
     yield Note(
         f"kept as a spare without downloads: {names}. With {len(far)} workers on the host's link, an update of the "
@@ -77,11 +91,6 @@ def _times(job: JobState, ready: Fleet) -> LoopTimes | None:
     return next((pace.times for pace in paces if pace is not None), None)
 
 
-def _best_batch_s(state: State, job: JobState, fleet: Fleet) -> float:
-    costs = LoopCosts(state, job, fleet)
-    return costs.batch_s(costs.best())
-
-
 def _is_faster(state: State, job: JobState, ready: Fleet, kept: Fleet, wait_s: float) -> bool:
     """`wait_s` is the time that the pauses of the `kept` workers would add to each batch."""
     few = LoopCosts(state, job, kept, assumed_wait_s=wait_s)
@@ -89,6 +98,9 @@ def _is_faster(state: State, job: JobState, ready: Fleet, kept: Fleet, wait_s: f
     proposed = few.best()
     usual = everybody.best()
     if len(proposed.sizes) < 2 or MIN_GAIN * few.batch_s(proposed) >= everybody.batch_s(usual):
+        return False
+    alone_per_s = max(worker.alone_per_s for worker in ready.values())
+    if MAX_RISKED_GAIN * everybody.batch_s(usual) * alone_per_s < job.recipe.batch:
         return False
     # More workers gain more from a stride that grows later.
     return few.least_batch_s(proposed) <= MIN_GAIN * everybody.least_batch_s(usual)
@@ -99,19 +111,38 @@ def review(state: State, job: JobState, ready: Fleet) -> Iterator[Instruction]:
     slicing = state.slicing
     if state.revision < 16:
         return
-    if slicing.rest is not None and _must_end(state, job, slicing.rest, ready):
+    rest = slicing.rest
+    if rest is not None and _must_end(state, job, rest, ready):
         slicing.rest = None
-        slicing.is_rest_futile = len(job.batches) == 1 < len(ready)
+        slicing.is_rest_futile = len(ready) > 1 and rest.kept <= ready.keys()  # No failure explains it.
     before = set(job.spares) if slicing.deferred is None else slicing.deferred  # A new leader cannot know them.
     resting = slicing.resting & state.members.keys()
     slicing.deferred = {number for number in resting if not any(state.members[number].held)}
     recalled = sorted((before - slicing.deferred) & state.members.keys())
     if recalled:
+        slicing.recalled |= {number: [fragment.version for fragment in state.fragments] for number in recalled}
         yield Send("the spares download the model again", Recall(incarnations=recalled))
 
 
+def has_old_weights(state: State, number: int) -> bool:
+    """Whether this spare rests, or has yet to download what it has missed."""
+    slicing = state.slicing
+    member = state.members[number]
+    if number in slicing.resting:
+        return True
+    if state.revision < 16 or state.job is None or number not in state.job.spares:
+        return False
+    needed = slicing.recalled.get(number, [])
+    if slicing.deferred is None:  # A new leader is about to recall it.
+        needed = [fragment.version for fragment in state.fragments]
+    is_behind = any(held < version for held, version in zip(member.adopted, needed, strict=False))
+    return is_behind and _can_repeat(member.capacity)
+
+
 def _must_end(state: State, job: JobState, rest: SpareRest, ready: Fleet) -> bool:
-    if job.stage != "training" or len(job.batches) < 2 or not state.spec.job.spares:
+    if job.stage != "training" or not state.spec.job.spares:
+        return True
+    if len(job.batches) < 2 or not rest.kept <= job.batches.keys():
         return True
     times = _times(job, ready)
     return times is not None and times.pause_batches > RARE_PAUSES_FACTOR * rest.pause_batches

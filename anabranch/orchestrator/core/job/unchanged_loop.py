@@ -24,7 +24,7 @@ from anabranch.orchestrator.core.job.pace_check import PaceCheck
 from anabranch.orchestrator.core.rounds import link_waits
 from anabranch.orchestrator.core.state import JobState, Member, Stall, State
 from anabranch.orchestrator.core.status.findings import several
-from anabranch.queue.protocol.messages import SLOW_PAUSE_S, Capacity, ScriptPace
+from anabranch.queue.protocol.messages import Capacity, ScriptPace
 
 ADMITTED_LAG = 8  # batches by which a worker may trail the job when it gets a slice
 ADMITTED_VERSIONS = 4  # A worker that still downloads more of a fragment's versions would hold up every pause.
@@ -105,7 +105,7 @@ def _watch_stalls(state: State, paces: Mapping[int, ScriptPace], now: float) -> 
     reached = {
         number: (pace.position, _is_waiting_for_others(state.members[number])) for number, pace in paces.items()
     }
-    resting = state.slicing.resting  # Those wait until the others have evaluated, and nobody waits for them.
+    resting = state.slicing.deferred or ()  # Those wait until the others have evaluated, and nobody waits for them.
     furthest = max((at for number, at in reached.items() if number not in resting), default=(0, False))
     longest_step_s = max((state.members[number].step_s for number in paces), default=0.0)
     for number, pace in paces.items():
@@ -161,16 +161,13 @@ def _pause_s(state: State, number: int, own_pause_s: float) -> float:
 
 
 def _is_ready(state: State, job: JobState, number: int, pace: ScriptPace) -> bool:
-    if state.slicing.stalls[number].is_overdue or number in state.slicing.resting:
+    if state.slicing.stalls[number].is_overdue or resting_spares.has_old_weights(state, number):
         return False
     if number in job.batches:
         return True
     member = state.members[number]
     versions = zip(state.fragments, member.adopted, strict=False)
-    is_outdated = any(fragment.version - held > ADMITTED_VERSIONS for fragment, held in versions)
-    if is_outdated and state.revision >= 16 and links.known_update_s(state, number) >= SLOW_PAUSE_S:
-        return False  # It may have rested, and would train on old weights until its download ends.
-    is_far_behind = member.downloading and is_outdated
+    is_far_behind = member.downloading and any(f.version - held > ADMITTED_VERSIONS for f, held in versions)
     has_no_model = state.revision >= 15 and min(member.adopted, default=0) < 0  # The run had lost this worker.
     are_others_left = job.batches.keys() & state.slicing.stalls.keys()
     if (is_far_behind or has_no_model) and are_others_left:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from anabranch.frontends.unchanged_loop.membership.catching_up import CatchUp
 from anabranch.orchestrator.core.state import Slicing
 from anabranch.queue.protocol.messages import JobReport
 from tests.support.core.bench import notes
@@ -38,14 +39,36 @@ def test_a_long_evaluation_does_not_look_like_a_hang_beside_the_waiting_spares()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("update_s", "training"), [(20.0, 4), (28.0, 1)])
-def test_the_rest_ends_for_good_if_the_workers_own_links_are_the_slow_ones(update_s, training):
-    loop = LinkedLoop(4, update_s)
+def test_the_rest_ends_for_good_if_the_workers_own_links_are_the_slow_ones():
+    loop = LinkedLoop(4, 28.0)
     loop.shares_link = False
     loop.run_until(lambda: deferred(loop), most_s=200)
     loop.run_until(lambda: not deferred(loop), most_s=200)
-    loop.run_until(lambda: len(loop.training) == training, most_s=400)
+    assert loop.training == ["w0"]
     assert loop.bench.state.slicing.is_rest_futile
+
+
+def test_a_job_that_gains_already_risks_no_rest():
+    loop = LinkedLoop(4, 18.0)
+    loop.shares_link = False
+    loop.run(epochs=2)
+    assert len(loop.training) == 4
+
+
+def test_a_later_worker_rests_too():
+    loop = rested()
+    loop.join("late", 1.0)
+    loop.workers["late"].puppet.adopted = [fragment.version for fragment in loop.bench.state.fragments]
+    loop.run_until(lambda: "late" in deferred(loop), most_s=120)
+    assert loop.training == ["w0", "w1"]
+
+
+def test_the_files_of_a_spare_count_only_long_after_its_rest():
+    catch_up = CatchUp()
+    assert not catch_up.problem_of_rest(100)
+    catch_up.note_rest(90)
+    assert "old weights up to batch 90" in catch_up.problem_of_rest(100)
+    assert not catch_up.problem_of_rest(200)
 
 
 @pytest.mark.parametrize("event", ["death", "setting", "end", "new leader"])
