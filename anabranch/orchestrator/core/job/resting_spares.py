@@ -52,6 +52,12 @@ def _trial_end(job: JobState, pause_batches: int) -> float:
     return job.done / job.recipe.batch + TRIAL_PAUSES * pause_batches
 
 
+def is_on_trial(state: State, job: JobState) -> bool:
+    """Whether a rest has begun so recently that the job's measurements do not show its effect yet."""
+    rest = state.slicing.rest
+    return rest is not None and job.done / job.recipe.batch <= rest.trial_end
+
+
 def _can_repeat(worker: Capacity | None) -> bool:
     """Any other spare trains a copy of its own, and applies no version while it waits."""
     return worker is not None and worker.pace is not None and worker.pace.accumulation > 0

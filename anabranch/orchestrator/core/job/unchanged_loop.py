@@ -186,7 +186,7 @@ def _admitted_lag(state: State, job: JobState) -> float:
 def _check_pace(state: State, job: JobState, fleet: Mapping[int, Capacity]) -> None:
     if state.revision < 15:
         return
-    if not state.spec.job.spares:
+    if not state.spec.job.spares or resting_spares.is_on_trial(state, job):
         state.slicing.pace_check = PaceCheck()
         return
     training = sorted(job.batches.keys() & fleet.keys())
@@ -201,8 +201,7 @@ def _check_pace(state: State, job: JobState, fleet: Mapping[int, Capacity]) -> N
 
 def _divide(state: State, job: JobState, ready: Mapping[int, Capacity], now: float) -> Iterator[Instruction]:
     by_seniority = dict(sorted(ready.items(), key=lambda item: (item[0] not in job.batches, item[0])))
-    rest = state.slicing.rest
-    is_on_trial = rest is not None and job.done / job.recipe.batch <= rest.trial_end
+    is_on_trial = resting_spares.is_on_trial(state, job)
     costs = LoopCosts(state, job, by_seniority, assumed_wait_s=0.0 if is_on_trial else None)
     old = LoopDivision(job.batches, state.slicing.turns)
     new = costs.best()

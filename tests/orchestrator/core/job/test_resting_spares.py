@@ -55,6 +55,14 @@ def test_a_job_that_gains_already_risks_no_rest():
     assert len(loop.training) == 4
 
 
+def test_a_slow_start_does_not_end_the_rest():
+    loop = rested()
+    loop.batch_s[2] = 0.8
+    began = loop.bench.now
+    loop.run_until(lambda: loop.bench.now > began + 75, most_s=80)
+    assert loop.training == ["w0", "w1"]
+
+
 def test_a_later_worker_rests_too():
     loop = rested()
     loop.join("late", 1.0)
