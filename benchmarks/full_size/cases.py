@@ -79,11 +79,8 @@ TARGETS = {
 
 #: These launches would otherwise keep two cores too busy. They are given by job, Mbit/s and number of workers.
 STRETCHES = {
-    ("sdxl-lora", 100, 2): 2.0,
     ("sdxl-lora", 100, 4): 2.0,
-    ("resnet", 1000, 2): 2.0,
     ("resnet", 1000, 4): 2.0,
-    ("bert", 1000, 2): 2.0,
     ("bert", 1000, 4): 2.0,
     ("bert-trainer", 1000, 2): 2.0,
     ("bert-trainer", 1000, 4): 4.0,
