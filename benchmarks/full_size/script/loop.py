@@ -32,12 +32,12 @@ def main() -> None:
         for number, (inputs, labels) in enumerate(loader, start=1):
             loss = recipe.loss_for(job, model(inputs), labels) / job.accumulation
             loss.backward()
+            if number == len(loader):  # Under Anabranch, an expected pause begins within the last step.
+                reports.report(options.reports, "trained", epoch=epoch)
             if number % job.accumulation == 0:
                 optimizer.step()
                 schedule.step()
                 optimizer.zero_grad()
-            if number == len(loader):  # Under Anabranch, the pause may begin as soon as the loader ends.
-                reports.report(options.reports, "trained", epoch=epoch)
         if job.held_out_batches:
             model.eval()
             reports.report(options.reports, "evaluating", epoch=epoch)
