@@ -13,6 +13,7 @@ from anabranch.identity.trials.independence import LossTrial
 from anabranch.job.facts import JobFacts
 from anabranch.job.host_client import HostClient
 from anabranch.job.loss_checks import LossChecks
+from anabranch.job.optimizer import stride_evidence
 from anabranch.job.optimizer.fixed_scaling import can_boost
 from anabranch.job.optimizer.rate_checks import RateComparison
 from anabranch.job.optimizer.response import OptimizerResponse, response_of, summarize
@@ -222,6 +223,9 @@ class Admission:
             earlier_steps = self._script.start // self.steps_per_generation
             for response in responses:
                 client.scalings.append(Scaling(response or OptimizerResponse(), status.recipe.batch, earlier_steps))
+        is_plain = is_averaged and len(optimizers) == 1 and self.groups is None and rank_and_size()[1] == 1
+        if is_plain and stride_evidence.is_wanted(status.recipe, _schema(controls)):
+            client.stride_evidence = stride_evidence.StrideEvidence(optimizers[0], client.scalings[0].noise)
 
     def _announce(self, status: JobStatus, splitting: Splitting) -> None:
         recipe = status.recipe

@@ -12,11 +12,12 @@ from typing import Any
 from anabranch.errors import AnabranchError, ServerError, UsageError
 from anabranch.job.evaluation.merge_wait import MergeWait, ResultUse
 from anabranch.job.optimizer.scaling import Factors, Scaling, exchange_tuned_rates, noise_of
+from anabranch.job.optimizer.stride_evidence import StrideEvidence
 from anabranch.job.spares import SpareNotice
 from anabranch.job.step_clock import StepClock
 from anabranch.launch.hook.options import launched
 from anabranch.queue.protocol import messages
-from anabranch.queue.protocol.messages import JobRecipe, JobStatus
+from anabranch.queue.protocol.messages import Capacity, JobRecipe, JobStatus
 from anabranch.workers.member.steps.data_ranges import DataFeed, Items, JobRequest
 from anabranch.workers.member.steps.planner import StepPlanner
 from anabranch.workers.member.steps.step_sizes import StepSizes
@@ -72,6 +73,7 @@ class HostClient:
         feed = DataFeed(items, fingerprint, incarnation.record.spec.seed, incarnation.ledger, wake, request)
         self.planner = StepPlanner(feed, sizes, lambda: client.job, lambda: client.incarnation)
         self.scalings: list[Scaling] = []  # for each optimizer, if the job's updates are averaged
+        self.stride_evidence: StrideEvidence | None = None
         self._reserved: deque[Items] = deque()
         self._current: Items | None = None
         self._spares = SpareNotice()
@@ -154,8 +156,19 @@ class HostClient:
             self.planner.end(self._current, None)
             self.planner.sizes.noise = noise_of(self.scalings) if self._reports_noise else 0.0
             capacity = exchange_tuned_rates(self.scalings, self.planner.status, self.planner.sizes.capacity)
+            capacity = self._with_stride_evidence(capacity)
+            self.planner.takes_long_strides = capacity.rate_headroom > 0
             self._vitals.capacity = capacity.model_copy(update={"expected_workers": self._expected_workers})
             self._current = None
+
+    def _with_stride_evidence(self, capacity: Capacity) -> Capacity:
+        evidence = self.stride_evidence
+        incarnation = self._controls.client.current
+        if evidence is None or not evidence.may_skip_steps:
+            return capacity
+        if incarnation is None or incarnation.settings.job.exact_epochs:  # The host would not limit the stride.
+            return capacity
+        return evidence.add_to(capacity)
 
     def _wait(self, *, idle: bool) -> bool:
         self._controls.background.check()

@@ -59,6 +59,7 @@ class JobWorker:
         repeats: The optimizer steps that this worker has yet to make on its last generation.
         has_trained: Whether this worker has begun any step.
         optimizer_step: The current step of the script's optimizers, which `take` begins.
+        stride_evidence: It exists if the job could give this worker long strides.
         evaluation: Coordinates the script's evaluations with the other workers.
         result: Loads the final and the best weights.
     """
@@ -98,6 +99,7 @@ class JobWorker:
 
         self.optimizer_step = OptimizerStep(session._optimizers)
         scalings = [] if rank_zero.client is None else rank_zero.client.scalings
+        self.stride_evidence = None if rank_zero.client is None else rank_zero.client.stride_evidence
         noises = [scaling.noise for scaling in scalings]
         self.optimizer_step.install(stack, scales_clipping=admission.scales_clipping, noises=noises)
         self._memory_guard = MemoryGuard(self, session._model, session.name, stack)

@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import copy
 import logging
-import re
 import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from typing import Any, NamedTuple
 
+from anabranch.frontends.huggingface.own_code import has_plain_methods, is_of_library
 from anabranch.frontends.huggingface.predictions import divide_predictions
 from anabranch.identity.disclosure.schema import is_needed_metric
 from anabranch.job.evaluation.merge_wait import ResultUse
@@ -30,8 +30,6 @@ Events = list[tuple[str, dict[str, Any]]]  # the events of one evaluation with t
 
 _ARGUMENT = {"on_log": "logs", "on_evaluate": "metrics"}  # of the events that carry results
 POLL_S = 0.05
-#: The `Trainer`'s methods that only compute or load something. Any other may read the latest evaluation.
-_BLIND_METHODS = re.compile(r"__init__|compute_loss|prediction_step|create_\w+|_?get_\w+_(dataloader|sampler)")
 
 
 class _Delegated(NamedTuple):
@@ -73,7 +71,7 @@ class Evaluations:
             name = f"eval_{name}"
         self._metric = name
         self._delegated: list[_Delegated] = []
-        self._has_plain_methods = _has_plain_methods(trainer)
+        self._has_plain_methods = has_plain_methods(trainer)
         wrap(stack, trainer, "evaluate", self._evaluate)
         if worker.evaluation.divider is not None:
             divide_predictions(trainer, worker.evaluation.divider, stack)
@@ -164,7 +162,7 @@ class Evaluations:
         if self._metric or trainer.hp_search_backend is not None or not trainer.control.should_evaluate:
             return False
         callbacks = [type(callback) for callback in trainer.callback_handler.callbacks]
-        return self._has_plain_methods and all(map(_is_of_library, callbacks))
+        return self._has_plain_methods and all(map(is_of_library, callbacks))
 
     def announce_delegated(self, *, waits: bool = False) -> None:
         """Give the callbacks the results that other workers have computed meanwhile, under their own steps."""
@@ -253,16 +251,3 @@ class Evaluations:
                 metrics[name] for name in ("eval_loss", self._metric) if name in metrics and name.endswith("loss")
             )
             self._worker.evaluation.report(step, next(losses, None), score)
-
-
-def _is_of_library(value: object) -> bool:
-    function = getattr(value, "func", value)  # of a `partial`
-    return str(getattr(function, "__module__", "")).partition(".")[0] in ("transformers", "trl", "anabranch")
-
-
-def _has_plain_methods(trainer: Any) -> bool:
-    """Whether the script has left alone all methods of the `Trainer` that could read an evaluation's result."""
-    from transformers.trainer import Trainer
-
-    methods = (name for name, method in vars(Trainer).items() if callable(method))
-    return all(_is_of_library(getattr(trainer, name)) for name in methods if not _BLIND_METHODS.fullmatch(name))

@@ -22,6 +22,8 @@ from anabranch.errors import UsageError
 from anabranch.frontends.huggingface.checkpoints import TrainerCheckpoints
 from anabranch.frontends.huggingface.evaluation import Evaluations
 from anabranch.frontends.huggingface.micro_steps import MicroSteps
+from anabranch.frontends.huggingface.own_code import has_own_callback
+from anabranch.frontends.huggingface.step_effects import watch_steps
 from anabranch.frontends.huggingface.totals import Totals
 from anabranch.frontends.huggingface.trl_generation import Generations
 from anabranch.job.worker import JobWorker
@@ -70,6 +72,7 @@ class SharedLoop:
         self._epoch_is_over = False
         self._failed_hooks: set[str] = set()
         self._held_optimizer = stack.enter_context(ExitStack())  # It is open during a skipped step.
+        watch_steps(trainer, worker, stack)
         self._evaluations = Evaluations(trainer, worker, lambda: self._step, self._stop_if_asked, stack)
         self._checkpoints = TrainerCheckpoints(trainer, worker, lambda: self._step, stack)
         self._totals = Totals(trainer)
@@ -144,7 +147,7 @@ class SharedLoop:
         return self._micro_steps.padded(count), items
 
     def _begin_skipped_step(self) -> None:
-        if not self._worker.has_trained and _has_own_step_hooks(self._trainer):
+        if not self._worker.has_trained and has_own_callback(self._trainer, "on_step_end"):
             self._micro_steps.compute_early()
         self._held_optimizer.enter_context(self._worker.optimizer_step.held([self._trainer.optimizer]))
 
@@ -304,12 +307,3 @@ class SharedLoop:
     def _leave(self) -> None:
         self._stack.close()
         self._callback.leave_job(self._worker)
-
-
-def _has_own_step_hooks(trainer: Any) -> bool:
-    """Whether any callback has an `on_step_end` that the script has written itself."""
-    for callback in trainer.callback_handler.callbacks:
-        module = getattr(callback.on_step_end, "__module__", "") or ""
-        if module.partition(".")[0] not in ("transformers", "trl", "anabranch"):
-            return True
-    return False

@@ -30,12 +30,14 @@ class GradientNoise:
 
     Attributes:
         scale: The number of items whose mean gradient is half noise (McCandlish et al. 2018). 0 until it is known.
+        mean_items: The usual size of the steps that were measured lately.
         transient: If it is set, it gets the samples too.
         rest_steps: So many steps go unobserved after each window, once the training's first changes are over.
     """
 
     def __init__(self) -> None:
         self.scale = 0.0
+        self.mean_items = 0.0
         self.transient: TransientSignal | None = None
         self.rest_steps = 0
         self._steps = 0
@@ -109,7 +111,8 @@ class GradientNoise:
         self._counts = kept * self._counts + counts
         self._sizes = kept * self._sizes + counts[0] * items
         agreement = np.clip(np.max(np.abs(self._cosines) / np.maximum(self._counts, 1)), *AGREEMENT_BOUNDS)
-        self.scale = float(self._sizes / self._counts[0] * (1 / agreement - 1))
+        self.mean_items = float(self._sizes / self._counts[0])
+        self.scale = float(self.mean_items * (1 / agreement - 1))
 
 
 def _gradient(parameter: torch.Tensor) -> torch.Tensor | None:

@@ -46,15 +46,19 @@ class Scaling:
         self.agreed_rate = 0.0  # `exchange_tuned_rates` sets these two.
         self.job_step: float | None = None
 
-    def next(self, items: int, stride: float, fleet_items: float) -> Factors:
-        """A step trains `items`, while all workers train `fleet_items` and the job advances by `stride` steps."""
+    def next(self, items: int, stride: float, fleet_items: float | None) -> Factors:
+        """A step trains `items`, while all workers train `fleet_items` and the job advances by `stride` steps.
+
+        Without `fleet_items`, only the host limits the stride by the gradients' noise.
+        """
         response = self._response
         division = self.batch / items
         self._remembered = response.memory * self._remembered + 1
         self._division += (division - self._division) / self._remembered
         ratio = self._norm_ratio(division)
         # A larger batch allows a longer step only as far as it removes noise (AdaScale, Johnson et al. 2020).
-        stride = min(stride, max(1.0, self._norm_ratio(self.batch / fleet_items) ** -2))
+        if fleet_items is not None:
+            stride = min(stride, max(1.0, self._norm_ratio(self.batch / fleet_items) ** -2))
         self._stride = _sticky(self._stride, stride * min(1.0, MAX_NORM_RATIO / ratio))
         self._normalizer = _sticky(self._normalizer, self._norm_ratio(self._division) ** response.normalization)
         decay = 1.0

@@ -46,8 +46,8 @@ DROPPED_KEPT = 1000
 #: Revision of the decision rules. A leader always uses the newest; a journal is replayed under the revision that
 #: recorded it. Revision 1 is every release before 0.3.0, 2 is 0.3.0, 3 is 0.4.0, 4 is 0.5.0, 5 is 0.5.1, 6 is
 #: 0.6.0, 7 is 0.7.0, 8 is 0.8.0, 9 is 0.8.1 to 0.10.0, 10 is 0.11.0, 11 is 0.12.0 to 0.15.0, 12 is 0.16.0,
-#: 13 is 0.17.0, 14 is 0.18.0, and 15 is 0.19.0 to 0.20.0.
-REVISION = 16
+#: 13 is 0.17.0, 14 is 0.18.0, 15 is 0.19.0 to 0.20.0, and 16 is 0.20.1.
+REVISION = 17
 ASSUMED_STEPS = 1000  # at least, of a job whose length is unknown
 
 Closed = Literal["all arrived", "grace expired"]
@@ -130,6 +130,23 @@ class JobState:
         if self.recipe.is_unchanged_loop:
             return max(ASSUMED_STEPS, 2 * int(self.done / self.recipe.batch))
         return self.recipe.steps
+
+
+@dataclass
+class PartGrowth:
+    """How far a trainer's parts have grown for the sake of speed (`job/long_strides.py`)."""
+
+    factor: int = 1  # the recipe's batches that they add up to
+    workers: list[int] = field(default_factory=list)
+    efficiencies: dict[int, float] = field(default_factory=dict)  # by factor: their speed, relative to whole batches
+    measured_factor: int = 0
+    settled_at: float = 0.0  # the job's step from which their speeds are those of that factor
+
+    def restart(self, workers: list[int]) -> None:
+        self.factor = 1
+        self.workers = workers
+        self.efficiencies = {}
+        self.measured_factor = 0
 
 
 @dataclass
@@ -639,6 +656,7 @@ class State:
     job: JobState | None = None
     spares_fit_at: float | None = None  # when the job's spares last were the best choice
     slicing: Slicing = field(default_factory=Slicing)
+    part_growth: PartGrowth = field(default_factory=PartGrowth)
     job_end: JobEnd = field(default_factory=JobEnd)
     changed: set[int] = field(default_factory=set)  # members whose record has to be stored
     removed: set[int] = field(default_factory=set)  # members whose record is to be deleted

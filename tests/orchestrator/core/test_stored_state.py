@@ -38,6 +38,7 @@ from anabranch.orchestrator.core.state import (
     Lately,
     LeasedRange,
     Member,
+    PartGrowth,
     RefusedAnswer,
     Round,
     Scores,
@@ -376,6 +377,7 @@ def a_state() -> State:
         committing=[NOW - 2.5],
         spares_fit_at=2.0,
         slicing=Slicing(rebalances=1),
+        part_growth=PartGrowth(factor=2),
         unmerged_since=NOW - 20.0,
         failure="quorum 1/2",
     )
@@ -488,7 +490,7 @@ def test_of_a_member_exactly_what_is_named_does_not_survive() -> None:
             "spec nonce revision members init_given init_reading orphaned due_at memory full unsaved draining "
             "init_requests initial "
             "evaluating "
-            "changed removed unmarked committing unmerged_since spares_fit_at slicing failure joiners",
+            "changed removed unmarked committing unmerged_since spares_fit_at slicing part_growth failure joiners",
         ),
         (stored_state.FRAGMENT_NOT_STORED, "in_hand opened_at merged_at merged_steps merged_with left_out"),
         (stored_state.ROUND_NOT_STORED, "stage quorum_at grace_s closed closed_at parts"),

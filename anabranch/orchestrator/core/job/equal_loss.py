@@ -21,6 +21,11 @@ def useful_share(workers: float, merges: float, drift: float) -> float:
     return 1 / (1 + drift * math.sqrt(max(0.0, workers - 1) / merges))
 
 
+def least_merges(workers: float, share: float, drift: float) -> float:
+    """Return the number of merges that gives this `useful_share`."""
+    return (workers - 1) * (drift * share / (1 - share)) ** 2
+
+
 def best_interval(workers: float, steps: int, cost: float, drift: float) -> float:
     """Return the H with the least sum of drift and cost, if a synchronization costs so many steps."""
     return math.pow(2 * cost / (drift * math.sqrt((workers - 1) / steps)), 2 / 3)

@@ -1,4 +1,4 @@
-"""Predicts an unchanged loop's next pause from its last two, as for a script that evaluates after each epoch."""
+"""Predicts a job's next pause from its last two, as for a script that evaluates after each epoch."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass
 class PauseForecast:
-    """Positions count the script's batches.
+    """Positions count an unchanged loop's batches, or a trainer's steps.
 
     Attributes:
         last: The position of the last pause.

@@ -12,7 +12,7 @@ from itertools import islice
 
 from anabranch.orchestrator.core import tuning
 from anabranch.orchestrator.core.instructions import Instruction, LogHints, Note, Send
-from anabranch.orchestrator.core.job import division, larger_parts, links, strides
+from anabranch.orchestrator.core.job import division, larger_parts, links, long_strides, strides
 from anabranch.orchestrator.core.job.earned_stride import Stability
 from anabranch.orchestrator.core.state import DataQueue, JobState, Member, State
 from anabranch.queue.protocol.messages import (
@@ -142,7 +142,9 @@ def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[I
     yield from larger_parts.review(
         state, job, {number: capacity for number, capacity in fleet.items() if capacity.items_per_s}
     )
-    batches = division.divide(job.recipe.batch * larger_parts.factor(job), fleet, job.batches)
+    yield from long_strides.review(state, job, fleet)
+    factor = long_strides.factor(state, job)
+    batches = division.divide(job.recipe.batch * factor, fleet, job.batches)
     oversize = division.oversize(job.recipe.batch, _measured(fleet) if state.revision >= 8 else fleet, batches)
     exact = state.spec.job.exact_epochs or not job.recipe.steps
     noise = division.noise(job.recipe.batch, fleet)
@@ -153,11 +155,13 @@ def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[I
         allows_long_strides = state.revision >= 12 and larger_parts.factor(job) == 1
         inner_steps = state.real_inner_steps if allows_long_strides else None
         discount = division.discount(oversize, noise, inner_steps, is_fragile=job.recipe.response == "linear")
+        if long_strides.are_allowed(state, job, fleet):
+            discount = max(discount, long_strides.discount(job, fleet, oversize, state.real_inner_steps))
     else:
         discount = job.discount
     unlimited = discount
     discount = strides.limit_parts(job, fleet, oversize, discount, exact=exact)
-    if (discount < 1) != (job.discount < 1) and job.stage == "training" and larger_parts.factor(job) == 1:
+    if (discount < 1) != (job.discount < 1) and job.stage == "training" and factor == 1:
         yield Note(
             _explain(oversize, discount, is_growing=discount < unlimited and job.recipe.averaged),
             "job",

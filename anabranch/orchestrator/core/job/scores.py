@@ -23,6 +23,8 @@ RANKED_KEPT = 8  # whose results may not have reached their checkpoints yet
 def begun(state: State, job: JobState, member: Member, step: int) -> Iterator[Instruction]:
     if step > job.evaluated_step and evaluations.is_comparable(state, member) and not state.stopped:
         job.evaluated_step = step
+        if state.revision >= 17 and not job.recipe.is_unchanged_loop:
+            state.slicing.pauses.note_pause(step)
         state.job_end.evaluations.append(ScriptEvaluation(step))
         _forget(state, OPEN_KEPT if state.revision >= 6 else OPEN_KEPT_BEFORE_6, ranked=False)
         yield Checkpoint(f"the scripts evaluate at step {step:,}")

@@ -102,8 +102,19 @@ def passes_of_fleet(
     needed = passes(turns, accumulation, noise, inner_steps, response)
     if recipe.response != "normalized" and not _is_damped(workers, inner_steps):
         return needed
+    return max(1.0, needed / rate_headroom(workers))
+
+
+def rate_headroom(workers: Mapping[int, Capacity]) -> float:
+    """Return the factor by which a fallen learning rate lengthens the stride."""
     headroom = max(1.0, *(worker.rate_headroom for worker in workers.values()))  # A joiner has missed the peak.
-    return max(1.0, needed / min(headroom, tuning.MAX_RATE_HEADROOM))
+    return min(headroom, tuning.MAX_RATE_HEADROOM)
+
+
+def normalized_discount(oversize: float, noise: float | None, inner_steps: int) -> float:
+    """Return the discount for an optimizer whose steps are bounded."""
+    inner_steps = max(inner_steps, tuning.NORMALIZED_STRIDE_H)
+    return division.discount(oversize, noise, inner_steps, tuning.NORMALIZED_STRIDE_RISK)
 
 
 def passes(
@@ -112,8 +123,7 @@ def passes(
     """Return how many batches the workers train for each of the script's, so that their stride is not too long."""
     oversize = equal_loss.equal_workers(list(turns.values())) / accumulation
     if response == "normalized":
-        inner_steps = max(inner_steps, tuning.NORMALIZED_STRIDE_H)
-        return 1 / division.discount(oversize, noise, inner_steps, tuning.NORMALIZED_STRIDE_RISK)
+        return 1 / normalized_discount(oversize, noise, inner_steps)
     return 1 / division.discount(oversize, noise, inner_steps, is_fragile=response == "linear")
 
 

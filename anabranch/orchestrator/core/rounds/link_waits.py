@@ -98,21 +98,26 @@ def awaits_arrivals(state: State, now: float) -> bool:
 
 
 def awaits_pause(fragment: FragmentState, state: State) -> bool:
-    """Whether an unchanged loop will pause before a round could end. The pause would have to repeat that round."""
+    """Whether the scripts will pause before a round could end. The pause would have to repeat that round."""
     job = state.job
     workers = followed(state)
     if state.revision < 16 or job is None or len(workers) < 2 or state.has_short_interval:
         return False
     capacity = workers[0].capacity
     step_s = state.averages.step_s
-    if capacity is None or capacity.pace is None or not step_s:
+    if capacity is None or not step_s:
         return False
     transfer_s = max(member.transfer_s for member in workers) * fragment.size / fmean(state.sizes)
     round_s = 2 * transfer_s + (state.averages.sync_s or 0.0)
     steps = min(REPORT_STEPS + round_s / step_s, MAX_PAUSE_DELAY * state.inner_steps)
-    turns = state.slicing.turns.values()
-    batches_per_turn = job.discount * sum(turns) / max(turns, default=1)
-    batches_per_step = max(1, capacity.pace.accumulation, batches_per_turn)
+    if capacity.pace is not None:
+        turns = state.slicing.turns.values()
+        batches_per_turn = job.discount * sum(turns) / max(turns, default=1)
+        batches_per_step = max(1, capacity.pace.accumulation, batches_per_turn)
+    elif job.recipe.steps:
+        batches_per_step = job.discount * sum(job.batches.values()) / job.recipe.batch
+    else:
+        return False
     return state.slicing.pauses.is_within(steps * batches_per_step, job.done / job.recipe.batch)
 
 

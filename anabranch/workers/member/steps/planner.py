@@ -36,7 +36,8 @@ class StepPlanner:
         self.boosts = False  # whether the optimizer's steps will follow `boost`
         self.is_ragged: Callable[[int], bool] = lambda _: False  # whether the micro-batch at a position is short
         #: The steps of the recipe that the current step stands for, and the fleet's items in its time.
-        self.stride = (1.0, 1.0)
+        self.stride: tuple[float, float | None] = (1.0, 1.0)
+        self.takes_long_strides = False  # The host then limits them, and `stride` leaves the fleet's items out.
         self._owed = 0.0  # work that earlier steps have trained beyond their longest stride
         self._seen: JobStatus | None = None
         self._part: int | None = None
@@ -99,7 +100,7 @@ class StepPlanner:
             return 1.0
         return float(min(MAX_BOOST, max(1.0, status.recipe.batch / self._part) ** BOOST_POWER))
 
-    def _next_stride(self, items: int) -> tuple[float, float]:
+    def _next_stride(self, items: int) -> tuple[float, float | None]:
         """A long stride would be unstable, so the steps after a large one, as in a trial of sizes, share its excess.
 
         A worker that always makes far fewer steps than the others cannot make up for them.
@@ -113,8 +114,13 @@ class StepPlanner:
         oversize = min(gain * part for gain, part in fleet) / discount / batch
         work = self._gain * items
         longest = UNEVEN * math.sqrt(max(1.0, oversize)) * batch
+        is_long = self.takes_long_strides and oversize > UNEVEN
+        if is_long:
+            longest = max(longest, UNEVEN * discount * oversize * batch)
         covered = min(work + self._owed, longest)
         self._owed = min(self._owed + work - covered, MAX_OWED * batch)
+        if is_long:
+            return covered / batch, None
         return covered / batch, max(work, covered) / discount
 
     @property

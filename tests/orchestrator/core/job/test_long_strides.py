@@ -1,0 +1,116 @@
+"""A trainer's parts grow where small ones waste time, and where the gradients and the job's length allow it."""
+
+import pytest
+
+from anabranch.orchestrator.core.job import long_strides, progress
+from anabranch.orchestrator.core.state import REVISION
+from anabranch.queue.protocol.messages import Capacity, JobRecipe, RangeRequest
+from anabranch.spec import parse_spec
+from anabranch.workers.member.steps.planner import StepPlanner
+from anabranch.workers.member.steps.step_sizes import StepSizes
+from tests.support.core.bench import Bench
+
+BATCH = 32
+
+
+class Job:
+    """`fixed` is the share of a whole step's time that a smaller batch does not save."""
+
+    def __init__(self, workers=4, fixed=0.2, noise=300, steps=20_000, headroom=1.0, revision=REVISION, **settings):
+        bench = Bench(parse_spec(settings), sizes=[1000] * 8)
+        self.state = bench.state
+        self.state.revision = revision
+        self.fixed = fixed
+        self.noise = noise
+        self.headroom = headroom
+        self.least = 1
+        recipe = JobRecipe(steps=steps, batch=BATCH, averaged=True, response="normalized")
+        fields = {"items": 1000, "fingerprint": "a" * 16, "wanted": 1, "after": 0, "recipe": recipe}
+        for name in "abcdefgh"[:workers]:
+            capacity = Capacity(least=1, most=BATCH, grain=1)
+            bench.say(name, RangeRequest(incarnation=bench.worker(name).incarnation, capacity=capacity, **fields))
+
+    def train(self, steps=400):
+        """Return the workers' parts, and their stride."""
+        job = self.state.job
+        for _ in range(steps // 4):
+            for number, part in job.batches.items():
+                speed = part / (self.fixed + (1 - self.fixed) * part / BATCH)
+                self.state.members[number].capacity = Capacity(
+                    least=self.least, most=BATCH, grain=1, items_per_s=speed, alone_per_s=BATCH,
+                    noise=self.noise * BATCH, rate_headroom=self.headroom,
+                )  # fmt: skip
+            job.settled += 4 * BATCH
+            list(progress.announce(self.state, job, always=True))
+        [part] = set(job.batches.values())
+        return part, round(job.discount * sum(job.batches.values()) / BATCH, 1)
+
+
+@pytest.mark.parametrize(("workers", "expected"), [(2, (32, 2)), (3, (32, 3)), (4, (32, 4)), (8, (16, 4))])
+def test_the_parts_grow_up_to_a_stride_of_four(workers, expected):
+    assert Job(workers).train() == expected
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        {"fixed": 0.02},
+        {"noise": 1},
+        {"steps": 600},
+        {"headroom": 0.0},
+        {"revision": 16},
+        {"job": {"exact_epochs": True}},
+        {"rounds": {"inner_steps": 8}},
+    ],
+    ids=str,
+)
+def test_the_parts_stay_small(case):
+    assert Job(**case).train() == (8, 1)
+
+
+def test_the_stride_of_larger_parts_is_earned():
+    part, stride = Job().train(60)
+    assert part == 16
+    assert 1 < stride < 1.7
+
+
+def test_the_parts_shrink_when_the_noise_falls_and_grow_when_the_rate_does():
+    job = Job()
+    job.train()
+    job.noise = 2
+    assert job.train() == (8, 1)
+    job.headroom = 2.0
+    assert job.train()[0] == 32
+
+
+def test_a_setback_ends_them():
+    job = Job()
+    job.train()
+    job.state.job.stability.stride.set_back()
+    assert job.train() == (8, 1)
+
+
+def test_larger_parts_lower_the_sync_interval_at_once():
+    job = Job(2)
+    job.state.spec = job.state.spec.paced(48)
+    assert job.train()[0] == 32
+    assert job.state.inner_steps == 32
+
+
+def test_drift_limits_the_stride_of_a_batch_that_cannot_be_divided():
+    job = Job(steps=2400)
+    job.least = BATCH
+    job.train()
+    fleet = progress.workers(job.state)
+    assert [long_strides.discount(job.state.job, fleet, 4, steps) for steps in (4, 8, 16)] == [0.99, 0.8, 0.4]
+
+
+@pytest.mark.parametrize(("takes_long_strides", "stride"), [(True, 3.96), (False, 2.6)])
+def test_a_worker_makes_the_stride_that_the_host_counts(takes_long_strides, stride):
+    job = Job()
+    job.train()
+    status = progress.status(job.state, job.state.job)
+    planner = StepPlanner(None, StepSizes(1, BATCH, 1, BATCH), lambda: status, lambda: 1)
+    planner.takes_long_strides = takes_long_strides
+    assert planner.is_admitted
+    assert planner._next_stride(BATCH)[0] == pytest.approx(stride)
