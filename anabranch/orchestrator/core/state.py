@@ -14,6 +14,7 @@ from pydantic import PlainSerializer
 
 from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.job.earned_stride import Stability
+from anabranch.orchestrator.core.job.evaluation_waits import EvaluationWaits
 from anabranch.orchestrator.core.job.pace_check import PaceCheck
 from anabranch.orchestrator.core.job.pause_forecast import PauseForecast
 from anabranch.orchestrator.core.ledger import Account
@@ -656,6 +657,7 @@ class State:
     job: JobState | None = None
     spares_fit_at: float | None = None  # when the job's spares last were the best choice
     slicing: Slicing = field(default_factory=Slicing)
+    evaluation_waits: EvaluationWaits = field(default_factory=EvaluationWaits)
     part_growth: PartGrowth = field(default_factory=PartGrowth)
     job_end: JobEnd = field(default_factory=JobEnd)
     changed: set[int] = field(default_factory=set)  # members whose record has to be stored

@@ -41,6 +41,7 @@ STATE_NOT_STORED = {
     "unmerged_since": "the timeout restarts with the new leader",
     "spares_fit_at": "the wait restarts with the new leader",
     "slicing": "the timeouts restart with the new leader",
+    "evaluation_waits": "measured again",
     "part_growth": "the parts grow again",
     "failure": "set by the next failed round",
     "unsaved": "set by the next failed checkpoint",

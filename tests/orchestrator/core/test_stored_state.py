@@ -19,6 +19,7 @@ from anabranch.checkpoints.reading import Restored
 from anabranch.errors import MalformedMessage
 from anabranch.orchestrator.core import stored_state
 from anabranch.orchestrator.core.events import Event, Offer
+from anabranch.orchestrator.core.job.evaluation_waits import EvaluationWaits
 from anabranch.orchestrator.core.ledger import Account
 from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.rounds.grace import RoundTimes
@@ -377,6 +378,7 @@ def a_state() -> State:
         committing=[NOW - 2.5],
         spares_fit_at=2.0,
         slicing=Slicing(rebalances=1),
+        evaluation_waits=EvaluationWaits(steps=2.0),
         part_growth=PartGrowth(factor=2),
         unmerged_since=NOW - 20.0,
         failure="quorum 1/2",
@@ -490,7 +492,8 @@ def test_of_a_member_exactly_what_is_named_does_not_survive() -> None:
             "spec nonce revision members init_given init_reading orphaned due_at memory full unsaved draining "
             "init_requests initial "
             "evaluating "
-            "changed removed unmarked committing unmerged_since spares_fit_at slicing part_growth failure joiners",
+            "changed removed unmarked committing unmerged_since spares_fit_at slicing failure joiners "
+            "part_growth evaluation_waits",
         ),
         (stored_state.FRAGMENT_NOT_STORED, "in_hand opened_at merged_at merged_steps merged_with left_out"),
         (stored_state.ROUND_NOT_STORED, "stage quorum_at grace_s closed closed_at parts"),

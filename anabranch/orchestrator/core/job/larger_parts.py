@@ -38,8 +38,8 @@ def review(state: State, job: JobState, fleet: Mapping[int, Capacity]) -> Iterat
     before = factor(job)
     if state.merges >= len(state.fragments):  # Until then, a run has an H that it has not chosen.
         job.larger_parts = are_needed(state, job, fleet)
-    needed = _link_factor(state, job, fleet, 1.0)
-    with_headroom = _link_factor(state, job, fleet, tuning.LINK_HEADROOM_TO_SHRINK)
+    needed = link_factor(state, job, fleet, 1.0)
+    with_headroom = link_factor(state, job, fleet, tuning.LINK_HEADROOM_TO_SHRINK)
     job.link_factor = max(needed, min(job.link_factor, with_headroom))
     after = factor(job)
     if after > before:
@@ -106,7 +106,7 @@ def _on_slow_links(
     return EqualFleet(workers, max(1.0, inner_steps), job.recipe.steps), max(1.0, oversize)
 
 
-def _link_factor(state: State, job: JobState, fleet: Mapping[int, Capacity], slowdown: float) -> int:
+def link_factor(state: State, job: JobState, fleet: Mapping[int, Capacity], slowdown: float) -> int:
     found = _on_slow_links(state, job, fleet, slowdown)
     if found is None:
         return 1

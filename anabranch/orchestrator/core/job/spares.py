@@ -7,6 +7,7 @@ nearly the worst that was measured.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from functools import partial
 
@@ -16,7 +17,7 @@ from anabranch.orchestrator.core.instructions import Instruction, Note
 from anabranch.orchestrator.core.job import division, equal_loss, larger_parts, links, progress
 from anabranch.orchestrator.core.state import JobState, Member, State
 from anabranch.orchestrator.core.status.findings import several
-from anabranch.queue.protocol.messages import Capacity
+from anabranch.queue.protocol.messages import SLOW_PAUSE_S, Capacity
 
 Fleet = dict[int, Capacity]
 
@@ -32,6 +33,7 @@ def review(state: State, job: JobState, hangs: Callable[[Member], bool], now: fl
         is_measured = min(capacity.items_per_s, capacity.alone_per_s) > tuning.MIN_ITEMS_PER_S
         if is_measured and not hangs(state.members[number]):
             fleet[number] = capacity
+    _observe_waits(state, job, now)
     is_allowed = _allows_spares(state, fleet)
     if is_allowed:
         spares = fleet.keys() - _choose(state, job, fleet).keys()
@@ -55,7 +57,9 @@ def review(state: State, job: JobState, hangs: Callable[[Member], bool], now: fl
         yield Note(f"no longer kept as a spare: {_names(state, called)}", "spares")
     added = spares - before.keys()
     if added:
-        if _choose_by_speed(state, job, fleet).keys() != fleet.keys():
+        if _speedup_with_waits(state, job, _alone_s(job, fleet), fleet) < 1:
+            why = "so the waits at their evaluations would cost more time than they save"
+        elif _choose_by_speed(state, job, fleet).keys() != fleet.keys():
             why = "so together they would probably reach a given loss later"
         else:
             why = "so together they would merge too rarely, and end with a worse model"
@@ -66,6 +70,25 @@ def review(state: State, job: JobState, hangs: Callable[[Member], bool], now: fl
             f"{_names(state, added)}. To train on all of them: anabranch set URL job.spares=false",
             "spares",
         )
+
+
+def _observe_waits(state: State, job: JobState, now: float) -> None:
+    if state.revision < 17:
+        return
+    training = {number: state.members[number] for number in job.batches if number in state.members}
+    update_s = links.update_s(state, training)
+    if len(training) < 2 or update_s < SLOW_PAUSE_S:
+        state.evaluation_waits.interrupt()
+        return
+    members = [member for member in training.values() if member.live]
+    is_transferring = any(member.uploading or member.downloading for member in members)
+    state.evaluation_waits.observe(
+        now,
+        job.done / job.recipe.batch,
+        update_s,
+        is_waiting=is_transferring and all(member.idle for member in members),
+        is_evaluating=any(member.evaluating for member in members),
+    )
 
 
 def _allows_spares(state: State, fleet: Fleet) -> bool:
@@ -101,7 +124,8 @@ def _choose_by_speed(state: State, job: JobState, fleet: Fleet) -> Fleet:
     items_per_s = sum(capacity.items_per_s for capacity in fleet.values())
     usual_period_s = tuning.FAST_LINK_H * job.recipe.batch / items_per_s
     has_fast_links = margin * links.update_s(state, fleet) < max(tuning.SLOW_LINK_S, usual_period_s)
-    if has_fast_links or margin * alone_s < tuning.MIN_JOB_FOR_SPARES_S:
+    affords_waits = _speedup_with_waits(state, job, alone_s, fleet) >= margin
+    if (has_fast_links and affords_waits) or margin * alone_s < tuning.MIN_JOB_FOR_SPARES_S:
         return fleet
     gain = partial(_speedup, state, job, alone_s)
     best = _best(state, _smaller(state, fleet), gain)
@@ -115,7 +139,7 @@ def _choose_by_speed(state: State, job: JobState, fleet: Fleet) -> Fleet:
 
 
 def _best(state: State, groups: list[Fleet], gain: Callable[[Fleet], float]) -> Fleet:
-    """The estimate omits the evaluations, each of which waits for the link. So a fast link beats a slight gain."""
+    """Each evaluation waits for the link, which is not measured at first. So a fast link beats a slight gain."""
     best = max(groups, key=gain)
     if state.revision < 16 or len(best) > 1:
         return best
@@ -131,16 +155,33 @@ def _smaller(state: State, fleet: Fleet) -> list[Fleet]:
     return [*(dict([pair]) for pair in by_link), *groups]
 
 
-def _speedup(state: State, job: JobState, alone_s: float, fleet: Fleet) -> float:
+def _speeds(job: JobState, fleet: Fleet) -> list[float]:
+    """Return the work per second that each of these workers would do if only they trained."""
+    if len(fleet) == 1:
+        return [capacity.alone_per_s for capacity in fleet.values()]
     batch = job.recipe.batch
-    link_s = links.update_s(state, fleet)
     discount = division.discount(division.oversize(batch, fleet, division.divide(batch, fleet, {})))
-    speeds = [
-        discount * capacity.items_per_s if len(fleet) > 1 else capacity.alone_per_s for capacity in fleet.values()
-    ]
-    period_s = max(links.period_s(state, fleet), batch / sum(speeds))
+    return [discount * capacity.items_per_s for capacity in fleet.values()]
+
+
+def _speedup(state: State, job: JobState, alone_s: float, fleet: Fleet) -> float:
+    """The estimate at equal loss is cautious already, so the waits are a limit of their own."""
+    speeds = _speeds(job, fleet)
+    period_s = max(links.period_s(state, fleet), job.recipe.batch / sum(speeds))
     relative = [speed * alone_s / _items(job) for speed in speeds]
-    return equal_loss.speedup(alone_s, relative, period_s, link_s, tuning.CAUTIOUS_DRIFT)
+    link_s = links.update_s(state, fleet)
+    at_equal_loss = equal_loss.speedup(alone_s, relative, period_s, link_s, tuning.CAUTIOUS_DRIFT)
+    return min(at_equal_loss, _speedup_with_waits(state, job, alone_s, fleet))
+
+
+def _speedup_with_waits(state: State, job: JobState, alone_s: float, fleet: Fleet) -> float:
+    """Return how much sooner they would end if they waited as measured, or infinity if no wait was measured."""
+    transfers = state.evaluation_waits.transfers_per_step * _items(job) / job.recipe.batch
+    if not transfers:
+        return math.inf
+    on_larger_parts = division.discount(larger_parts.link_factor(state, job, fleet, 1.0))
+    speed = min(sum(_speeds(job, fleet)), on_larger_parts * sum(one.alone_per_s for one in fleet.values()))
+    return alone_s / (_items(job) / speed + transfers * links.update_s(state, fleet))
 
 
 def _items(job: JobState) -> int:

@@ -2,8 +2,9 @@
 
 import pytest
 
+from anabranch.orchestrator.core.rounds import link_waits
 from anabranch.orchestrator.core.state import REVISION
-from anabranch.queue.protocol.messages import Capacity, JobRecipe, RangeRequest
+from anabranch.queue.protocol.messages import Capacity, JobRecipe, JobReport, RangeRequest
 from anabranch.spec import RunSpec
 from tests.support.core.bench import Bench, notes
 
@@ -78,3 +79,39 @@ def test_an_evaluation_merges_all_fragments_at_once(revision, is_fixed):
         puppet.extra["idle"] = True
         bench.send(puppet.heartbeat())
     assert (len(bench.state.rounds) == FRAGMENTS) == is_fixed
+
+
+def spend(bench, seconds, activity):
+    for puppet in bench.puppets.values():
+        puppet.extra[activity] = True
+    for _ in range(seconds):
+        bench.steps(**dict.fromkeys(bench.puppets, 0))
+        bench.elapse(1)
+    for puppet in bench.puppets.values():
+        puppet.extra[activity] = False
+
+
+@pytest.mark.parametrize(
+    ("revision", "epoch_steps", "evaluation_s", "workers"),
+    [(16, 15, 0, 4), (REVISION, 15, 0, 1), (REVISION, 100, 0, 4), (REVISION, 15, 5, 4)],
+)
+def test_one_worker_trains_if_the_waits_cost_more_than_the_others_save(revision, epoch_steps, evaluation_s, workers):
+    """Alone, 15 steps take 2 s. An update takes 2.4 s, and each evaluation waits 3 s for it."""
+    bench = started(revision, 0.3)
+    for _ in range(20):
+        bench.state.job.settled += epoch_steps * RECIPE.batch
+        train(bench, 1)
+        spend(bench, 3, "idle")
+        spend(bench, evaluation_s, "evaluating")
+    assert len(training(bench)) == workers
+    assert NEAR in training(bench)
+    assert len(notes("spares", bench.log)) == (workers == 1)
+
+
+@pytest.mark.parametrize(("step", "is_held"), [(150, False), (198, True), (201, False)])
+def test_no_round_opens_just_before_the_next_evaluation(step, is_held):
+    bench = started(REVISION, 0.3)
+    train(bench, 2)
+    bench.say(NEAR, JobReport(incarnation=bench.puppets[NEAR].incarnation, what="evaluating", step=100))
+    bench.state.job.done = step * RECIPE.batch
+    assert link_waits.awaits_pause(bench.state.fragments[0], bench.state) == is_held
