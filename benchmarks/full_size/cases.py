@@ -102,7 +102,8 @@ def target_of(case: Case) -> float | None:
 
 def whole_plan() -> list[Case]:
     """The seeds come first, so that their range is fixed before any launch is seen."""
-    cases = [Case("unpadded", name, job.epochs, seed) for name, job in JOBS.items() if job.learns for seed in SEEDS]
+    seeded = [name for name, job in JOBS.items() if job.learns and not job.seeds_of]
+    cases = [Case("unpadded", name, JOBS[name].epochs, seed) for name in seeded for seed in SEEDS]
     for name, job in JOBS.items():
         for mbit, fleets in TARGETS.get(name, {1000: {2: None}}).items():
             for workers in fleets:
@@ -110,7 +111,7 @@ def whole_plan() -> list[Case]:
                 stretch = stretch_of(name, mbit, workers)
                 cases.append(Case("alone", name, job.epochs, stretch=stretch))
                 cases.append(Case("launch", name, job.epochs, mbit=mbit, speeds=speeds, stretch=stretch))
-                cases.append(Case("ddp", name, job.epochs, mbit=mbit, speeds=speeds))
+                cases.append(Case("ddp", job.seeds_of or name, job.epochs, mbit=mbit, speeds=speeds))
     epochs = JOBS["resnet"].epochs
     cases.append(Case("launch", "resnet", epochs, mbit=100, speeds=(1.0, 0.5)))
     cases.append(Case("ddp", "resnet", epochs, mbit=100, speeds=(1.0, 0.5)))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from benchmarks.common.tables import markdown
@@ -26,6 +26,13 @@ _LEGEND = (
 )
 
 
+def _baselines(rows: Sequence[Row], launch: Row) -> dict[Case, Row]:
+    """The time alone includes the optimizer's, so it must come from the launch's processor."""
+    processor = launch.get("processor")
+    usable = (row for row in rows if row["case"]["method"] != "alone" or row.get("processor") == processor)
+    return results.latest(row for row in usable if "seconds" in row)
+
+
 def _seconds_alone(case: Case, finished: Mapping[Case, Row]) -> tuple[float, bool]:
     """Return the time of one worker of speed 1, and whether that was measured for the whole job."""
     wanted = ("alone", case.job, case.stretch)
@@ -46,7 +53,7 @@ def _seconds_under_ddp(case: Case, finished: Mapping[Case, Row]) -> float | None
 
 
 def _accuracies_alone(case: Case, finished: Mapping[Case, Row]) -> list[float]:
-    seeds = (Case("unpadded", case.job, case.epochs, seed) for seed in SEEDS)
+    seeds = (Case("unpadded", case.definition.seeds_of or case.job, case.epochs, seed) for seed in SEEDS)
     return [finished[one]["accuracy"] for one in seeds if one in finished]
 
 
@@ -124,38 +131,37 @@ def _order(case: Case) -> tuple[object, ...]:
 
 def _whole_command(case: Case, row: Row, finished: Mapping[Case, Row]) -> str:
     """A scale model's files come back over an unscaled link, so its whole command would look too fast."""
-    runs = [
-        one for alone, one in finished.items() if (alone.method, alone.job, alone.stretch) == ("alone", case.job, 1)
-    ]
+    runs = [one for alone, one in finished.items() if (alone.method, alone.job) == ("alone", case.job)]
     if case.definition.learns or not runs:
         return NOTHING
     alone_s, _ = _seconds_alone(case, finished)
-    start_and_end_s = runs[-1]["command_s"] - runs[-1]["seconds"]
+    start_and_end_s = runs[-1]["command_s"] - runs[-1]["case"]["stretch"] * runs[-1]["seconds"]
     command_s = row["command_s"] - (case.stretch - 1) * row["seconds"]  # Only the training is stretched.
     return f"{(alone_s + start_and_end_s) / command_s:.2f}×"
 
 
-def headline(rows: Iterable[Row]) -> str:
+def headline(rows: Sequence[Row]) -> str:
     """Make the manual's table, which has the whole jobs of equal workers with default settings."""
-    finished = {case: row for case, row in results.latest(rows).items() if "seconds" in row}
+    latest = {case: row for case, row in results.latest(rows).items() if "seconds" in row}
     lines = [_HEADLINE]
-    for case in sorted(finished, key=_order):
+    for case in sorted(latest, key=_order):
         if case.method != "launch" or replace(case, stretch=1.0).variation:
             continue
-        row = finished[case]
+        row = latest[case]
+        finished = _baselines(rows, row)
         sooner, _, ddp = _speed_cells(case, row, finished)
         speeds = [sooner.strip("*"), _whole_command(case, row, finished), ddp]
         lines.append([*_label(case), *speeds, *_accuracy_cells(case, row, finished)])
     return markdown(lines)
 
 
-def tables(rows: Iterable[Row]) -> str:
+def tables(rows: Sequence[Row]) -> str:
     latest = results.latest(rows)
-    finished = {case: row for case, row in latest.items() if "seconds" in row}
     speed = [_SPEED]
     details = [_DETAILS]
     for case in sorted((case for case in latest if case.method == "launch"), key=_order):
         row = latest[case]
+        finished = _baselines(rows, row)
         speed.append([*_label(case), *_speed_cells(case, row, finished), *_accuracy_cells(case, row, finished)])
         details.append([*_label(case), *_detail_cells(row)])
     return "\n\n".join([markdown(speed), _LEGEND, markdown(details)])

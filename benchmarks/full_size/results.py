@@ -51,8 +51,10 @@ def latest(rows: Iterable[Row]) -> dict[Case, Row]:
 
 
 def is_measured(case: Case, rows: Iterable[Row]) -> bool:
-    """Only a launch depends on the commit."""
+    """Only a launch depends on the commit, and only a time alone on the processor."""
     found = [row for row in rows if case_of(row) == case and "seconds" in row]
+    if case.method == "alone":
+        return any(row.get("processor") == machine.processor() for row in found)
     if case.method != "launch":
         return bool(found)
     return not commit().endswith("+") and any(row["commit"] == commit() for row in found)

@@ -7,6 +7,7 @@ from dataclasses import asdict, replace
 import pytest
 import torch
 
+from benchmarks.common import machine
 from benchmarks.full_size import report, results
 from benchmarks.full_size.__main__ import PAGES, RESULTS
 from benchmarks.full_size.cases import SEEDS, Case, whole_plan
@@ -75,6 +76,13 @@ def test_the_report_compares_the_latest_launch_with_the_script_alone():
     assert first_line(rows)[3:] == ["2.00×", "1.6×", "0.10×", "89.0", "86.5 to 88.5"]
 
 
+def test_a_launch_is_compared_with_the_time_alone_on_its_own_processor():
+    alone = Case("alone", "resnet", RESNET.epochs)
+    rows = [row(alone, seconds=640, processor="fast"), row(alone, seconds=800, processor="slow")]
+    assert first_line([*rows, row(RESNET, seconds=320, processor="fast", **HEALTHY)])[3] == "2.00×"
+    assert not results.is_measured(alone, rows)
+
+
 def test_the_report_marks_a_calculated_time_alone_and_a_failed_launch():
     assert first_line([row(replace(RESNET, epochs=2), seconds=32.5, **HEALTHY)])[3] == "≈2.00×"
     assert first_line([row(RESNET, error="the launcher has ended")])[3] == "**failed**"
@@ -95,7 +103,7 @@ def test_only_a_healthy_workers_trouble_is_an_incident():
 def test_only_a_launch_is_measured_again_at_another_commit(tmp_path, monkeypatch):
     alone = Case("alone", "resnet", RESNET.epochs)
     for case in (alone, RESNET):
-        results.append(tmp_path / "results.jsonl", row(case, seconds=1))
+        results.append(tmp_path / "results.jsonl", row(case, seconds=1, processor=machine.processor()))
     rows = results.read(tmp_path / "results.jsonl")
     monkeypatch.setattr(results, "commit", lambda: "abc1234")
     assert results.is_measured(RESNET, rows)

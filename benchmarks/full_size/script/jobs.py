@@ -22,6 +22,7 @@ class Job:
     saves_each_epoch: bool = True
     scale: float = 1.0  # The real model is so many times larger, and its link so many times faster.
     script: str = "loop"
+    seeds_of: str = ""  # another job with the same recipe, whose seeds alone apply
 
     @property
     def learns(self) -> bool:
@@ -58,6 +59,10 @@ JOBS = {
     "resnet": Job("ResNet-50's scale model", "small-resnet", 64, 0.15, 200, 50, scale=28.0),
     "bert": _BERT,
     "bert-trainer": replace(_BERT, label="BERT-base's scale model, Trainer", script="trainer"),
+    "bert-lightning": replace(
+        _BERT, label="BERT-base's scale model, Lightning", script="lightning_trainer", seeds_of="bert"
+    ),
+    "bert-share": replace(_BERT, label="BERT-base's scale model, `share`", script="share", seeds_of="bert"),
     "detector": Job("a detector", "detector", 16, 0.12, 200, 50, accumulation=4),
     "resnet-50": Job("ResNet-50", "resnet-50", 64, 0.15, 200, 50),
     "unet-3d": Job("a 3D U-Net", "unet-3d", 2, 0.17, 250, 50),
