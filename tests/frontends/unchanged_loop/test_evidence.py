@@ -248,3 +248,21 @@ def test_a_plateau_scheduler_must_follow_a_value_that_all_workers_share(has_eval
         share_plateau_metrics(facts, bool, SimpleNamespace(missed_batches=0), mode, evidence, stack)
         scheduler.step(metric)
     assert (scheduler.best, evidence.obstacle) == (1.0, obstacle)
+
+
+@pytest.mark.parametrize("keeps_inputs", [False, True])
+def test_only_a_script_that_keeps_tensors_is_traced_between_the_windows(keeps_inputs):
+    kept = []
+    with ExitStack() as stack:
+        worker = TurnTaker(stack)
+
+        def body(model):
+            model(worker.data[0]).sum().backward()
+            if keeps_inputs and worker.position > WINDOW_BATCHES:
+                kept.append(worker.data[0])
+
+        worker.run(body, [1] * WINDOW_BATCHES + [1, 0])
+        worker.examination.begin_pass()
+        assert worker.examination.is_tracing
+        worker.run(body, [1, 0, 1, 0, 0, 1])
+        assert worker.examination.is_tracing == keeps_inputs

@@ -10,6 +10,7 @@ from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence
 from anabranch.frontends.unchanged_loop.patches.backward import watch_backward
 from anabranch.frontends.unchanged_loop.patches.operations import unobserved
 from anabranch.frontends.unchanged_loop.repetition.replay import Replay
+from anabranch.frontends.unchanged_loop.repetition.stand_ins import StandIn
 from anabranch.frontends.unchanged_loop.states import TrackedBatch
 from anabranch.frontends.unchanged_loop.turns.draws import RandomStates
 
@@ -41,6 +42,7 @@ class TurnTaker:
         self.is_own = True
         self.data = None
         self.position = 0
+        self._stand_in = StandIn()
         self._generator = torch.Generator().manual_seed(0)
         watch_backward(self, stack)
 
@@ -71,6 +73,8 @@ class TurnTaker:
         if self.is_own or self.has_own_data:
             values = [torch.randn(BATCH, 4, generator=self._generator) for _ in range(2)]
             self.data = [*values, torch.tensor(batch.indices)]
+            if self.examination.is_complete:
+                self._stand_in.keep(self.data)
         if not self.has_own_data:
             self.examination.receive(batch, self.data)
         self.examination.begin_batch(batch)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import logging
 from collections import deque
+from contextlib import suppress
 from typing import Any
 
 import torch
 
-from anabranch.frontends.unchanged_loop.tracking.structures import tensors_in, version_of, with_tensors
+from anabranch.frontends.unchanged_loop.tracking.structures import is_dense, tensors_in, version_of, with_tensors
 
 log = logging.getLogger("anabranch.worker")
 
@@ -39,7 +40,7 @@ class StandIn:
         except Exception as error:  # A batch may hold anything.
             log.debug("cannot copy a batch: %r", error)
             return False
-        self._watched.append([(tensor, version_of(tensor)) for tensor in tensors_in(self._batch)])
+        self._watched.append([(_version_holder(tensor), version_of(tensor)) for tensor in tensors_in(self._batch)])
         return True
 
     def copy(self) -> Any:
@@ -48,6 +49,20 @@ class StandIn:
     def _copied(self, batch: Any) -> Any:
         self._is_written |= any(version_of(tensor) != version for one in self._watched for tensor, version in one)
         return with_tensors(batch, cloned if self._is_written else _aliased)
+
+
+def _version_holder(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a tensor that shares this one's version counter, but does not keep its memory alive.
+
+    The examination would take an old batch's memory for one that the script keeps, and then trace every operation.
+    """
+    if not is_dense(tensor) or tensor.is_inference() or tensor.is_quantized:
+        return tensor
+    with torch._C.DisableTorchFunctionSubclass(), suppress(RuntimeError):  # A wrapper's data cannot be replaced.
+        holder = tensor.detach()
+        holder.data = tensor.new_empty(0)
+        return holder
+    return tensor
 
 
 def cloned(tensor: torch.Tensor) -> torch.Tensor:
