@@ -6,7 +6,7 @@ import logging
 import time
 from enum import Enum, auto
 
-from anabranch.job.evaluation.meeting import versions
+from anabranch.job.evaluation.meeting import training_workers, versions
 from anabranch.workers.session.controls import Controls
 
 log = logging.getLogger("anabranch.worker")
@@ -37,8 +37,9 @@ class MergeWait:
         """Return whether the local model is now the global one."""
         incarnation = self._controls.client.current
         may_stop_the_run = incarnation is not None and incarnation.settings.evaluation.patience
-        if use is ResultUse.LOG and self._waits_to_skip and not may_stop_the_run:
-            self._waits_to_skip -= 1
+        is_optional = use is ResultUse.LOG and not may_stop_the_run
+        if is_optional and (self._waits_to_skip or self._trains_beside_spares()):
+            self._waits_to_skip = max(0, self._waits_to_skip - 1)
             return self._is_merged()
         has_advanced = self._adopt_until_merged(is_patient=use is ResultUse.BEST_MODEL)
         vitals = self._controls.client.vitals
@@ -49,6 +50,12 @@ class MergeWait:
         if use is ResultUse.BEST_MODEL and not self._is_merged() and not self._controls.stopped():
             log.warning("the last steps are not merged yet, so the run's checkpoint of this evaluation may lack them")
         return self._is_merged()
+
+    def _trains_beside_spares(self) -> bool:
+        """Such a worker has the script's weights already, and further merges would leave the spares behind."""
+        client = self._controls.client
+        has_others = client.job is not None and len(client.job.incarnations) > 1
+        return has_others and training_workers(self._controls) == [client.incarnation]
 
     def _is_merged(self) -> bool:
         incarnation = self._controls.client.current

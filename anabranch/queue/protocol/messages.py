@@ -434,7 +434,7 @@ class Progress(Message):
     heldout_loss: Loss = None  # evaluator only
     measured_tokens: Count = 0  # global tokens applied when it was measured
     timeline: Label = ""  # timeline of the versions in `adopted`
-    leased: Count = 0  # number of the newest lease taken
+    leased: Count = 0  # Up to this number, a lease that is not listed is done.
     leases: Holding = []  # unlisted leases up to `leased` are fully settled
     idle: bool = False  # makes no steps because there is no data left for it
     load: Load | None = None  # None: its machine serves nothing

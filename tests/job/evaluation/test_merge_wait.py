@@ -17,7 +17,7 @@ FRAGMENTS = 8
 class Worker:
     """While it waits, one fragment is merged every `merge_s`."""
 
-    def __init__(self, monkeypatch, merge_s, *, is_left_out=False):
+    def __init__(self, monkeypatch, merge_s, *, is_left_out=False, gains=(2, 2)):
         self._merge_s = merge_s
         self._is_left_out = is_left_out
         self._now = 0.0
@@ -26,7 +26,8 @@ class Worker:
         for fragment in range(FRAGMENTS):
             self._ledger.adopt(fragment, 0, keep=False)
         incarnation = SimpleNamespace(ledger=self._ledger, settings=RunSpec())
-        client = SimpleNamespace(current=incarnation, paused=False, vitals=Vitals())
+        job = SimpleNamespace(incarnations=[1, 2], gains=gains)
+        client = SimpleNamespace(current=incarnation, paused=False, vitals=Vitals(), job=job, incarnation=1)
         self._wait = MergeWait(SimpleNamespace(client=client, stopped=lambda: None, await_data=self._adopt))
         monkeypatch.setattr(merge_wait, "time", SimpleNamespace(monotonic=lambda: self._now, sleep=self._sleep))
 
@@ -71,6 +72,12 @@ def test_a_futile_wait_is_rarely_repeated_for_a_result_that_is_only_logged(monke
     waits_s = [worker.evaluate(ResultUse.LOG)[1] for _ in range(SKIPPED_WAITS + 2)]
     assert waits_s == [MERGE_TIMEOUT_S, *[0] * SKIPPED_WAITS, MERGE_TIMEOUT_S]
     assert worker.evaluate(ResultUse.UNKNOWN) == (False, MERGE_TIMEOUT_S)
+
+
+def test_a_worker_beside_spares_waits_only_if_the_result_may_matter(monkeypatch):
+    worker = Worker(monkeypatch, 0.5, gains=(1, 0))
+    assert worker.evaluate(ResultUse.LOG) == (False, 0)
+    assert worker.evaluate(ResultUse.BEST_MODEL) == (True, 4)
 
 
 def test_an_outage_is_no_reason_to_skip_the_next_wait(monkeypatch):

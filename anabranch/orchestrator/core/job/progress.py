@@ -14,6 +14,7 @@ from anabranch.orchestrator.core import tuning
 from anabranch.orchestrator.core.instructions import Instruction, LogHints, Note, Send
 from anabranch.orchestrator.core.job import division, larger_parts, links, long_strides, strides
 from anabranch.orchestrator.core.job.earned_stride import Stability
+from anabranch.orchestrator.core.rounds.link_waits import LARGE_MODEL_PARAMETERS
 from anabranch.orchestrator.core.state import DataQueue, JobState, Member, State
 from anabranch.queue.protocol.messages import (
     BEGUN_STEPS,
@@ -29,6 +30,7 @@ RANGES = 1024  # per job, up to twice as many; a range has a whole number of the
 AHEAD_SHARE = 1 / 16  # of a worker's remaining work that it may hold, so that all workers end together
 AHEAD_STEPS = 2  # It may always hold so many steps, to hide the time that a request takes,
 AHEAD_S = 0.5  # and the work of so many seconds.
+FIRST_AHEAD_S = 5.0  # While it may soon become a spare, it holds at most the work of so many.
 MAX_WORKERS = 2048  # as many as one announcement can list; later ones wait for a place
 LAST_STEPS = 2  # Reports of the trained items may trail the updates by a step.
 LITTLE_GAIN = 0.2  # Below this power of the oversize, the user is told. Noisy gradients reach 0.5.
@@ -129,10 +131,19 @@ def may_lease(state: State, data: DataQueue, member: Member) -> bool:
         return False
     part = job.batches.get(member.incarnation, capacity.most)
     remaining = (data.items - job.done) * min(1.0, part / max(1, sum(job.batches.values())))
-    allowed = max(AHEAD_STEPS * part, AHEAD_S * capacity.items_per_s, AHEAD_SHARE * remaining)
+    ahead = AHEAD_SHARE * remaining
+    if _may_soon_have_spares(state, job):
+        ahead = min(ahead, FIRST_AHEAD_S * capacity.items_per_s)
+    allowed = max(AHEAD_STEPS * part, AHEAD_S * capacity.items_per_s, ahead)
     if sum(lease.stop - lease.delivered for lease in member.leases.values()) >= allowed:
         return False
     return bool(data.returned) or needs_more(state, data, job)
+
+
+def _may_soon_have_spares(state: State, job: JobState) -> bool:
+    """Whether a job's links have yet to carry two updates. A new spare trains all the examples that it holds."""
+    is_young = state.merges < 2 * len(state.fragments)
+    return state.revision >= 17 and is_young and len(job.batches) > 1 and sum(state.sizes) >= LARGE_MODEL_PARAMETERS
 
 
 def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[Instruction]:

@@ -144,6 +144,7 @@ class _FragmentAccount:
 class _Lease:
     """A data range as it is worked through; positions count from the range's own start."""
 
+    start: int
     stop: int
     delivered: int  # positions below were handed to the training loop
     stepped: int  # and below this one trained on
@@ -425,7 +426,7 @@ class Ledger:
                 return False
             self._leased = lease.number
             start = lease.start
-            self._leases[lease.number] = _Lease(lease.stop, start, start, start)
+            self._leases[lease.number] = _Lease(start, lease.stop, start, start, start)
             return True
 
     def keep_leases(self, numbers: Iterable[int]) -> list[int]:
@@ -445,6 +446,7 @@ class Ledger:
     def report(self) -> dict[str, Any]:
         """The ledger fields of a progress message, consistent with each other."""
         with self._lock:
+            leased, leases = self._begun_leases()
             return {
                 "steps": self.steps,
                 "processed": self.processed,
@@ -453,9 +455,20 @@ class Ledger:
                 "discarded": [account.discarded for account in self._accounts],
                 "pending": [account.pending for account in self._accounts],
                 "read": self._read,
-                "leased": self._leased,
-                "leases": self._settle_leases(),
+                "leased": leased,
+                "leases": leases,
             }
+
+    def _begun_leases(self) -> tuple[int, list[RangeProgress]]:
+        """A minute of prefetched ranges would fill most of a heartbeat, so it lists only the first of them.
+
+        The run takes an unlisted range for done only up to the returned number.
+        """
+        held = self._settle_leases()
+        leased = self._leased
+        while len(held) > 1 and all(one.delivered == self._leases[one.number].start for one in held[-2:]):
+            leased = held.pop().number - 1
+        return leased, held
 
     def _settle_leases(self) -> list[RangeProgress]:
         """Return each range's progress, dropping fully settled ranges."""

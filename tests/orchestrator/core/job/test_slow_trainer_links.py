@@ -2,10 +2,12 @@
 
 import pytest
 
+from anabranch.orchestrator.core import ranges
 from anabranch.orchestrator.core.rounds import link_waits
 from anabranch.orchestrator.core.state import REVISION
 from anabranch.queue.protocol.messages import Capacity, JobRecipe, JobReport, RangeRequest
 from anabranch.spec import RunSpec
+from anabranch.workers.member.updates.ledger import Ledger
 from tests.support.core.bench import Bench, notes
 
 NEAR = "near"
@@ -79,6 +81,38 @@ def test_an_evaluation_merges_all_fragments_at_once(revision, is_fixed):
         puppet.extra["idle"] = True
         bench.send(puppet.heartbeat())
     assert (len(bench.state.rounds) == FRAGMENTS) == is_fixed
+
+
+def with_all_leases(merges):
+    state = started(REVISION, 0.0).state
+    state.fragments[0].version = merges
+    member = state.members[1]
+    member.wants = 64
+    list(ranges.serve_waiting(state))
+    member.wants = 0
+    return state, member
+
+
+@pytest.mark.parametrize(("merges", "seconds"), [(0, 5), (2 * FRAGMENTS, 9)])
+def test_a_worker_holds_few_examples_until_the_links_are_known(merges, seconds):
+    _, member = with_all_leases(merges)
+    assert round(sum(lease.stop for lease in member.leases.values()) / member.capacity.items_per_s) == seconds
+
+
+def test_a_heartbeat_omits_prefetched_ranges_and_the_run_keeps_them_leased():
+    state, member = with_all_leases(0)
+    first, second, third, *others = member.leases
+    ledger = Ledger(FRAGMENTS)
+    for lease in member.leases.values():
+        ledger.lease(ranges.to_message(lease, state.data))
+    ledger.deliver(first, member.leases[first].stop)
+    ledger.pass_over()
+    ledger.deliver(second, 1)
+    report = ledger.report()
+    assert [lease.number for lease in report["leases"]] == [second, third]
+    list(ranges.reported(state, member, report["leased"], report["leases"]))
+    assert others
+    assert list(member.leases) == [second, third, *others]
 
 
 def spend(bench, seconds, activity):
