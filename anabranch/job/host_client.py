@@ -164,7 +164,8 @@ class HostClient:
     def _with_stride_evidence(self, capacity: Capacity) -> Capacity:
         evidence = self.stride_evidence
         incarnation = self._controls.client.current
-        if evidence is None or not evidence.may_skip_steps:
+        status = self.planner.status
+        if evidence is None or not evidence.may_skip_steps or status is None or status.setbacks:
             return capacity
         if incarnation is None or incarnation.settings.job.exact_epochs:  # The host would not limit the stride.
             return capacity

@@ -11,6 +11,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from anabranch.frontends.huggingface.own_code import has_plain_steps
+from anabranch.frontends.unchanged_loop.evidence.module_state import ModuleState
 from anabranch.identity.trials.snapshot import StateSnapshot
 from anabranch.job.optimizer.stride_evidence import StrideEvidence
 from anabranch.job.worker import JobWorker
@@ -27,10 +28,7 @@ def watch_steps(trainer: Any, worker: JobWorker, stack: ExitStack) -> None:
     evidence = worker.stride_evidence
     if evidence is None:
         return
-    is_standard_model = worker.script.divisible is True
-    # A snapshot misses a write through a parameter's `.data`, by which models update their frozen teachers.
-    may_have_teacher = not is_standard_model and not all(one.requires_grad for one in trainer.model.parameters())
-    if may_have_teacher or not has_plain_steps(trainer, worker.optimizer_step.optimizers[0]):
+    if not has_plain_steps(trainer, worker.optimizer_step.optimizers[0]):
         log.info("this worker takes no long strides, because the script's own code may count on every step")
         return
     wrap(stack, trainer, "training_step", _StepWatcher(trainer, worker, evidence).training_step)
@@ -50,12 +48,23 @@ class _StepWatcher:
             return original(*args, **named)
         self._worker.discard_step_time()
         self._evidence.may_skip_steps = False
-        snapshot = StateSnapshot({"the model": self._trainer.model})
+        model = self._trainer.model
+        snapshot = StateSnapshot({"the model": model})
+        modules = ModuleState(model)  # The snapshot takes the attributes of a library's modules for caches.
         loss = original(*args, **named)
-        change = snapshot.change()
+        changes = [snapshot.change(), *ModuleState(model).changes_since(modules), self._possible_teacher()]
+        change = next(filter(None, changes), "")
         if change or snapshot.obstacle:
-            log.info("this worker takes no long strides, because %s", snapshot.obstacle or f"a step changes {change}")
+            reason = snapshot.obstacle or f"a step may change {change}"
+            log.info("this worker takes no long strides, because %s", reason)
         else:
             self._evidence.may_skip_steps = True
             self._next_check *= CHECK_FACTOR
         return loss
+
+    def _possible_teacher(self) -> str:
+        """Name a parameter without a gradient. The script's own model may update it unseen, through `.data`."""
+        is_standard_model = self._worker.script.divisible is True
+        if is_standard_model:
+            return ""
+        return next((name for name, one in self._trainer.model.named_parameters() if one.grad is None), "")

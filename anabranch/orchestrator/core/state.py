@@ -142,6 +142,8 @@ class PartGrowth:
     efficiencies: dict[int, float] = field(default_factory=dict)  # by factor: their speed, relative to whole batches
     measured_factor: int = 0
     settled_at: float = 0.0  # the job's step from which their speeds are those of that factor
+    shrinks: int = 0  # Each doubles the wait for the next growth,
+    retry_at: float = 0.0  # which ends at this step.
 
     def restart(self, workers: list[int]) -> None:
         self.factor = 1

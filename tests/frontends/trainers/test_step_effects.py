@@ -67,6 +67,19 @@ def bert():
     return model
 
 
+def with_teacher():
+    model = Plain()
+    model.teacher = torch.nn.Linear(2, 2)
+    return model
+
+
+def with_counting_hook():
+    layer = torch.nn.Tanh()
+    layer.calls = 0
+    layer.register_forward_hook(lambda module, *_: setattr(module, "calls", module.calls + 1))
+    return Plain(layer)
+
+
 def hooked_adam(parameters):
     optimizer = torch.optim.Adam(parameters)
     optimizer.register_step_post_hook(lambda *_: None)
@@ -114,6 +127,8 @@ OBSTACLES = {
     "a counter": {"model": Counting},
     "BatchNorm": {"model": lambda: Plain(torch.nn.BatchNorm1d(2))},
     "a frozen part": {"model": lambda: Plain(torch.nn.Linear(2, 2).requires_grad_(False))},
+    "a teacher": {"model": with_teacher},
+    "a counting hook": {"model": with_counting_hook},
     "its own step": {"kind": OwnStep},
     "its own loss": {"kind": OwnLoss},
     "a callback": {"callbacks": [Averaging]},

@@ -28,7 +28,8 @@ def are_allowed(state: State, job: JobState, fleet: Fleet) -> bool:
     """A trainer's worker reports a `rate_headroom` only if its script may skip steps."""
     if state.revision < 17 or job.stability is None or job.stability.stride.setbacks or state.spec.job.exact_epochs:
         return False
-    return len(fleet) > 1 and all(worker.rate_headroom and worker.items_per_s for worker in fleet.values())
+    are_measured = all(worker.items_per_s > tuning.MIN_ITEMS_PER_S for worker in fleet.values())
+    return len(fleet) > 1 and are_measured and all(worker.rate_headroom for worker in fleet.values())
 
 
 def discount(job: JobState, fleet: Fleet, oversize: float, inner_steps: float) -> float:
@@ -65,13 +66,15 @@ def review(state: State, job: JobState, fleet: Fleet) -> Iterator[Instruction]:
     growth.efficiencies[current] = sum(worker.items_per_s for worker in fleet.values()) / alone_per_s
     forecast = _Forecast(state, job, fleet, current)
     chosen = forecast.best_factor()
-    if chosen == current:
+    if chosen == current or (chosen > current and step < growth.retry_at):
         return
     growth.factor = chosen
     if chosen > current:
         why = "small parts waste the workers' time, and the gradients allow longer steps"
     else:
         why = "larger parts save no time at present"
+        growth.shrinks += 1
+        growth.retry_at = step + SETTLING_STEPS * 2**growth.shrinks
     yield Note(f"the workers' parts now add up to {chosen} times the script's batch, because {why}", "job")
     yield from _keep_sync_period(state, forecast.step_time_ratio(chosen))
 

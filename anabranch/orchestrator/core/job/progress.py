@@ -162,12 +162,7 @@ def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[I
     if exact:
         discount = 1.0
     elif fleet:
-        # The further examples of larger parts must make up for drift, so their stride stays short.
-        allows_long_strides = state.revision >= 12 and larger_parts.factor(job) == 1
-        inner_steps = state.real_inner_steps if allows_long_strides else None
-        discount = division.discount(oversize, noise, inner_steps, is_fragile=job.recipe.response == "linear")
-        if long_strides.are_allowed(state, job, fleet):
-            discount = max(discount, long_strides.discount(job, fleet, oversize, state.real_inner_steps))
+        discount = _discount(state, job, fleet, oversize)
     else:
         discount = job.discount
     unlimited = discount
@@ -186,6 +181,19 @@ def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[I
         job.discount = discount
         job.done = done
         yield Send(f"the job has trained {done:,.0f} items", status(state, job))
+
+
+def _discount(state: State, job: JobState, fleet: dict[int, Capacity], oversize: float) -> float:
+    """A worker that takes long strides reports a higher noise, which must not lengthen the strides of the others."""
+    plain = {number: one for number, one in fleet.items() if state.revision < 17 or not one.rate_headroom}
+    noise = division.noise(job.recipe.batch, plain) or division.noise(job.recipe.batch, fleet)
+    # The further examples of larger parts must make up for drift, so their stride stays short.
+    may_exceed_root = state.revision >= 12 and larger_parts.factor(job) == 1 and len(plain) == len(fleet)
+    inner_steps = state.real_inner_steps if may_exceed_root else None
+    usual = division.discount(oversize, noise, inner_steps, is_fragile=job.recipe.response == "linear")
+    if long_strides.are_allowed(state, job, fleet):
+        return max(usual, long_strides.discount(job, fleet, oversize, state.real_inner_steps))
+    return usual
 
 
 def _measured(fleet: dict[int, Capacity]) -> dict[int, Capacity]:

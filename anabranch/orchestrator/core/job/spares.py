@@ -7,14 +7,13 @@ nearly the worst that was measured.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator
 from functools import partial
 
 from anabranch._util.values import brief
 from anabranch.orchestrator.core import tuning
 from anabranch.orchestrator.core.instructions import Instruction, Note
-from anabranch.orchestrator.core.job import division, equal_loss, larger_parts, links, progress
+from anabranch.orchestrator.core.job import division, equal_loss, larger_parts, links, long_strides, progress
 from anabranch.orchestrator.core.state import JobState, Member, State
 from anabranch.orchestrator.core.status.findings import several
 from anabranch.queue.protocol.messages import SLOW_PAUSE_S, Capacity
@@ -36,7 +35,7 @@ def review(state: State, job: JobState, hangs: Callable[[Member], bool], now: fl
     _observe_waits(state, job, now)
     is_allowed = _allows_spares(state, fleet)
     if is_allowed:
-        spares = fleet.keys() - _choose(state, job, fleet).keys()
+        spares = fleet.keys() - _choose_by_waits(state, job, fleet, _choose(state, job, fleet)).keys()
     else:
         spares = set()
     if spares == before.keys() or state.spares_fit_at is None:
@@ -57,7 +56,7 @@ def review(state: State, job: JobState, hangs: Callable[[Member], bool], now: fl
         yield Note(f"no longer kept as a spare: {_names(state, called)}", "spares")
     added = spares - before.keys()
     if added:
-        if _speedup_with_waits(state, job, _alone_s(job, fleet), fleet) < 1:
+        if added <= _choose(state, job, fleet).keys():
             why = "so the waits at their evaluations would cost more time than they save"
         elif _choose_by_speed(state, job, fleet).keys() != fleet.keys():
             why = "so together they would probably reach a given loss later"
@@ -124,8 +123,7 @@ def _choose_by_speed(state: State, job: JobState, fleet: Fleet) -> Fleet:
     items_per_s = sum(capacity.items_per_s for capacity in fleet.values())
     usual_period_s = tuning.FAST_LINK_H * job.recipe.batch / items_per_s
     has_fast_links = margin * links.update_s(state, fleet) < max(tuning.SLOW_LINK_S, usual_period_s)
-    affords_waits = _speedup_with_waits(state, job, alone_s, fleet) >= margin
-    if (has_fast_links and affords_waits) or margin * alone_s < tuning.MIN_JOB_FOR_SPARES_S:
+    if has_fast_links or margin * alone_s < tuning.MIN_JOB_FOR_SPARES_S:
         return fleet
     gain = partial(_speedup, state, job, alone_s)
     best = _best(state, _smaller(state, fleet), gain)
@@ -136,6 +134,21 @@ def _choose_by_speed(state: State, job: JobState, fleet: Fleet) -> Fleet:
     if is_settled and margin * gain(training) >= gain(best):
         return training
     return best
+
+
+def _choose_by_waits(state: State, job: JobState, fleet: Fleet, chosen: Fleet) -> Fleet:
+    """Return fewer of the `chosen` workers if their evaluations would make them end later than one machine."""
+    alone_s = _alone_s(job, fleet)
+    if not state.evaluation_waits.transfers_per_step or alone_s < tuning.MIN_JOB_FOR_SPARES_S:
+        return chosen
+
+    def gain(some: Fleet) -> float:
+        margin = tuning.SPARES_HYSTERESIS if some.keys() & job.spares.keys() else 1.0
+        return alone_s / _seconds_with_waits(state, job, some) / margin
+
+    if gain(chosen) >= 1:
+        return chosen
+    return max([chosen, *_smaller(state, chosen)], key=gain)
 
 
 def _best(state: State, groups: list[Fleet], gain: Callable[[Fleet], float]) -> Fleet:
@@ -165,23 +178,21 @@ def _speeds(job: JobState, fleet: Fleet) -> list[float]:
 
 
 def _speedup(state: State, job: JobState, alone_s: float, fleet: Fleet) -> float:
-    """The estimate at equal loss is cautious already, so the waits are a limit of their own."""
     speeds = _speeds(job, fleet)
     period_s = max(links.period_s(state, fleet), job.recipe.batch / sum(speeds))
     relative = [speed * alone_s / _items(job) for speed in speeds]
     link_s = links.update_s(state, fleet)
-    at_equal_loss = equal_loss.speedup(alone_s, relative, period_s, link_s, tuning.CAUTIOUS_DRIFT)
-    return min(at_equal_loss, _speedup_with_waits(state, job, alone_s, fleet))
+    return equal_loss.speedup(alone_s, relative, period_s, link_s, tuning.CAUTIOUS_DRIFT)
 
 
-def _speedup_with_waits(state: State, job: JobState, alone_s: float, fleet: Fleet) -> float:
-    """Return how much sooner they would end if they waited as measured, or infinity if no wait was measured."""
-    transfers = state.evaluation_waits.transfers_per_step * _items(job) / job.recipe.batch
-    if not transfers:
-        return math.inf
+def _seconds_with_waits(state: State, job: JobState, fleet: Fleet) -> float:
+    """Estimate the whole job's time on these workers, if their evaluations wait for as many transfers as so far."""
     on_larger_parts = division.discount(larger_parts.link_factor(state, job, fleet, 1.0))
     speed = min(sum(_speeds(job, fleet)), on_larger_parts * sum(one.alone_per_s for one in fleet.values()))
-    return alone_s / (_items(job) / speed + transfers * links.update_s(state, fleet))
+    if fleet.keys() == job.batches.keys() and long_strides.are_allowed(state, job, fleet):
+        speed = max(speed, job.discount * sum(one.items_per_s for one in fleet.values()))
+    transfers = state.evaluation_waits.transfers_per_step * _items(job) / job.recipe.batch
+    return _items(job) / speed + transfers * links.update_s(state, fleet)
 
 
 def _items(job: JobState) -> int:

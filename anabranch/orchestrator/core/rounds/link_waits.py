@@ -116,6 +116,8 @@ def awaits_pause(fragment: FragmentState, state: State) -> bool:
         batches_per_step = max(1, capacity.pace.accumulation, batches_per_turn)
     elif job.recipe.steps:
         batches_per_step = job.discount * sum(job.batches.values()) / job.recipe.batch
+        if state.slicing.pauses.batches <= 2 * steps * batches_per_step:
+            return False  # A trainer may evaluate without a merge, so no round would ever open.
     else:
         return False
     return state.slicing.pauses.is_within(steps * batches_per_step, job.done / job.recipe.batch)

@@ -114,9 +114,10 @@ class StepPlanner:
         oversize = min(gain * part for gain, part in fleet) / discount / batch
         work = self._gain * items
         longest = UNEVEN * math.sqrt(max(1.0, oversize)) * batch
-        is_long = self.takes_long_strides and oversize > UNEVEN
+        fastest_work = math.prod(min(fleet))  # The host limits the stride of that worker.
+        is_long = self.takes_long_strides and fastest_work > UNEVEN * discount * batch
         if is_long:
-            longest = max(longest, UNEVEN * discount * oversize * batch)
+            longest = UNEVEN * max(batch, fastest_work)
         covered = min(work + self._owed, longest)
         self._owed = min(self._owed + work - covered, MAX_OWED * batch)
         if is_long:

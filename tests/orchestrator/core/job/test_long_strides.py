@@ -2,7 +2,7 @@
 
 import pytest
 
-from anabranch.orchestrator.core.job import long_strides, progress
+from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.core.state import REVISION
 from anabranch.queue.protocol.messages import Capacity, JobRecipe, RangeRequest
 from anabranch.spec import parse_spec
@@ -97,12 +97,37 @@ def test_larger_parts_lower_the_sync_interval_at_once():
     assert job.state.inner_steps == 32
 
 
-def test_drift_limits_the_stride_of_a_batch_that_cannot_be_divided():
-    job = Job(steps=2400)
+def with_whole_batches(workers=4, inner_steps=8, **case):
+    job = Job(workers, **case)
     job.least = BATCH
+    job.state.spec = job.state.spec.paced(inner_steps)
+    return job
+
+
+@pytest.mark.parametrize(("inner_steps", "stride"), [(4, 4), (8, 3.2), (16, 2)])
+def test_drift_limits_the_stride_of_a_batch_that_cannot_be_divided(inner_steps, stride):
+    assert with_whole_batches(4, inner_steps, steps=2400).train() == (BATCH, stride)
+
+
+def test_frequent_merges_give_no_stride_above_four():
+    assert with_whole_batches(8, 4, noise=3000).train() == (BATCH, 4)
+
+
+def test_one_worker_without_long_strides_sets_the_stride_of_all():
+    job = with_whole_batches()
     job.train()
-    fleet = progress.workers(job.state)
-    assert [long_strides.discount(job.state.job, fleet, 4, steps) for steps in (4, 8, 16)] == [0.99, 0.8, 0.4]
+    member = job.state.members[1]
+    member.capacity = member.capacity.model_copy(update={"rate_headroom": 0.0, "noise": 1.0 * BATCH})
+    list(progress.announce(job.state, job.state.job))
+    assert 4 * job.state.job.discount == 1.6
+
+
+def test_parts_that_keep_shrinking_grow_ever_more_rarely():
+    job = Job(2)
+    for _ in range(400):
+        part, _ = job.train(8)
+        job.noise = 1 if part == BATCH else 300
+    assert job.state.part_growth.shrinks == 5
 
 
 @pytest.mark.parametrize(("takes_long_strides", "stride"), [(True, 3.96), (False, 2.6)])

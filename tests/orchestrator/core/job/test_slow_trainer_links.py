@@ -85,7 +85,7 @@ def test_an_evaluation_merges_all_fragments_at_once(revision, is_fixed):
 
 def with_all_leases(merges):
     state = started(REVISION, 0.0).state
-    state.fragments[0].version = merges
+    state.counts["all arrived"] = merges
     member = state.members[1]
     member.wants = 64
     list(ranges.serve_waiting(state))
@@ -142,10 +142,12 @@ def test_one_worker_trains_if_the_waits_cost_more_than_the_others_save(revision,
     assert len(notes("spares", bench.log)) == (workers == 1)
 
 
-@pytest.mark.parametrize(("step", "is_held"), [(150, False), (198, True), (201, False)])
-def test_no_round_opens_just_before_the_next_evaluation(step, is_held):
+@pytest.mark.parametrize(
+    ("every", "step", "is_held"), [(100, 150, False), (100, 198, True), (100, 201, False), (4, 6, False)]
+)
+def test_no_round_opens_just_before_the_next_evaluation(every, step, is_held):
     bench = started(REVISION, 0.3)
     train(bench, 2)
-    bench.say(NEAR, JobReport(incarnation=bench.puppets[NEAR].incarnation, what="evaluating", step=100))
+    bench.say(NEAR, JobReport(incarnation=bench.puppets[NEAR].incarnation, what="evaluating", step=every))
     bench.state.job.done = step * RECIPE.batch
     assert link_waits.awaits_pause(bench.state.fragments[0], bench.state) == is_held
