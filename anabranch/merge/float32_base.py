@@ -15,7 +15,7 @@ import numpy as np
 
 from anabranch.merge._blocks import Float32, scratch
 from anabranch.merge.codecs import SHARING, widened
-from anabranch.merge.kernels.plain import Codes, Halves, narrow
+from anabranch.merge.kernels.plain import Codes, Halves
 
 SCHEMA = 14  # the first message schema whose layouts may have such a base
 
@@ -34,21 +34,12 @@ def quantize_step(
     groups = gaps.reshape(-1, SHARING)
     kernels.encode(groups, scales, codes, scratch(np.float32, gaps.size, "codes").reshape(groups.shape))
     kernels.decode(scales, codes, groups)
-    advance(old, gaps[: theta.size], new)
-    rest = scratch(np.uint16, theta.size)
-    residual(theta, new, rest)
-    combine(new, rest, theta)
-    return bool(np.isfinite(theta, out=scratch(np.bool_, theta.size)).all())
+    return bool(kernels.advance_float32(old, gaps[: theta.size], theta, new))
 
 
 @np.errstate(all="ignore")
 def advance(old: Float32, step: Float32, new: Float32) -> None:
     np.add(old, step, out=new)
-
-
-@np.errstate(all="ignore")
-def residual(theta: Float32, base: Float32, rest: Halves) -> None:
-    narrow(np.subtract(theta, base, out=scratch(np.float32, theta.size, "held")), rest)
 
 
 @np.errstate(all="ignore")

@@ -236,7 +236,8 @@ def lack(theta: Float32, worker_weights: memoryview, exact: int = 0, *, map_bloc
     size = theta.size - exact
     held = _rounded_part(worker_weights, theta.size, exact)
     made = np.empty(size, "<u2")
-    residual = float32_base.residual if held.dtype.kind == "f" else kernels_for(theta.size).residual
+    kernels = kernels_for(theta.size)
+    residual = kernels.residual_float32 if held.dtype.kind == "f" else kernels.residual
     run_blocks(map_blocks, lambda part: residual(theta[part], held[part], made[part]), _blocks(size))
     return made.view(np.uint8).data
 

@@ -15,7 +15,7 @@ from anabranch.merge.fragments import Fragment, TensorSpec
 from anabranch.merge.merger import inspect
 from anabranch.merge.next_version import VersionData, next_version
 from anabranch.merge.packed import PACKED_ABOVE, PackedUpdate, open_update
-from anabranch.merge.version_parts import complete, follow, lack, split
+from anabranch.merge.version_parts import complete, differ, follow, lack, split
 from anabranch.model import merger_for
 from anabranch.spec import parse_spec
 
@@ -84,6 +84,21 @@ def test_non_finite_values_are_refused_after_quantization(bits, compiled, use_co
     update.view(np.uint32)[1000] = bits
     with pytest.raises(UnusablePayload, match="'wide' has non-finite"):
         inspect(FRAGMENT, open_update("int4", encode("int4", update, EXACT), SIZE, EXACT), max_norm=None)
+
+
+@pytest.mark.parametrize("scale", [1, 0, 1e-41, 1e36])
+def test_a_float32_base_gets_the_same_bits_from_both_kernels(scale, use_compiled):
+    def results():
+        before = noise(0, scale).view(np.uint8).data
+        step = differ(before, noise(0, scale) + noise(1, scale / 50), EXACT)
+        rest = lack(step.theta, step.worker_weights, EXACT)
+        np.testing.assert_array_equal(complete(step.worker_weights, rest, SIZE, EXACT), step.theta)
+        assert follow(before, step.difference, SIZE, EXACT) == step.worker_weights
+        return [hash(array.tobytes()) for array in (step.theta, step.worker_weights, step.difference, rest)]
+
+    expected = results()
+    use_compiled()
+    assert results() == expected
 
 
 def test_a_payload_of_the_wrong_size_is_refused():

@@ -182,3 +182,20 @@ def residual(theta: Array, halves: Array, rest: Array) -> None:
 def combine(halves: Array, rest: Array, out: Array) -> None:
     for i in range(len(out)):
         out[i] = _widen(halves[i]) + _widen(rest[i])
+
+
+@_compiled("f4:1 f4:1", "u2:1")
+def residual_float32(theta: Array, base: Array, rest: Array) -> None:
+    for i in range(len(rest)):
+        rest[i] = _narrow(theta[i] - base[i])
+
+
+@_compiled("f4:1 f4:1", "f4:1 f4:1")
+def advance_float32(old: Array, step: Array, theta: Array, new: Array) -> bool:
+    overflowed = False
+    for i in range(len(new)):
+        held = old[i] + step[i]
+        new[i] = held
+        theta[i] = held + _widen(_narrow(theta[i] - held))
+        overflowed |= _is_not_finite(theta[i])
+    return not overflowed

@@ -115,3 +115,17 @@ def residual(theta: Float32, halves: Halves, rest: Halves) -> None:
 @np.errstate(all="ignore")
 def combine(halves: Halves, rest: Halves, out: Float32) -> None:
     np.add(widened(halves, scratch(np.float32, out.size, "held")), widened(rest, out), out=out)
+
+
+@np.errstate(all="ignore")
+def residual_float32(theta: Float32, base: Float32, rest: Halves) -> None:
+    narrow(np.subtract(theta, base, out=scratch(np.float32, theta.size, "held")), rest)
+
+
+@np.errstate(all="ignore")
+def advance_float32(old: Float32, step: Float32, theta: Float32, new: Float32) -> bool:
+    """Add `step` to `old`, and round `theta` to that plus a bfloat16 residual. Return whether it is still finite."""
+    np.add(old, step, out=new)
+    rest = scratch(np.uint16, theta.size)
+    residual_float32(theta, new, rest)
+    return _is_finite(np.add(new, widened(rest, theta), out=theta))
