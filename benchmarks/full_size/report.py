@@ -100,6 +100,8 @@ def incidents(row: Row) -> list[str]:
     found += [f"{name} was called hung" for name in row.get("hung", ()) if name != killed]
     found += [f"{name} was in push mode" for name in row.get("push_mode", ())]
     found += [f"{name} downloaded {downloads[name]} whole fragments" for name in workers if downloads.get(name)]
+    if row.get("events", {}).get("set aside"):
+        found.append("a worker was quarantined")
     if row["case"]["kill_in_epoch"] and not row.get("was_killed_in_pause"):
         found.append("the kill missed the pause")
     if row.get("replay_difference"):

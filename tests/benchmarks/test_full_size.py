@@ -98,6 +98,7 @@ def test_only_a_healthy_workers_trouble_is_an_incident():
     killed = {"killed": "m2", "was_killed_in_pause": True}
     found = row(replace(RESNET, kill_in_epoch=1), workers=workers, hung=["m2"], whole_downloads={"m1": 3}, **killed)
     assert report.incidents(found) == ["m1 exited with 75", "m1 downloaded 3 whole fragments"]
+    assert report.incidents(row(RESNET, events={"set aside": 2})) == ["a worker was quarantined"]
 
 
 def test_only_a_launch_is_measured_again_at_another_commit(tmp_path, monkeypatch):

@@ -25,6 +25,7 @@ from anabranch.orchestrator.core.state import Member, Round, Standing, State
 MIN_COMPARISONS = 16  # contributions to compare before any decision
 COSINE_SMOOTHING = 0.05  # share of the newest cosine in a running mean
 MEANINGFUL_COSINE = 0.02  # minimum median cosine at which disagreement is meaningful
+CHANCE_GAP = 0.1  # by which an honest worker of a job may trail the median. One of four trailed it by 0.043.
 UNCORRELATED_SHARE = 0.2  # fraction of the median cosine below which an update is uncorrelated
 MINOR_WEIGHT_SHARE = 0.4  # of the largest merge weight
 QUARANTINE_PERIODS = 8  # duration of a first quarantine, in sync periods
@@ -109,7 +110,7 @@ def _look(state: State) -> Iterator[Instruction]:
                 yield let_in(state, member, why)
             else:
                 _pause(state, standing)
-        elif standing.aside or complaint is None or standing.measured < MIN_COMPARISONS or usual < MEANINGFUL_COSINE:
+        elif standing.aside or complaint is None or not _is_significant(state, standing, usual):
             continue
         elif _suffice(state, workers, 1) and not _has_minor_part(member, workers):
             _pause(state, standing)
@@ -121,6 +122,15 @@ def _look(state: State) -> Iterator[Instruction]:
                 "set aside",
                 _about(member),
             )
+
+
+def _is_significant(state: State, standing: Standing, usual: float) -> bool:
+    if standing.measured < MIN_COMPARISONS or usual < MEANINGFUL_COSINE:
+        return False
+    if state.revision < 17 or state.job is None or not state.job.recipe.is_of_a_script:
+        return True
+    # A script trains until it converges. Every worker's cosine then wanders around zero for many merges.
+    return standing.idle >= MIN_COMPARISONS or usual - standing.agreement >= CHANCE_GAP
 
 
 def _has_minor_part(member: Member, workers: Sequence[Member]) -> bool:
