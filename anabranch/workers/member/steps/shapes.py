@@ -110,9 +110,13 @@ def _ladder(least: int, grain: int, micro: int) -> list[int]:
 
 
 def _nearest(shapes: list[int], part: int) -> int:
-    """Prefer a shape that the run tolerates, unless it would make the steps very small."""
+    """Prefer a shape that the run tolerates, unless it would make the steps very small.
+
+    A much larger one comes last, because its step would stand for more of the job than a stride may.
+    """
     close = [shape for shape in shapes if part / 2 <= shape <= TOLERATED_OVERSIZE * part]
-    return min(close or shapes, key=lambda shape: max(shape / part, part / shape))
+    not_too_large = [shape for shape in shapes if shape <= MAX_KEPT_RATIO * part]
+    return min(close or not_too_large or shapes, key=lambda shape: max(shape / part, part / shape))
 
 
 @lru_cache(maxsize=4096)

@@ -78,3 +78,11 @@ def test_the_rest_of_a_departed_worker_gets_a_known_shape_and_a_short_last_batch
     planner.is_ragged = lambda position: position == 16
     steps = [planner.reserve(0) for _ in range(4)]
     assert [(items.indices.size, items.shape) for items in steps] == [(3, 4), (4, 4), (4, 4), (8, 8)]
+
+
+@pytest.mark.parametrize(("part", "size"), [(18, 8), (28, 32), (1, 4)])
+def test_a_part_between_two_shapes_never_gets_a_much_larger_one(part, size):
+    shapes = StepSizes(1, 32, 1, 32).shapes
+    shapes.add(4)
+    shapes.add(8)
+    assert [shapes.size_for(part, 1) for _ in range(10)][-1] == size
