@@ -497,6 +497,7 @@ class FragmentState:
     stride: float = 0.0  # median norm per step
     lengths: dict[int, tuple[float, float]] = field(default_factory=dict)  # both values for each worker's newest Δ
     opened_at: float | None = None  # when its last round opened
+    opened_rate: float = 0.0  # the highest learning rate of the workers that it called; 0 if unknown
     merged_at: float | None = None  # when its version appeared
     merged_steps: float = 0.0  # the mean steps of the updates in that version
     merged_with: frozenset[int] = frozenset()  # the workers that trained in the job at its last merge

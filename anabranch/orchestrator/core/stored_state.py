@@ -61,6 +61,7 @@ JOB_END_NOT_STORED = {
 FRAGMENT_NOT_STORED = {
     "in_hand": "its inbox entries are read again",
     "opened_at": "set by its next round",
+    "opened_rate": "set by its next round",
     "merged_at": "set by its next merge",
     "merged_steps": "set by its next merge",
     "merged_with": "set by its next merge",

@@ -250,6 +250,7 @@ def a_fragment() -> FragmentState:
         stride=0.125,
         lengths={7: (0.25, 0.0625)},
         opened_at=3.0,
+        opened_rate=0.1,
         merged_with=frozenset({7}),
         left_out={8: 2},
         merged_at=NOW - 3.0,
@@ -495,7 +496,10 @@ def test_of_a_member_exactly_what_is_named_does_not_survive() -> None:
             "changed removed unmarked committing unmerged_since spares_fit_at slicing failure joiners "
             "part_growth evaluation_waits",
         ),
-        (stored_state.FRAGMENT_NOT_STORED, "in_hand opened_at merged_at merged_steps merged_with left_out"),
+        (
+            stored_state.FRAGMENT_NOT_STORED,
+            "in_hand opened_at opened_rate merged_at merged_steps merged_with left_out",
+        ),
         (stored_state.ROUND_NOT_STORED, "stage quorum_at grace_s closed closed_at parts"),
         (
             stored_state.MEMBER_NOT_STORED,

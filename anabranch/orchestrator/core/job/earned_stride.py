@@ -181,15 +181,21 @@ class Stability:
             return "its loss has suddenly risen in its last steps"
         return None
 
-    def explosion(self, fragment: int, norm: float, steps: int, loss: float | None, rate: float = 0.0) -> str | None:
+    def explosion(
+        self, fragment: int, norm: float, steps: int, loss: float | None, rate: float = 0.0, called_rate: float = 0.0
+    ) -> str | None:
         """Take in a finite update. If the stride may have made the training explode, say how that shows.
 
-        `rate` is the script's learning rate, or 0 if it is unknown.
+        `rate` is the script's learning rate, or 0 if it is unknown. `called_rate` is that at the opening of the
+        round. A warm-up goes on during a slow upload, so only the earlier rate explains how small an update is.
         """
         rate *= self.stride.value
         norms = self.norms.setdefault(fragment, UpdateNorms())
         if self.stride.is_suspect and norms.is_explosion(norm, steps, rate):
             return f"update norm is {norm / norms.total:.3g} times the largest so far for fragment {fragment}"
+        shows_higher_rate = norms.is_explosion(norm, steps, norms.rate)
+        if called_rate and not shows_higher_rate:
+            rate = called_rate * self.stride.value
         norms.add(norm, steps, rate)
         if loss is not None and self.losses.add(loss, is_suspect=self.stride.is_suspect):
             return "the training loss has risen far above its earlier level"

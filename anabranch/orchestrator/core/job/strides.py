@@ -54,7 +54,8 @@ def judge(state: State, offer: Offer) -> str | None:
     message = offer.message
     report = state.members[message.incarnation].report
     rate = (report.learning_rate if report is not None else None) or 0.0
-    reason = job.stability.explosion(message.fragment, offer.length, message.steps, message.loss, rate)
+    called_rate = state.fragments[message.fragment].opened_rate
+    reason = job.stability.explosion(message.fragment, offer.length, message.steps, message.loss, rate, called_rate)
     if reason is None:
         job.stability.accepted_tokens += message.tokens
     return reason

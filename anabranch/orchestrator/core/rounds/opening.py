@@ -233,6 +233,8 @@ def _open(
             member.serving.deferrals += 1
     state.next_round += 1
     fragment.opened_at = now
+    if state.revision >= 17:
+        fragment.opened_rate = max((m.report.learning_rate or 0.0 for m in called if m.report), default=0.0)
     state.next_fragment = (fragment.index + 1) % len(state.fragments)
     state.rounds[round_.number] = round_
     keep(fragment.recent, (round_.number, round_.base), ROUNDS_KEPT)

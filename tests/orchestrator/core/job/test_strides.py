@@ -1,11 +1,12 @@
 """A job earns its stride, loses it after an explosion, and has no final model if it has diverged."""
 
 import random
+from dataclasses import replace
 
 import pytest
 
 from anabranch.orchestrator.core.instructions import Merge
-from anabranch.orchestrator.core.job import progress, turns
+from anabranch.orchestrator.core.job import progress, strides, turns
 from anabranch.orchestrator.core.job.earned_stride import LOSS_WINDOW, EarnedStride, LossWatch, Stability
 from anabranch.queue.protocol.messages import Capacity, JobReport, Stop
 from tests.support.core.bench import only, told
@@ -106,6 +107,25 @@ def test_an_update_that_a_warm_up_has_enlarged_is_no_explosion():
     job.report("a", learning_rate=3e-4)
     assert is_accepted(job, 8)
     assert not is_accepted(job, 64)
+
+
+@pytest.mark.parametrize(("revision", "is_kept"), [(16, False), (17, True)])
+def test_a_warm_up_that_goes_on_during_the_uploads_is_no_explosion(revision, is_kept):
+    job = robust_job("a", "b")
+    state = job.bench.state
+    state.revision = revision
+    job.run(5, "a", "b")
+    job.report("a", learning_rate=1e-5)
+    job.bench.steps(a=6, b=6)
+    [round_] = state.rounds.values()
+
+    def judge(norm, steps, rate):
+        job.report("a", learning_rate=rate)
+        return strides.judge(state, replace(job.bench.offer("a", round_.fragment, steps=steps), length=norm))
+
+    assert not any(judge(0.001, 2, 7e-5) for _ in range(4))
+    assert (judge(1.7, 90, 3.6e-4) is None) == is_kept
+    assert judge(170, 90, 3.6e-4)
 
 
 def test_a_large_update_without_a_stride_is_the_scripts_own():
