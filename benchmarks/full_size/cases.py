@@ -83,7 +83,7 @@ STRETCHES = {
     ("resnet", 1000, 4): 2.0,
     ("bert", 1000, 4): 2.0,
     ("bert-trainer", 1000, 2): 2.0,
-    ("bert-trainer", 1000, 4): 4.0,
+    ("bert-trainer", 1000, 4): 3.0,
     ("resnet-50", 1000, 2): 2.0,
     ("unet-3d", 1000, 2): 2.0,
     ("robot-policy", 1000, 2): 4.0,
@@ -115,5 +115,5 @@ def whole_plan() -> list[Case]:
     epochs = JOBS["resnet"].epochs
     cases.append(Case("launch", "resnet", epochs, mbit=100, speeds=(1.0, 0.5)))
     cases.append(Case("ddp", "resnet", epochs, mbit=100, speeds=(1.0, 0.5)))
-    cases.append(Case("launch", "resnet", epochs, mbit=100, speeds=(1.0,) * 4, kill_in_epoch=3))
+    cases.append(Case("launch", "resnet", epochs, mbit=100, speeds=(1.0, 1.0), kill_in_epoch=3))
     return list(dict.fromkeys(cases))
