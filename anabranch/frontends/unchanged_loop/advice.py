@@ -112,6 +112,13 @@ class Advice:
                 "whenever it evaluates or saves. It would finish sooner if it did that less often",
             )
 
+    def after_pause_without_merge(self) -> None:
+        self._once(
+            "own weights",
+            "this worker trains alone, so its script evaluates and saves its own weights without waiting for a "
+            "merge. The host's model and any spare's files can differ slightly from them",
+        )
+
     def _once(self, topic: str, message: str) -> None:
         if topic not in self._shown:
             self._shown.add(topic)

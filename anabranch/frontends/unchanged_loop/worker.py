@@ -548,6 +548,8 @@ class LoopWorker:
             self._check_loaded_weights()
         if self._link.status.part:
             self._advice.after_pause(self._pauses.waited_s)
+        if self._link.pauses_without_merge and not (self._pauses.is_merged or is_last):
+            self._advice.after_pause_without_merge()
 
     def _check_loaded_weights(self) -> None:
         is_replaced = not self._pauses.is_merged or self._pauses.has_other_weights()

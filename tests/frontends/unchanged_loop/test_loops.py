@@ -115,6 +115,7 @@ def test_a_single_worker_evaluates_its_own_weights_instead_of_waiting_for_a_slow
     machines.all_succeed()
     assert machines.error_ratio() < 1.2
     assert machines.notes("a", "own") == machines.notes("a", "weights")
+    assert machines.log("a").count("saves its own weights") == 1
 
 
 def test_the_workers_hold_one_float32_base_that_survives_the_host_and_keeps_unchanged_weights(machines):
