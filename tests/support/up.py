@@ -43,12 +43,15 @@ class Running:
 
 
 @contextmanager
-def up(directory: Path, *arguments: str, popen: type[subprocess.Popen[str]] = Forked) -> Iterator[Running]:
+def up(
+    directory: Path, *arguments: str, popen: type[subprocess.Popen[str]] = Forked, checks_pace: bool = True
+) -> Iterator[Running]:
+    program = "anabranch" if checks_pace else "tests.support.host_without_pace_check"
     directory.parent.mkdir(parents=True, exist_ok=True)
     log = directory.parent / "up.log"
     with log.open("ab") as errors:
         child = popen(
-            [sys.executable, "-m", "anabranch", "up", "--dir", str(directory), *arguments],
+            [sys.executable, "-m", program, "up", "--dir", str(directory), *arguments],
             stdout=subprocess.PIPE,
             stderr=errors,
             text=True,

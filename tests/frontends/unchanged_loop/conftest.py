@@ -58,10 +58,10 @@ class Machines:
     def restart_host(self, how):
         self.host.child.send_signal(how)
         self.host.child.wait(LIMIT_S)
-        self.host = self._stack.enter_context(up(self.host.directory, "--stay"))
+        self.host = self._stack.enter_context(up(self.host.directory, "--stay", checks_pace=False))
 
     def start_other_host(self):
-        self.host = self._stack.enter_context(up(self.folder / "other-run", "--stay"))
+        self.host = self._stack.enter_context(up(self.folder / "other-run", "--stay", checks_pace=False))
 
     def until(self, condition, what):
         def holds():
@@ -118,6 +118,6 @@ class Machines:
 
 @pytest.fixture
 def machines(warm, tmp_path, request):
-    options = getattr(request, "param", [])
-    with up(tmp_path / "run", "--stay", "--archive-mb", "10", *options) as host, ExitStack() as stack:
+    options = ["--stay", "--archive-mb", "10", *getattr(request, "param", [])]
+    with up(tmp_path / "run", *options, checks_pace=False) as host, ExitStack() as stack:
         yield Machines(host, tmp_path, stack)
