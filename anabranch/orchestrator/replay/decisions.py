@@ -122,7 +122,8 @@ def _comparable(state: State) -> bytes:
             return bool(value)
         return value
 
-    return pack_record(strip(unpack(image(state))))
+    loaded = from_image(image(state))  # Loading turns a float field's 16 into 16.0, which has other bytes.
+    return pack_record(strip(unpack(image(loaded))))
 
 
 def _recorded_wording(batch: Decisions, recorded: list[list[Any]]) -> Callable[[str], str]:

@@ -27,7 +27,7 @@ from anabranch.orchestrator.replay import journal
 from anabranch.orchestrator.replay.decisions import replay_decisions
 from anabranch.orchestrator.replay.journal import FOLDER, Journal, JournaledCore
 from anabranch.queue.client.url import RunUrl
-from anabranch.queue.protocol.messages import unpack
+from anabranch.queue.protocol.messages import Capacity, JobRecipe, RangeRequest, unpack
 from anabranch.simulate.engine import Engine
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
 from tests.conftest import ServerFactory
@@ -122,6 +122,25 @@ def three_segments(directory: Path) -> list[Path]:
         bench.elapse(2.0)
     bench.journal.close()
     return segments(directory / FOLDER)
+
+
+def test_a_job_replays_across_segments(tmp_path):
+    bench = Recorded(tmp_path, limit_bytes=SEGMENTS * 4096)
+    request = RangeRequest(
+        incarnation=bench.worker("a").incarnation,
+        items=1000,
+        fingerprint="a" * 16,
+        wanted=1,
+        after=0,
+        recipe=JobRecipe(steps=1000, batch=8, averaged=True),
+        capacity=Capacity(least=1, most=8, grain=1),
+    )
+    bench.say("a", request)
+    while len(segments(tmp_path / FOLDER)) < 3:
+        bench.steps(a=1)
+        bench.elapse(2.0)
+    bench.journal.close()
+    assert replay_decisions(segments(tmp_path / FOLDER)).difference is None
 
 
 def test_states_at_the_seam_of_two_segments_are_compared(tmp_path: Path) -> None:
