@@ -2,7 +2,7 @@
 
 A GPU hardly gets faster below some batch size. The run discounts an oversized batch by its square root
 (`orchestrator/core/job/division.py`), so doubling a step pays whenever it takes less than √2 times as long. Trials
-alternate two sizes to find out, and are repeated ever more rarely.
+alternate two sizes to find out. They are repeated, because other programs on the machine can change the answer.
 
 Step times are noisy, and a size that is wrongly too large costs quality, while one that is too small costs only time.
 So a trial is a sequential sign test on pairs of neighboring steps, and the larger size has to prove itself.
@@ -29,6 +29,7 @@ DECISIVE_FACTOR = 1.8  # A pair that exceeds that growth by this factor earns th
 UNTESTED_SHARE = 0.8  # A part below this share of the smallest size so far begins a trial.
 REPEAT_STEPS = 64
 REPEAT_FACTOR = 4
+MAX_ENLARGED_STEPS = 512  # A larger size must prove itself again after so many steps.
 MAX_TRIAL_RATIO = 4  # ratio of a trial's sizes. Up to it, a known shape is preferred to a new one.
 WINDOW = 32  # steps that give the speed
 MEASURE_S = 0.25  # of training between two evaluations of a full window
@@ -173,6 +174,8 @@ class StepSizes:
         elif not trial.rising:
             self._least = self._safe
             self._tested = small
+        if self._least > self._safe:
+            self._repeat_at = min(self._repeat_at, self._steps + MAX_ENLARGED_STEPS)
 
 
 def _lead_of(ratio: float, flat: float) -> int:

@@ -37,3 +37,19 @@ def test_one_timed_step_ends_a_trial_whose_large_size_is_clearly_slower():
         made.append(sizes.next(BATCH // 4))
         sizes.record(made[-1], made[-1] / BATCH)
     assert made.count(BATCH) == 2  # The first step of a size is not timed.
+
+
+@pytest.mark.parametrize("busy_steps", [100, 1500, 6000])
+def test_a_worker_soon_forgets_the_step_times_of_a_spell_in_which_its_machine_was_busy(busy_steps):
+    sizes = StepSizes(1, BATCH, 1, BATCH)
+
+    def train(steps, fixed_s):
+        for _ in range(steps):
+            size = sizes.next(PART)
+            sizes.record(size, fixed_s + 0.8 * size / BATCH)
+
+    train(busy_steps, fixed_s=3.0)
+    assert sizes.capacity.least == BATCH
+    train(600, fixed_s=0.2)
+    assert sizes.capacity.least < BATCH
+    assert sizes.capacity.alone_per_s == pytest.approx(BATCH)
