@@ -139,7 +139,8 @@ def _choose_by_speed(state: State, job: JobState, fleet: Fleet) -> Fleet:
 def _choose_by_waits(state: State, job: JobState, fleet: Fleet, chosen: Fleet) -> Fleet:
     """Return fewer of the `chosen` workers if their evaluations would make them end later than one machine."""
     alone_s = _alone_s(job, fleet)
-    if not state.evaluation_waits.transfers_per_step or alone_s < tuning.MIN_JOB_FOR_SPARES_S:
+    shortest_s = tuning.MIN_JOB_FOR_SPARES_S / (tuning.SPARES_HYSTERESIS if job.spares else 1.0)
+    if not state.evaluation_waits.transfers_per_step or alone_s < shortest_s:
         return chosen
 
     def gain(some: Fleet) -> float:
