@@ -21,7 +21,7 @@ TWO_GPUS = "@echo 0, 580.1, 900, 24000, 3, GPU-a\r\n@echo 1, 580.1, 0, 24000, 0,
 
 @pytest.fixture
 def run(tmp_path):
-    with up(tmp_path / "run", "--stay", "--tls") as running:
+    with up(tmp_path / "run", "--stay", "--tls", checks_pace=False) as running:
         yield running
 
 
