@@ -28,6 +28,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple, get_args
 
 import numpy as np
@@ -49,9 +50,9 @@ from anabranch.merge.fragments import Fragment, TensorSpec
 from anabranch.merge.matrices import transform
 from anabranch.merge.names import Rule as Rule
 from anabranch.merge.packed import Update, add_multiple
-from anabranch.merge.spectrum import SPECTRAL
+from anabranch.merge.spectrum import SPECTRAL, Eigh, float32_eigh, lift
 from anabranch.merge.thin import STACK, Matrix, is_thin, lift_stack
-from anabranch.merge.truncated import TRUNCATED
+from anabranch.merge.truncated import truncated
 
 
 def token_weight(tokens: int, steps: int) -> float:
@@ -102,6 +103,7 @@ class MergeRules:
     stacked: bool = True  # `lift` handles thin matrices together; archives from before 0.7.0 have other rounding
     averaged: bool = False  # the plain average replaces the radial one, also as the input of spectral rules
     masked: bool = True  # spectral rules keep the zeros of the average; not in archives from before 0.18.0
+    float32: bool = True  # `lift` decomposes in float32; archives up to 0.20.2 have the rounding of float64
 
     def __post_init__(self) -> None:
         for key, rule in (("matrix", self.matrix), ("embedding", self.embedding)):
@@ -271,7 +273,9 @@ class _Merge:
         self.plans: list[_Plan] = []  # by tensor; a single delta needs none
         self.whole_tensors = rules.whole_tensors
         self.stacked = rules.stacked and not rules.whole_tensors
-        self.spectral = TRUNCATED if rules.truncated else SPECTRAL
+        self.eigh: Eigh = float32_eigh if rules.float32 else np.linalg.eigh
+        exact = SPECTRAL | {"lift": partial(lift, eigh=self.eigh)}
+        self.spectral = truncated(exact) if rules.truncated else exact
         self.masked = rules.masked
         self.finish = finish
         self.map_blocks = map_blocks
@@ -445,7 +449,8 @@ class _Merge:
         if self._is_stacked(stack[0]):
             segments = self.fragment.segments
             matrices = [Matrix(segments[at][1], self.plans[at].coefficients if self.plans else ()) for at in stack]
-            done = lift_stack(self.fragment.tensors[stack[0]].shape, matrices, self.out, self.theta, self.deltas)
+            shape = self.fragment.tensors[stack[0]].shape
+            done = lift_stack(shape, matrices, self.out, self.theta, self.deltas, self.eigh)
         for position, is_done in zip(stack, done, strict=True):
             if not is_done:
                 self._transform(position)

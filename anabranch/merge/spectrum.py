@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import cache
+from importlib import import_module
 
 import numpy as np
 from threadpoolctl import threadpool_limits
@@ -34,6 +36,7 @@ Terms = Iterable[tuple[float, Float32]]
 """Coefficient and update of each worker. The merged update is proportional to their sum."""
 
 Spectral = Callable[[Float32, Terms], None]
+Eigh = Callable[[Float32], tuple[Float32, Float32]]
 
 # Float32 can hold the squares of the norms between these.
 MIN_NORM = 2.0**-60
@@ -56,7 +59,19 @@ def flatten(matrix: Float32) -> None:
     matrix *= np.float32(norm / np.linalg.norm(matrix))
 
 
-def lift(matrix: Float32, terms: Terms = ()) -> None:
+def float32_eigh(symmetric: Float32) -> tuple[Float32, Float32]:
+    """Like `np.linalg.eigh`, which computes in float64 and takes twice as long. NumPy offers float32 only privately.
+
+    The matrix has float32's rounding errors already, and `MAX_GAIN` limits the effect of its smallest eigenvalues.
+    """
+    with suppress(ImportError, AttributeError, TypeError), np.errstate(all="ignore"):
+        values, vectors = import_module("numpy.linalg._umath_linalg").eigh_lo(symmetric, signature="f->ff")
+        if np.isfinite(values).all():  # Otherwise LAPACK has not converged.
+            return values, vectors
+    return np.linalg.eigh(symmetric)
+
+
+def lift(matrix: Float32, terms: Terms = (), *, eigh: Eigh = float32_eigh) -> None:
     """Raise the weak singular values of `matrix` to the root mean square of all, in place.
 
     A strong singular value is lowered only if workers pull against each other in its direction. With different data
@@ -71,7 +86,7 @@ def lift(matrix: Float32, terms: Terms = ()) -> None:
     if scaled is None:
         return
     near_one = scaled[0]
-    squares, vectors = np.linalg.eigh(near_one @ near_one.T)  # in ascending order
+    squares, vectors = eigh(near_one @ near_one.T)  # in ascending order
     to_rms = np.maximum(squares / squares.mean(), MAX_GAIN**-2) ** -0.5
     gains = np.maximum(to_rms, 1)
     left = vectors[:, -CHECKED:].T.copy()

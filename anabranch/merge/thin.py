@@ -17,7 +17,7 @@ from anabranch.merge._blocks import BLOCK, Float32, Float64
 from anabranch.merge.fragments import TensorSpec
 from anabranch.merge.matrices import DECAYED, QUIET
 from anabranch.merge.packed import Update, briefly
-from anabranch.merge.spectrum import CHECKED, CONTESTED, MAX_GAIN, one_thread
+from anabranch.merge.spectrum import CHECKED, CONTESTED, MAX_GAIN, Eigh, one_thread
 
 THIN = 64  # the longest short side
 STACK = 4 * BLOCK  # elements that are handled together
@@ -43,6 +43,7 @@ def lift_stack(
     merged: Float32,
     theta: Float32 | None,
     deltas: Sequence[Update],
+    eigh: Eigh,
 ) -> list[bool]:
     """Lift matrices of one shape within `merged`, in place. Return for each whether that was done: the general rule
     has to handle extreme values, and untrained rows that change the number of singular values."""
@@ -59,7 +60,7 @@ def lift_stack(
     needed_rows = min(shape) + 1 if is_tall else min(shape)
     usable = (trained.sum(axis=1) >= needed_rows) & (total > _MIN_SQUARES) & (total < _MAX_SQUARES)
     gram[~usable] = np.eye(min(shape))
-    squares, vectors = np.linalg.eigh(gram)
+    squares, vectors = eigh(gram)
     to_rms = np.maximum(squares / squares.mean(axis=1, keepdims=True), MAX_GAIN**-2) ** -0.5
     gains = np.maximum(to_rms, 1)
     if matrices[0].coefficients:

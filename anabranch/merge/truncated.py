@@ -7,7 +7,7 @@ share one gain. Updates have a few dominant singular values, so this captures mo
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import NamedTuple
 
@@ -19,7 +19,6 @@ from anabranch.merge.spectrum import (
     MAX_GAIN,
     MAX_NORM,
     MIN_NORM,
-    SPECTRAL,
     Spectral,
     Terms,
     damp,
@@ -84,6 +83,6 @@ def _apply(exact: Spectral, rule: Callable[[_Strongest, Terms], _Gains], matrix:
         block += correction[row : row + height] @ top.right
 
 
-TRUNCATED: dict[str, Spectral] = {
-    name: partial(_apply, SPECTRAL[name], rule) for name, rule in (("lift", _lift), ("orthogonal", _flatten))
-}
+def truncated(exact: Mapping[str, Spectral]) -> dict[str, Spectral]:
+    """Return rules that use these `exact` ones only for small matrices."""
+    return {name: partial(_apply, exact[name], rule) for name, rule in (("lift", _lift), ("orthogonal", _flatten))}

@@ -40,6 +40,22 @@ def test_the_default_keeps_strong_directions_and_raises_weak_ones(shape, workers
     np.testing.assert_allclose(found, with_spectrum(expected, shape), atol=1e-3)
 
 
+@pytest.mark.parametrize("weakest", [1e-1, 1e-3, 1e-9])
+def test_lift_in_float32_differs_from_float64_far_less_than_int4_rounds(weakest, monkeypatch):
+    update = with_spectrum(np.geomspace(1, weakest, 128), (128, 200))
+    expected = merged(MergeRules("lift", float32=False), update)
+    monkeypatch.delattr(np.linalg, "eigh")  # The faster function must really be used.
+    found = merged("lift", update)
+    assert 0 < np.linalg.norm(found - expected) < 1e-3 * np.linalg.norm(expected)
+
+
+def test_lift_works_without_numpys_private_function(monkeypatch):
+    update = noise(80, 100)
+    expected = merged(MergeRules("lift", float32=False), update)
+    monkeypatch.setattr("anabranch.merge.spectrum.import_module", lambda name: object())
+    assert np.array_equal(merged("lift", update), expected)
+
+
 @pytest.mark.parametrize("shape", [(8, 24), (24, 8)])
 def test_lift_damps_only_the_direction_in_which_workers_pull_against_each_other(shape):
     updates = [with_spectrum([first, 8, 1, 1, 1, 1, 1, 1], shape) for first in (30, 30, -30)]

@@ -2,9 +2,9 @@
 
 `anabranch replay merges RUN` recomputes it and reports the first version whose bits differ. Frames of a segment:
 
-    [RUN, spec, layout, "medians", matrix rule, embeddings, truncated, stacked, masked]    the first frame. Releases
-        before 0.18.0 wrote eight items, those before 0.7.0 seven, 0.3.0 six, those that treated every tensor as one
-        matrix four, and those that merged mean norms three
+    [RUN, spec, layout, "medians", matrix rule, embeddings, truncated, stacked, masked, float32]    the first frame.
+        Releases up to 0.20.2 wrote nine items, those before 0.18.0 eight, those before 0.7.0 seven, 0.3.0 six, those
+        that treated every tensor as one matrix four, and those that merged mean norms three
     [BASE, fragment, Θ, momentum, claims, weights]   where the last merge did not lead to it; momentum None: zeros;
         weights: the workers' copy, if differences led there
     [MERGED, fragment, round, base, codec, parts, claims]    and then `Merge.flags`
@@ -76,7 +76,7 @@ class Archive(Segments):
                 return
             begins = not self.open or self.full
             if begins:
-                forms = rules.truncated, rules.stacked, rules.masked
+                forms = rules.truncated, rules.stacked, rules.masked, rules.float32
                 merging = LENGTHS, rules.matrix, sorted(rules.embeddings), *forms
                 self.start(msgpack.packb([RUN, spec.model_dump(mode="json"), layout.to_wire(), *merging]))
                 self._reached = {}
@@ -257,10 +257,11 @@ def _merge_again(
 def _merger(spec: RunSpec, recorded: list[Any]) -> Merger:
     """Return the merger of the release that wrote a segment, from the end of the segment's first frame."""
     merger = merger_for(spec)
+    rules = replace(merger.rules, masked=any(recorded[5:6]), float32=any(recorded[6:7]))
     if len(recorded) <= 1:
-        return replace(merger, rules=replace(merger.rules, means=not recorded, whole_tensors=True, masked=False))
-    rules = replace(merger.rules, matrix=recorded[1], embeddings=frozenset(recorded[2]))
-    rules = replace(rules, truncated=any(recorded[3:4]), stacked=any(recorded[4:5]), masked=any(recorded[5:6]))
+        return replace(merger, rules=replace(rules, means=not recorded, whole_tensors=True))
+    rules = replace(rules, matrix=recorded[1], embeddings=frozenset(recorded[2]))
+    rules = replace(rules, truncated=any(recorded[3:4]), stacked=any(recorded[4:5]))
     return replace(merger, rules=rules)
 
 

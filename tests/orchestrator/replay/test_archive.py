@@ -348,3 +348,8 @@ async def test_a_negative_zero_is_replayed_as_the_release_stored_it(older, tmp_p
 def test_an_archive_from_before_stacks_is_replayed_without_them(recorded, stacked):
     rules = archive._merger(make_spec("run"), [archive.LENGTHS, "lift", [], *recorded]).rules
     assert (rules.truncated, rules.stacked, rules.masked) == (True, stacked, False)
+
+
+@pytest.mark.parametrize(("forms", "float32"), [([], False), ([True] * 3, False), ([True] * 4, True)])
+def test_an_archive_is_replayed_with_the_precision_of_its_release(forms, float32):
+    assert archive._merger(make_spec("run"), [archive.LENGTHS, "lift", [], *forms]).rules.float32 == float32
