@@ -36,7 +36,7 @@ from anabranch.queue.protocol.messages import Claim
 from anabranch.spec import RunSpec
 
 ABSURD_NORM = 1e30  # Training never produces this norm, and a few such updates would overflow float32.
-THREADED_FROM = 1 << 17  # A merge uses several threads if the average tensor has more elements.
+THREADED_FROM = 1 << 17  # A merge uses several threads if most elements are in larger tensors.
 
 
 class PartsUnread(Exception):
@@ -81,6 +81,12 @@ class Verified(NamedTuple):
     norms: tuple[float, ...] = ()  # per tensor
     data: bytes | memoryview = b""  # the encoded payload, kept only for the archive
     sample: Float32 | None = None  # from `RecentDirection.sample`
+
+
+def gains_from_threads(fragment: Fragment) -> bool:
+    """With small tensors, such as adapters, threads would only wait for the interpreter's lock."""
+    in_large_tensors = sum(tensor.size for tensor in fragment.tensors if tensor.size > THREADED_FROM)
+    return 2 * in_large_tensors > fragment.size
 
 
 class LocalBackend(MergeBackend):
@@ -162,8 +168,6 @@ class LocalBackend(MergeBackend):
         weights = [weight for _, weight in order.parts]
         bounded = [offer.message.parcel > 0 for offer, _ in order.parts]
 
-        # With small tensors, such as adapters, threads would only wait for the interpreter's lock.
-        is_threaded = fragment.size > THREADED_FROM * len(fragment.tensors)
         merger = merger_for(self.spec, model.description)
         advance = partial(
             next_version,
@@ -176,7 +180,7 @@ class LocalBackend(MergeBackend):
             norms=[part.norms for part in parts],
             bounded=bounded,
             last=order.last,
-            map_blocks=self._block_threads.map if is_threaded else map,
+            map_blocks=self._block_threads.map if gains_from_threads(fragment) else map,
             averaged=order.averaged,
             share=order.share,
         )

@@ -12,10 +12,11 @@ import numpy as np
 import pytest
 
 from anabranch.errors import BlobMissing, LayoutMismatch, MalformedMessage, MemberRefused, UnusablePayload
+from anabranch.merge.fragments import Fragment, TensorSpec
 from anabranch.model import layout_for, merger_for
 from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.instructions import Merge
-from anabranch.orchestrator.model.backend import PartsUnread, Verified
+from anabranch.orchestrator.model.backend import PartsUnread, Verified, gains_from_threads
 from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.model.initial import _kind_in_file
 from anabranch.orchestrator.model.version import Version
@@ -284,3 +285,13 @@ def test_what_a_tensor_in_a_file_is(name, kind, taken):
     array = np.zeros(1, kind)
     for carried, found in ((None, taken), ([], "local" if taken is not None else None)):
         assert _kind_in_file(make_spec("run", merge={"buffers": carried}), name, array) == found
+
+
+@pytest.mark.parametrize(
+    ("shapes", "gains"),
+    [([(256, 1024), (256,), (256,)] * 8, True), ([(16, 1280)] * 100 + [(10240, 16)] * 5, False)],
+    ids=["convolutions with their norms", "adapters"],
+)
+def test_a_merge_uses_threads_if_most_elements_are_in_large_tensors(shapes, gains):
+    tensors = tuple(TensorSpec(f"w{number}", shape) for number, shape in enumerate(shapes))
+    assert gains_from_threads(Fragment(0, tensors)) == gains
