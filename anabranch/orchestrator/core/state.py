@@ -47,8 +47,8 @@ DROPPED_KEPT = 1000
 #: Revision of the decision rules. A leader always uses the newest; a journal is replayed under the revision that
 #: recorded it. Revision 1 is every release before 0.3.0, 2 is 0.3.0, 3 is 0.4.0, 4 is 0.5.0, 5 is 0.5.1, 6 is
 #: 0.6.0, 7 is 0.7.0, 8 is 0.8.0, 9 is 0.8.1 to 0.10.0, 10 is 0.11.0, 11 is 0.12.0 to 0.15.0, 12 is 0.16.0,
-#: 13 is 0.17.0, 14 is 0.18.0, 15 is 0.19.0 to 0.20.0, and 16 is 0.20.1.
-REVISION = 17
+#: 13 is 0.17.0, 14 is 0.18.0, 15 is 0.19.0 to 0.20.0, 16 is 0.20.1, and 17 is 0.20.2.
+REVISION = 18
 ASSUMED_STEPS = 1000  # at least, of a job whose length is unknown
 
 Closed = Literal["all arrived", "grace expired"]
@@ -476,6 +476,7 @@ class Round:
     closed_at: float = 0.0
     reason: str = ""
     parts: tuple[tuple[Offer, float], ...] = ()
+    is_of_pause: bool = False  # It queues behind all other fragments, so its duration stays out of the averages.
 
     def move(self, stage: Stage) -> None:
         assert stage in TRANSITIONS[self.stage], f"round {self.number}: {self.stage} → {stage}"

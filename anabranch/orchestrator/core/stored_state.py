@@ -74,6 +74,7 @@ ROUND_NOT_STORED = {
     "closed": "its merge is restarted",
     "closed_at": "its merge is restarted",
     "parts": "contributions are read again",
+    "is_of_pause": "its duration counts, which the averages soon forget",
 }
 MEMBER_NOT_STORED = {
     "account": "stored in the ledger",

@@ -274,6 +274,7 @@ def a_round() -> Round:
         closed_at=NOW - 2.5,
         reason="grace expired after 1.50 s: 1 of 2",
         parts=((an_offer(), 30000.0),),
+        is_of_pause=True,
     )
 
 
@@ -500,7 +501,7 @@ def test_of_a_member_exactly_what_is_named_does_not_survive() -> None:
             stored_state.FRAGMENT_NOT_STORED,
             "in_hand opened_at opened_rate merged_at merged_steps merged_with left_out",
         ),
-        (stored_state.ROUND_NOT_STORED, "stage quorum_at grace_s closed closed_at parts"),
+        (stored_state.ROUND_NOT_STORED, "stage quorum_at grace_s closed closed_at parts is_of_pause"),
         (
             stored_state.MEMBER_NOT_STORED,
             "account joined_at marked_at observed_s stepped_at fetching outcome_read imbalances lately state_from "

@@ -72,6 +72,8 @@ class LinkedLoop:
         self._expected_workers = expected_workers
         self.shares_link = True  # Otherwise, each worker's own link is the slow one.
         self.evaluation_s = EVALUATION_S
+        self.merge_s = 0.0  # The host merges one fragment after the other.
+        self._merging = deque()  # each order, and when it is done
         self._seen = 0
         for number in range(workers):
             self.join(f"w{number}", update_s / FRAGMENTS if number else 0.0)
@@ -116,7 +118,10 @@ class LinkedLoop:
         self._seen = len(self.bench.log)
         for order in only(Merge, said):
             self.merges.append(len(order.parts))
-            self.bench.commit(order)
+            begins_at = self._merging[-1][1] if self._merging else self.bench.now
+            self._merging.append((order, begins_at + self.merge_s))
+        while self._merging and self._merging[0][1] <= self.bench.now:
+            self.bench.commit(self._merging.popleft()[0])
         for worker in self._connected():
             puppet = worker.puppet
             for call in told(Call, said):

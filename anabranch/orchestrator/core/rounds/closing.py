@@ -50,7 +50,8 @@ def review(state: State, round_: Round, now: float, passed: Passed = None) -> It
         return
     if round_.quorum_at is None:
         round_.quorum_at = now
-        state.averages.quorum_s = average(state.averages.quorum_s, now - round_.opened_at)
+        if not round_.is_of_pause:
+            state.averages.quorum_s = average(state.averages.quorum_s, now - round_.opened_at)
     if not missing:
         yield from _close(state, round_, "all arrived", now)
     elif passed == "window" or round_.stage == "short":
@@ -197,7 +198,8 @@ def merged(state: State, event: MergeFinished, now: float) -> Iterator[Instructi
         standstill.merged(state, now)
         fragment.merged_steps = fmean(offer.message.steps for offer, _ in round_.parts)
     state.count(round_.closed if round_.parts else "abandoned")
-    state.committing.append(round_.closed_at)
+    if not round_.is_of_pause:
+        state.committing.append(round_.closed_at)
     yield Commit(round_.reason, round_.number, fragment.index, fragment.version)
     message = messages.Merged(
         round=round_.number,

@@ -204,7 +204,19 @@ def _open_for_what_is_left(state: State, now: float) -> Iterator[Instruction]:
         held = eligibility.counted(state.members[incarnation] for incarnation in fragment.in_hand)
         if len(held) + len(eligibility.counted(called)) >= needed and state.round_of(fragment.index) is None:
             what = "the remaining work" if called else "the buffered work"
-            yield from _open(state, fragment, called, f"no worker is training: {what} is merged", now)
+            reason = f"no worker is training: {what} is merged"
+            is_of_pause = state.revision >= 18 and _scripts_await_merges(state)
+            if is_of_pause:
+                _clear_interval(state, now)
+            yield from _open(state, fragment, called, reason, now, is_of_pause=is_of_pause)
+
+
+def _clear_interval(state: State, now: float) -> None:
+    """A pause merges all steps so far, so they must not make a round due as soon as it ends."""
+    state.due_at = None
+    for member in state.members.values():
+        member.mark = float(member.steps)
+        member.marked_at = now
 
 
 def _scripts_await_merges(state: State) -> bool:
@@ -217,7 +229,7 @@ def _scripts_await_merges(state: State) -> bool:
 
 
 def _open(
-    state: State, fragment: FragmentState, called: list[Member], reason: str, now: float
+    state: State, fragment: FragmentState, called: list[Member], reason: str, now: float, *, is_of_pause: bool = False
 ) -> Iterator[Instruction]:
     round_ = Round(
         number=state.next_round,
@@ -227,6 +239,7 @@ def _open(
         deadline_s=eligibility.deadline_s(state),
         called={m.incarnation for m in called},
         reason=reason,
+        is_of_pause=is_of_pause,
     )
     for member in state.members.values():
         if member.serving is not None and member.deferred:

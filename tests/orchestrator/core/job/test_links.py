@@ -36,6 +36,23 @@ def test_no_round_opens_that_an_expected_pause_would_have_to_repeat(revision, is
     assert (len(loop.merges) - merges == FRAGMENTS) == is_one_exchange
 
 
+@pytest.mark.parametrize(("revision", "is_kept"), [(17, False), (None, True)])
+def test_the_queue_of_merges_in_a_pause_does_not_raise_the_sync_interval(revision, is_kept):
+    loop = LinkedLoop(2, 0.4, revision)
+    loop.merge_s = 0.29
+    loop.run_until(lambda: loop.workers["w0"].stage == "merging", most_s=60)
+    before = loop.bench.state.inner_steps
+    loop.run(epochs=2)
+    assert (loop.bench.state.inner_steps == before) == is_kept
+
+
+@pytest.mark.parametrize(("revision", "is_due"), [(17, True), (None, False)])
+def test_the_steps_that_a_pause_has_merged_make_no_round_due_after_it(revision, is_due):
+    loop = LinkedLoop(2, 1.1, revision)
+    loop.run(epochs=2)
+    assert (loop.bench.state.due_at is not None) == is_due
+
+
 def test_the_rounds_go_on_if_an_expected_pause_does_not_come():
     loop = LinkedLoop(2, 1.1)
     loop.bench.state.slicing.pauses.note_pause(30)
