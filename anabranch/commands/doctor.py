@@ -24,7 +24,7 @@ from anabranch.host.run_setup.remembered import Remembered
 from anabranch.host.run_setup.run_directory import has_begun
 from anabranch.host.sizing import PROCESS_BYTES, folder_needed, memory_needed, merging_needed
 from anabranch.merge.codecs import encoded_bytes
-from anabranch.merge.names import COARSE
+from anabranch.merge.names import COARSE, BaseCodec
 from anabranch.orchestrator.options import GB, WRITE_BUDGET_GB
 from anabranch.orchestrator.storage.checkpoint_schedule import DAY_S, interval_s
 from anabranch.queue.client.cluster import spread_slots
@@ -83,7 +83,9 @@ async def examine(
         record = await read_run(redis, Keys(url.run))
         spec = record.spec if record is not None else RunSpec()
         shown: dict[str, Any] = await status(url) if record is not None else {}
-        size = parameters or (sum(f.size for f in record.layout.fragments) if record and record.layout else None)
+        layout = record.layout if record is not None else None
+        size = parameters or (sum(f.size for f in layout.fragments) if layout else None)
+        base: BaseCodec = layout.base if layout else "bf16"
         fleet = workers or max(1, int(shown.get("live", 1)))
         step_s = (shown.get("averages") or {}).get("step_s")
         if size is None:
@@ -95,14 +97,15 @@ async def examine(
                 extra_slots = spread_slots(url.run, primaries_of(redis))
             nodes = 1 + len(extra_slots)
             tightest = await _tightest(redis) if extra_slots else info
-            yield _memory(tightest, spec, size, fleet, step_s, nodes)
-            yield _replica(info, await _may_be_behind(redis), memory_needed(spec, size, fleet, step_s) // nodes)
-            yield _merging(spec, size, fleet, int(info.get("total_system_memory", 0)) if embedded else 0)
+            yield _memory(tightest, spec, size, fleet, step_s, nodes, base=base)
+            needed = memory_needed(spec, size, fleet, step_s, base=base)
+            yield _replica(info, await _may_be_behind(redis), needed // nodes)
+            yield _merging(spec, size, fleet, int(info.get("total_system_memory", 0)) if embedded else 0, base=base)
             if embedded or (record is not None and record.payloads):
                 senders = 0
             else:
                 senders = fleet
-            yield _writes(info, spec, size, senders, step_s, embedded)
+            yield _writes(info, spec, size, senders, step_s, embedded, base=base)
             yield _traffic(spec, size, step_s)
         if url.invitation is not None:
             owner = url.invitation.name
@@ -110,7 +113,7 @@ async def examine(
             owner = "doctor"
         yield await _bandwidth(redis, Keys(url.run), spec, size, owner)
     if folder is not None:
-        yield _disk(folder, spec, size, step_s)
+        yield _disk(folder, spec, size, step_s, base=base)
 
 
 async def _info(redis: Redis, url: RunUrl) -> dict[str, Any]:
@@ -317,10 +320,17 @@ def _room(info: dict[str, Any]) -> float:
 
 
 def _memory(
-    info: dict[str, Any], spec: RunSpec, size: int, workers: int, step_s: float | None, nodes: int = 1
+    info: dict[str, Any],
+    spec: RunSpec,
+    size: int,
+    workers: int,
+    step_s: float | None,
+    nodes: int = 1,
+    *,
+    base: BaseCodec = "bf16",
 ) -> Check:
     """Check the memory of the smallest of the `nodes` that share the payloads."""
-    needed = memory_needed(spec, size, workers, step_s)
+    needed = memory_needed(spec, size, workers, step_s, base=base)
     limit = int(info.get("maxmemory", 0))
     message = f"{size:,} parameters and {count_text(workers, 'worker')} need up to {size_text(needed)}"
     if spec.workers.codec in COARSE:
@@ -390,21 +400,28 @@ def _replica(info: dict[str, Any], allowed: int | None, needed: int) -> Check:
     )  # fmt: skip
 
 
-def _merging(spec: RunSpec, size: int, workers: int, machine: int = 0) -> Check:
+def _merging(spec: RunSpec, size: int, workers: int, machine: int = 0, *, base: BaseCodec = "bf16") -> Check:
     """`machine` is the memory that the synchronizer shares with the servers, or 0 if it runs elsewhere."""
-    alone, each = (merging_needed(spec, size, workers, count) for count in (1, MERGERS))
+    alone, each = (merging_needed(spec, size, workers, count, base=base) for count in (1, MERGERS))
     shared = f"or each of {MERGERS} others (`anabranch merger`) {size_text(each)}"
     message = f"the synchronizer needs up to {size_text(alone)} on its machine, {shared}"
     if not machine:
         return Check("merging", None, message)
-    total = alone + memory_needed(spec, size, workers) + PROCESS_BYTES
+    total = alone + memory_needed(spec, size, workers, base=base) + PROCESS_BYTES
     message += f"; with the servers, `up` needs {size_text(total)} of this machine's {size_text(machine)}"
     fits = total < HEADROOM * machine
     return Check("merging", fits, message, "" if fits else "use a larger machine, or mergers on other machines")
 
 
 def _writes(
-    info: dict[str, Any], spec: RunSpec, size: int, senders: int, step_s: float | None, embedded: Path | None
+    info: dict[str, Any],
+    spec: RunSpec,
+    size: int,
+    senders: int,
+    step_s: float | None,
+    embedded: Path | None,
+    *,
+    base: BaseCodec = "bf16",
 ) -> Check:
     """Estimate disk writes. `senders` workers upload to this server, and `embedded` is the folder of `up`."""
     budget = 0.0
@@ -415,7 +432,7 @@ def _writes(
         pinned = options.pinned()
     every_s = interval_s(spec, size, budget, pinned | spec.pinned(stored=True))
     saved = sizing.checkpoint_writes(spec, size, every_s)
-    cycle = sizing.version_bytes(spec, size) + senders * encoded_bytes(spec.workers.codec, size)
+    cycle = sizing.version_bytes(spec, size, base=base) + senders * encoded_bytes(spec.workers.codec, size)
     cycles = DAY_S / (spec.rounds.inner_steps * (step_s or 1.0)) * int(info.get("aof_enabled", 1))
     appended = cycle * cycles * sizing.rewrite_factor(spec, size)
     message = f"about {size_text(saved + appended)} per day{'' if step_s else ' at one step per second'}: "
@@ -450,7 +467,7 @@ def _cycle(spec: RunSpec) -> str:
     return f"{spec.rounds.inner_steps} steps (rounds.inner_steps)"
 
 
-def _disk(folder: Path, spec: RunSpec, size: int | None, step_s: float | None) -> Check:
+def _disk(folder: Path, spec: RunSpec, size: int | None, step_s: float | None, *, base: BaseCodec = "bf16") -> Check:
     """Compare the run's needs with the folder's disk, and with that of its checkpoints if they are on another."""
     free = shutil.disk_usage(_existing(folder)).free
     message = f"{size_text(free)} are free in {folder}"
@@ -460,7 +477,7 @@ def _disk(folder: Path, spec: RunSpec, size: int | None, step_s: float | None) -
     taken = _taken(folder)
     elsewhere = ""
     fits = True
-    parts = folder_needed(spec, size, step_s, options.size_limits())
+    parts = folder_needed(spec, size, step_s, options.size_limits(), base=base)
     location = options.text("checkpoints")
     if "://" in location:
         elsewhere = f"; checkpoints take up to {size_text(parts.pop('checkpoints'))} in the object store"

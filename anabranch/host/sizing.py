@@ -1,8 +1,12 @@
-"""The capacity model: upper bounds on the memory, disk space and disk writes that a run needs."""
+"""The capacity model: upper bounds on the memory, disk space and disk writes that a run needs.
+
+`base` is the form in which workers hold the global weights. That of an unchanged loop is usually "fp32".
+"""
 
 from __future__ import annotations
 
 from anabranch.merge.codecs import encoded_bytes
+from anabranch.merge.names import BaseCodec
 from anabranch.orchestrator.options import MB, LeadOptions
 from anabranch.orchestrator.storage.checkpoint_schedule import DAY_S, checkpoint_bytes
 from anabranch.queue.server.aof import rewritten_from
@@ -13,21 +17,29 @@ PROCESS_BYTES = 600 * MB  # of `up` and its servers beside the tensors: code, bu
 LOG_SHARE = 0.1  # of the write budget, reserved for the journal and the event log
 
 
-def version_bytes(spec: RunSpec, size: int) -> int:
+def _float32_surplus(size: int, base: BaseCodec) -> int:
+    """Return the bytes by which one copy of the workers' weights exceeds bfloat16."""
+    return encoded_bytes(base, size) - encoded_bytes("bf16", size)
+
+
+def version_bytes(spec: RunSpec, size: int, *, base: BaseCodec = "bf16") -> int:
     """Return the bytes that the server receives for one version of the whole model."""
-    total = checkpoint_bytes(spec, size)
+    total = checkpoint_bytes(spec, size) + _float32_surplus(size, base)
     if spec.workers.broadcast == "int4":
         total += encoded_bytes("int4", size)
     return total
 
 
-def memory_needed(spec: RunSpec, size: int, workers: int, step_s: float | None = None) -> int:
+def memory_needed(
+    spec: RunSpec, size: int, workers: int, step_s: float | None = None, *, base: BaseCodec = "bf16"
+) -> int:
     """Bound the server's memory in bytes: the model, its replacement, superseded versions, and one contribution per
     worker and fragment. `step_s` is the pacing worker's step time, if known. Members that lag by more than a cycle
     keep further versions, for at most `limits.superseded_ttl_s`."""
     rounds = spec.rounds
     workers_get = {spec.workers.whole, spec.workers.broadcast}
-    version = sum(encoded_bytes(codec, size) for codec in workers_get)
+    surplus = _float32_surplus(size, base)
+    version = sum(encoded_bytes(codec, size) for codec in workers_get) + surplus
     being_replaced = min(1.0, (1 + rounds.in_flight) / rounds.fragments)
     pinned = "limits.superseded_ttl_s" in spec.pinned(stored=True)
     if step_s and pinned:
@@ -35,31 +47,36 @@ def memory_needed(spec: RunSpec, size: int, workers: int, step_s: float | None =
     else:
         superseded = 1.0
     return round(
-        checkpoint_bytes(spec, size) * (1 + being_replaced)
+        (checkpoint_bytes(spec, size) + surplus) * (1 + being_replaced)
         + superseded * version
         + workers * encoded_bytes(spec.workers.codec, size)
     )
 
 
-def merging_needed(spec: RunSpec, size: int, workers: int, mergers: int = 1) -> int:
+def merging_needed(spec: RunSpec, size: int, workers: int, mergers: int = 1, *, base: BaseCodec = "bf16") -> int:
     """Bound each merging process's memory in bytes: Θ, momentum and the worker-side weights, plus the
     pseudo-gradients and temporaries for the fragments in flight, which may all be on one process."""
     held = 4  # bytes per parameter, for Θ
     if spec.merge.outer_momentum > 0:
         held += 4
     if spec.workers.broadcast == "int4":
-        held += 2
+        held += encoded_bytes(base, 1)
     in_flight = min((1 + spec.rounds.in_flight) / spec.rounds.fragments, 1 / mergers)
     update = encoded_bytes("int4" if spec.workers.codec == "int4" else "fp32", size)  # Other codecs are decoded.
     return round(size * held / mergers + in_flight * (workers * update + MERGE_BYTES * size))
 
 
 def folder_needed(
-    spec: RunSpec, size: int, step_s: float | None = None, options: LeadOptions | None = None
+    spec: RunSpec,
+    size: int,
+    step_s: float | None = None,
+    options: LeadOptions | None = None,
+    *,
+    base: BaseCodec = "bf16",
 ) -> dict[str, int]:
     """Bound the size of a run directory in bytes, by content."""
     options = options or LeadOptions()
-    held = memory_needed(spec, size, 0, step_s)  # contributions use the diskless server
+    held = memory_needed(spec, size, 0, step_s, base=base)  # contributions use the diskless server
     needed = {
         "checkpoints": checkpoint_bytes(spec, size) * (spec.checkpoint.keep + 2),  # the best, and a new one
         "the server's file": max(rewritten_from(size), 2 * held) + held,  # a rewrite briefly keeps both files

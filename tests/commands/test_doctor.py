@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -23,6 +24,9 @@ from anabranch.queue.protocol.keys import Keys
 from anabranch.spec import RunSpec, parse_spec
 from anabranch.workers.member.synthetic import Pace
 from benchmarks.__main__ import RESULTS as BENCH
+from benchmarks.full_size import results
+from benchmarks.full_size.__main__ import RESULTS as FULL_SIZE
+from benchmarks.full_size.script.noise_model import SHAPES
 from benchmarks.scale import payload_nodes
 from tests.conftest import ServerFactory
 from tests.support.harness import bench, make_spec
@@ -56,6 +60,15 @@ def test_a_whole_host_needs_no_more_than_is_said():
         case = RunSpec(), millions * 10**6, workers
         said = memory_needed(*case) + doctor.merging_needed(*case) + doctor.PROCESS_BYTES
         assert said / 2 < row["value"] * case[1] < said, row["name"]
+
+
+def test_the_host_of_an_unchanged_loop_needs_no_more_than_the_estimate_with_a_float32_base():
+    rows = [row for row in results.read(FULL_SIZE) if "host_peak_mb" in row and row["case"]["job"] in SHAPES]
+    assert len(rows) >= 3
+    for row in rows:
+        case = RunSpec(), sum(map(math.prod, SHAPES[row["case"]["job"]])), len(row["workers"])
+        said = memory_needed(*case, base="fp32") + doctor.merging_needed(*case, base="fp32") + doctor.PROCESS_BYTES
+        assert said / 3 < 1e6 * row["host_peak_mb"] < said, row["case"]
 
 
 async def test_a_run_that_goes_on(server_factory: ServerFactory, run_name: str, tmp_path: Path) -> None:
@@ -323,7 +336,8 @@ async def test_everything_that_is_examined(tmp_path: Path, monkeypatch: pytest.M
         "valkey_version": "9.1.0", "redis_version": "7.2.4", "executable": "/usr/bin/valkey-server", "aof_enabled": 1,
         "cluster_enabled": 1, "connected_slaves": 1,
     }  # fmt: skip
-    layout = SimpleNamespace(fragments=[SimpleNamespace(size=4 * 10**8), SimpleNamespace(size=6 * 10**8)])
+    fragments = [SimpleNamespace(size=4 * 10**8), SimpleNamespace(size=6 * 10**8)]
+    layout = SimpleNamespace(fragments=fragments, base="bf16")
     record: Any = SimpleNamespace(spec=TWO_BYTES, layout=layout, extra_slots=(3,), payloads="")
 
     @asynccontextmanager
