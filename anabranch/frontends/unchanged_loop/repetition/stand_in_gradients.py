@@ -23,7 +23,7 @@ class StandInGradients:
     def __init__(self, parameters: Iterable[torch.Tensor]) -> None:
         self._parameters = list(parameters)
         self._reached: dict[int, torch.Tensor] = {}  # The others must keep None, as they do alone.
-        self._norms: dict[int, torch.Tensor] = {}
+        self._values: dict[int, torch.Tensor] = {}  # of every element of each stand-in
         self._real_gradients: Counter[int] = Counter()  # that each parameter has had
         self._filled: dict[int, tuple[torch.Tensor, bool]] = {}  # a parameter, and whether it had a gradient before
 
@@ -41,9 +41,11 @@ class StandInGradients:
             if count <= FIRST_NORMS or count % NORM_INTERVAL == 0:
                 groups[gradient.device, gradient.dtype][id(parameter)] = gradient
         for gradients in groups.values():
-            norms = torch.stack(torch._foreach_norm(list(gradients.values())))
-            norms = norms.nan_to_num(0, 0, 0)  # A repeated overflow would lower the scale twice.
-            self._norms.update(zip(gradients, norms.unbind(), strict=True))
+            norms = torch._foreach_norm(list(gradients.values()))
+            factors = [1 / math.sqrt(max(1, gradient.numel())) for gradient in gradients.values()]
+            values = torch.stack(torch._foreach_mul(norms, factors))
+            values = values.nan_to_num(0, 0, 0)  # A repeated overflow would lower the scale twice.
+            self._values.update(zip(gradients, values.unbind(), strict=True))
 
     def vacancies(self, *, are_cleared: bool) -> list[tuple[torch.Tensor, bool]]:
         """Return the parameters without a real gradient, and whether each has a tensor of zeros instead."""
@@ -67,10 +69,8 @@ class StandInGradients:
         if is_beside_real:
             torch._foreach_zero_(gradients)
             return
-        norms = [self._norms[id(parameter)] for parameter, _ in vacancies]
-        factors = [1 / math.sqrt(max(1, gradient.numel())) for gradient in gradients]
-        for gradient, value in zip(gradients, torch._foreach_mul(norms, factors), strict=True):
-            gradient.copy_(value)
+        for gradient, (parameter, _) in zip(gradients, vacancies, strict=True):
+            gradient.copy_(self._values[id(parameter)])
 
     @torch.no_grad()
     def remove(self) -> None:
