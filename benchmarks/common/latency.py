@@ -16,7 +16,7 @@ import sys
 import tempfile
 import time
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -33,19 +33,30 @@ _CHECKSUMS_AND_SEGMENTS = 0x01 | 0x02
 _DESTINATION = slice(10, 16)
 _SOURCE = slice(16, 22)
 _LARGEST_BYTES = 1 << 17
+_SECONDS = struct.Struct("d")
 
 
 @contextmanager
-def delayed(hosts: Sequence[Host], round_trip_s: float) -> Iterator[None]:
-    """Give the hosts of `linked_hosts` this round trip during the block."""
+def delayed(hosts: Sequence[Host], round_trip_s: float) -> Iterator[Callable[[float], None]]:
+    """Give the hosts of `linked_hosts` this round trip during the block. The yielded function sets another."""
     hub = hosts[0]
     with tempfile.TemporaryDirectory() as folder:
         log = Path(folder) / "log"
-        arguments = [__name__, str(len(hosts) - 1), str(round_trip_s / 2)]
+        requests = Path(folder) / "round-trips"
+        os.mkfifo(requests)
+        arguments = [__name__, str(len(hosts) - 1), str(round_trip_s / 2), str(requests)]
         process = live.start(arguments, log, prefix=hub.prefix)
+
+        def set_round_trip(seconds: float) -> None:
+            descriptor = os.open(requests, os.O_WRONLY | os.O_NONBLOCK)  # This fails if the switch has ended.
+            try:
+                os.write(descriptor, _SECONDS.pack(seconds))
+            finally:
+                os.close(descriptor)
+
         try:
             live.until(lambda: "ready" in log.read_text(), "the links have latency", by=[process])
-            yield
+            yield set_round_trip
         finally:
             live.end([process])
 
@@ -69,7 +80,8 @@ def _cut(number: int) -> int:
     return _tap(f"tap{number}", f"far{number}")
 
 
-def relay(ports: int, delay_s: float) -> None:
+def relay(ports: int, delay_s: float, requests_path: str) -> None:
+    requests = os.open(requests_path, os.O_RDWR)  # With a writer of its own, the pipe never reports its end.
     taps = [_tap("tap0", "wire"), *map(_cut, range(1, ports + 1))]
     tap_by_address: dict[bytes, int] = {}
     held: deque[tuple[float, int, bytes]] = deque()
@@ -78,7 +90,12 @@ def relay(ports: int, delay_s: float) -> None:
         patience_s = None
         if held:
             patience_s = max(0.0, held[0][0] - time.monotonic())
-        for tap in select.select(taps, [], [], patience_s)[0]:
+        readable = select.select([requests, *taps], [], [], patience_s)[0]
+        if requests in readable:
+            readable.remove(requests)
+            [round_trip_s] = _SECONDS.unpack(os.read(requests, _SECONDS.size))
+            delay_s = round_trip_s / 2
+        for tap in readable:
             due_at = time.monotonic() + delay_s
             for packet in _waiting_packets(tap):
                 tap_by_address[packet[_SOURCE]] = tap
@@ -97,4 +114,4 @@ def _waiting_packets(tap: int) -> Iterator[bytes]:
 
 
 if __name__ == "__main__":
-    relay(int(sys.argv[1]), float(sys.argv[2]))
+    relay(int(sys.argv[1]), float(sys.argv[2]), sys.argv[3])

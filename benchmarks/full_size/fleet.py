@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -32,6 +32,7 @@ class Fleet:
     case: Case
     hub: Host
     network: ssh_machines.Network
+    set_round_trip: Callable[[float], None]
 
     @property
     def hosts(self) -> list[Host]:
@@ -49,9 +50,11 @@ class Fleet:
     def use_real_rates(self) -> None:
         """The launcher then places the host as it would for the real job, and installs as fast."""
         self._divide_rates(1.0)
+        self.set_round_trip(ROUND_TRIP_S)
 
     def use_scaled_rates(self) -> None:
         self._divide_rates(self.case.definition.scale * self.case.stretch)
+        self.set_round_trip(ROUND_TRIP_S * self.case.stretch)
 
     def _divide_rates(self, divisor: float) -> None:
         set_rate(self.hosts, self.case.mbit / divisor)
@@ -62,7 +65,7 @@ class Fleet:
 def fleet_for(case: Case, folder: Path) -> Iterator[Fleet]:
     with ExitStack() as stack:
         hub, laptop, *others = stack.enter_context(linked_hosts(f"{case.mbit}mbit", case.workers + 1))
-        stack.enter_context(delayed([hub, laptop, *others], ROUND_TRIP_S * case.stretch))
+        set_round_trip = stack.enter_context(delayed([hub, laptop, *others], ROUND_TRIP_S))
         servers: list[subprocess.Popen[bytes]] = []
         stack.callback(ssh_machines.end_processes, [laptop, *others], servers)
         network = ssh_machines.Network(
@@ -71,6 +74,6 @@ def fleet_for(case: Case, folder: Path) -> Iterator[Fleet]:
         ssh_machines.set_up_laptop(network)
         for name in network.machines:
             servers.append(ssh_machines.boot(network, name))
-        fleet = Fleet(case, hub, network)
+        fleet = Fleet(case, hub, network, set_round_trip)
         fleet.use_real_rates()
         yield fleet
