@@ -5,6 +5,7 @@ The other workers share that link in each direction. The script evaluates after 
 
 from collections import deque
 from dataclasses import dataclass, field
+from statistics import fmean
 
 from anabranch.frontends.unchanged_loop.membership.time_account import TimeAccount
 from anabranch.orchestrator.core.instructions import Merge
@@ -48,6 +49,7 @@ class Worker:
     account: TimeAccount
     stage: str = "training"  # or "merging", "downloading", "evaluating", "hung"
     speed: float = 1.0  # as it reports it
+    link_weight: float = 1.0  # with which its uploads compete for a shared link
     missed: int = 0
     is_deferred: bool = False
     position: float = 0.0
@@ -148,6 +150,8 @@ class LinkedLoop:
         for worker in busy:
             queue = getattr(worker, way)
             budget_s = TICK_S / sharing
+            if way == "uploads" and self.shares_link and worker.fragment_s:
+                budget_s *= worker.link_weight / fmean(one.link_weight for one in busy if one.fragment_s)
             while queue and queue[0].left_s <= budget_s:
                 done = queue.popleft()
                 budget_s -= done.left_s

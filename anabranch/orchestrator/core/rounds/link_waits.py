@@ -24,6 +24,7 @@ ARRIVAL_S = 60.0  # A job's first merge waits so long for the other workers of i
 ARRIVAL_DRIFT_STEPS = 32  # or until those that have joined the first one have made so many steps together.
 MAX_PAUSE_DELAY = 0.5  # A round waits for an expected pause for at most this share of H.
 REPORT_STEPS = 1  # A reported position trails its worker by so many steps.
+SHARED_LINK_ROUNDS = 3  # A pause has so many rounds open at a time if slow uploads may share a link.
 LARGE_MODEL_PARAMETERS = 1 << 19  # A smaller model is soon downloaded.
 
 
@@ -121,6 +122,18 @@ def awaits_pause(fragment: FragmentState, state: State) -> bool:
     else:
         return False
     return state.slicing.pauses.is_within(steps * batches_per_step, job.done / job.recipe.batch)
+
+
+def rounds_of_pause(state: State) -> int:
+    """Return how many of a pause's rounds may be open at once.
+
+    TCP may divide the host's link very unevenly. If some workers could send all fragments before another has sent its
+    first, every merge would come late, and the downloads would follow the uploads instead of overlapping them.
+    """
+    updates_s = (len(state.fragments) * member.transfer_s for member in followed(state))
+    if state.revision >= 18 and sum(update_s >= tuning.SLOW_LINK_S for update_s in updates_s) > 1:
+        return max(SHARED_LINK_ROUNDS, state.spec.rounds.in_flight)
+    return len(state.fragments)
 
 
 def is_joiner(state: State, member: Member) -> bool:

@@ -191,7 +191,7 @@ def _open_for_what_is_left(state: State, now: float) -> Iterator[Instruction]:
     verifying = {fragment for _, fragment in state.verifying}
     in_flight = state.spec.rounds.in_flight
     if _scripts_await_merges(state):
-        in_flight = len(state.fragments)
+        in_flight = link_waits.rounds_of_pause(state)
     for fragment in state.fragments:
         if len(state.rounds) >= in_flight:
             return

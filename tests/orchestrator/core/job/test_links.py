@@ -53,6 +53,21 @@ def test_the_steps_that_a_pause_has_merged_make_no_round_due_after_it(revision, 
     assert (loop.bench.state.due_at is not None) == is_due
 
 
+def exchanges_of_a_pause(revision, link_weight):
+    loop = LinkedLoop(4, 3.5, revision)
+    loop.run(epochs=1)
+    loop.run_until(lambda: loop.workers["w0"].stage == "merging", most_s=60)
+    loop.workers["w1"].link_weight = link_weight
+    began = loop.bench.now
+    loop.run_until(lambda: loop.workers["w1"].stage == "evaluating", most_s=60)
+    return (loop.bench.now - began) / (3 * 3.5)
+
+
+@pytest.mark.parametrize(("revision", "overlaps"), [(17, False), (None, True)])
+def test_a_pauses_downloads_overlap_its_uploads_if_one_worker_gets_little_of_the_link(revision, overlaps):
+    assert (exchanges_of_a_pause(revision, 0.2) < 1.5) == overlaps
+
+
 def test_the_rounds_go_on_if_an_expected_pause_does_not_come():
     loop = LinkedLoop(2, 1.1)
     loop.bench.state.slicing.pauses.note_pause(30)
