@@ -29,7 +29,8 @@ from benchmarks.full_size.cases import LAPTOP_MBIT, SEEDS, Case, Folders, stretc
 from benchmarks.full_size.script.jobs import JOBS
 
 RESULTS = ROOT / "docs/results/full_size.jsonl"
-PAGES = (ROOT / "README.md", ROOT / "docs/design/speed.md")
+SPEED_PAGE = ROOT / "docs/design/speed.md"
+PAGES = (ROOT / "README.md", SPEED_PAGE)
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 _METHODS = {"launch": launched.measure, "alone": baselines.alone, "unpadded": baselines.alone, "ddp": baselines.ddp}
 
@@ -163,6 +164,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.command in ("all", "report") and options.results == RESULTS:
         for page in PAGES:
             rewrite(page, report.headline(results.read(RESULTS)), "full size")
+        rewrite(SPEED_PAGE, report.hosts(results.read(RESULTS)), "hosts")
     return status
 
 

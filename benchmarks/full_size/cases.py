@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import math
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from benchmarks.full_size.script.jobs import JOBS, Job
+from benchmarks.full_size.script.jobs import JOBS, LEAST_JOB_S, Job
 
 #: `unpadded` is the script alone without its sleeps, which gives the accuracy of a seed in less time.
 Method = Literal["launch", "alone", "unpadded", "ddp"]
@@ -77,21 +78,36 @@ TARGETS = {
     "bert-trainer": _BERT_TARGETS,
 }
 
-#: These launches would otherwise keep two cores too busy. They are given by job, Mbit/s and number of workers.
+#: These launches would otherwise keep two Xeon cores too busy. They are given by job, Mbit/s and number of workers.
 STRETCHES = {
-    ("sdxl-lora", 100, 4): 2.0,
-    ("resnet", 1000, 4): 2.0,
-    ("bert", 1000, 4): 2.0,
-    ("bert-trainer", 1000, 2): 2.0,
-    ("bert-trainer", 1000, 4): 3.0,
-    ("resnet-50", 1000, 2): 2.0,
-    ("unet-3d", 1000, 2): 2.0,
-    ("robot-policy", 1000, 2): 4.0,
+    ("sdxl-lora", 100, 2): 2.0,
+    ("sdxl-lora", 100, 4): 4.0,
+    ("sdxl-lora", 20, 4): 1.75,
+    ("resnet", 1000, 2): 1.5,
+    ("resnet", 1000, 4): 4.0,
+    ("resnet", 100, 4): 1.5,
+    ("bert", 1000, 2): 1.5,
+    ("bert", 1000, 4): 4.0,
+    ("bert-trainer", 1000, 2): 2.5,
+    ("bert-trainer", 1000, 4): 4.0,
+    ("bert-lightning", 1000, 2): 2.5,
+    ("bert-share", 1000, 2): 2.5,
+    ("resnet-50", 1000, 2): 3.5,
+    ("unet-3d", 1000, 2): 4.0,
+    ("robot-policy", 1000, 2): 8.0,
 }
 
 
 def stretch_of(job: str, mbit: int, workers: int) -> float:
     return STRETCHES.get((job, mbit, workers), 1.0)
+
+
+def epochs_of(name: str, stretch: float) -> int:
+    """A job without a target or an accuracy takes its ten minutes alone in stretched time, and not an hour."""
+    job = JOBS[name]
+    if name in TARGETS or job.learns:
+        return job.epochs
+    return math.ceil(LEAST_JOB_S / (stretch * job.epoch_s))
 
 
 def target_of(case: Case) -> float | None:
@@ -109,9 +125,12 @@ def whole_plan() -> list[Case]:
             for workers in fleets:
                 speeds = (1.0,) * workers
                 stretch = stretch_of(name, mbit, workers)
-                cases.append(Case("alone", name, job.epochs, stretch=stretch))
-                cases.append(Case("launch", name, job.epochs, mbit=mbit, speeds=speeds, stretch=stretch))
-                cases.append(Case("ddp", job.seeds_of or name, job.epochs, mbit=mbit, speeds=speeds))
+                epochs = epochs_of(name, stretch)
+                cases.append(Case("alone", name, epochs, stretch=stretch))
+                cases.append(Case("launch", name, epochs, mbit=mbit, speeds=speeds, stretch=stretch))
+                ddp = Case("ddp", job.seeds_of or name, job.epochs, mbit=mbit, speeds=speeds)
+                # On a fast link, the cores would limit DDP's conversions of a whole model too.
+                cases.append(replace(ddp, stretch=stretch) if epochs < job.epochs else ddp)
     epochs = JOBS["resnet"].epochs
     cases.append(Case("launch", "resnet", epochs, mbit=100, speeds=(1.0, 0.5)))
     cases.append(Case("ddp", "resnet", epochs, mbit=100, speeds=(1.0, 0.5)))

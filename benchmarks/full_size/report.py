@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from benchmarks.common.tables import markdown
 from benchmarks.full_size import results
-from benchmarks.full_size.cases import SEEDS, Case, target_of
+from benchmarks.full_size.cases import SEEDS, Case, epochs_of, target_of
 from benchmarks.full_size.results import Row
 from benchmarks.full_size.script.jobs import JOBS
 
@@ -16,6 +16,7 @@ MAX_BUSY = 0.7  # Busier cores slow the job down.
 
 _SPEED = ["job", "Mbit/s", "workers", "sooner by", "target", "DDP", "accuracy, %", "five seeds alone"]
 _HEADLINE = ["job", "Mbit/s", "workers", "training", "whole command", "DDP", "accuracy, %", "five seeds alone"]
+_HOSTS = ["job", "Mbit/s", "workers", "CPU seconds", "cores at the real pace", "memory, MB"]
 _DETAILS = [
     "job", "Mbit/s", "workers", "commit", "seconds", "whole command", "shares, %", "host on", "its link, MB out / in",
     "its CPU, s", "its memory, MB", "the run's cores", "all cores busy, %", "incidents",
@@ -142,18 +143,37 @@ def _whole_command(case: Case, row: Row, finished: Mapping[Case, Row]) -> str:
     return f"{(alone_s + start_and_end_s) / command_s:.2f}×"
 
 
+def _planned_launches(rows: Sequence[Row]) -> list[tuple[Case, Row]]:
+    """Return the latest launch of each job and fleet of equal workers, with default settings and any stretch."""
+    latest = {}
+    for row in rows:
+        case = results.case_of(row)
+        usual = replace(case, epochs=case.definition.epochs, stretch=1.0)
+        is_long_enough = case.epochs >= epochs_of(case.job, case.stretch)
+        if case.method == "launch" and "seconds" in row and is_long_enough and not usual.variation:
+            latest[usual] = (case, row)
+    return [latest[usual] for usual in sorted(latest, key=_order)]
+
+
 def headline(rows: Sequence[Row]) -> str:
-    """Make the manual's table, which has the whole jobs of equal workers with default settings."""
-    latest = {case: row for case, row in results.latest(rows).items() if "seconds" in row}
+    """Make the manual's table of speeds and accuracies."""
     lines = [_HEADLINE]
-    for case in sorted(latest, key=_order):
-        if case.method != "launch" or replace(case, stretch=1.0).variation:
-            continue
-        row = latest[case]
+    for case, row in _planned_launches(rows):
         finished = _baselines(rows, row)
         sooner, _, ddp = _speed_cells(case, row, finished)
-        speeds = [sooner.strip("*"), _whole_command(case, row, finished), ddp]
+        mark = " †" if row["cores_busy"] > MAX_BUSY else ""
+        speeds = [sooner.strip("*") + mark, _whole_command(case, row, finished), ddp]
         lines.append([*_label(case), *speeds, *_accuracy_cells(case, row, finished)])
+    return markdown(lines)
+
+
+def hosts(rows: Sequence[Row]) -> str:
+    """Make the manual's table of what the host needs for a model of full size."""
+    lines = [_HOSTS]
+    for case, row in _planned_launches(rows):
+        if not case.definition.learns:
+            cpu_s = row["host_cpu_s"]
+            lines.append([*_label(case), f"{cpu_s:.0f}", f"{cpu_s / row['seconds']:.1f}", f"{row['host_peak_mb']:,}"])
     return markdown(lines)
 
 

@@ -9,8 +9,8 @@ import torch
 
 from benchmarks.common import machine
 from benchmarks.full_size import report, results
-from benchmarks.full_size.__main__ import PAGES, RESULTS
-from benchmarks.full_size.cases import SEEDS, Case, whole_plan
+from benchmarks.full_size.__main__ import PAGES, RESULTS, SPEED_PAGE
+from benchmarks.full_size.cases import SEEDS, TARGETS, Case, whole_plan
 from benchmarks.full_size.script import recipe, reports
 from benchmarks.full_size.script.jobs import JOBS
 
@@ -61,7 +61,9 @@ def test_a_batch_reaches_every_tensor_and_takes_the_time_of_its_machine(job, sha
 
 
 def test_every_planned_job_takes_ten_minutes_alone():
-    assert all(case.epochs * case.definition.epoch_s >= 600 for case in whole_plan())
+    for case in whole_plan():
+        counted_stretch = 1.0 if case.job in TARGETS or case.definition.learns else case.stretch
+        assert counted_stretch * case.epochs * case.definition.epoch_s >= 600, case
 
 
 def test_the_report_compares_the_latest_launch_with_the_script_alone():
@@ -91,6 +93,20 @@ def test_the_report_marks_a_calculated_time_alone_and_a_failed_launch():
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_the_manual_shows_the_recorded_jobs(page):
     assert report.headline(results.read(RESULTS)) in page.read_text()
+
+
+def test_the_manual_shows_what_the_recorded_hosts_have_needed():
+    assert report.hosts(results.read(RESULTS)) in SPEED_PAGE.read_text()
+
+
+def test_the_manual_has_one_row_for_a_fleet_and_marks_busy_cores():
+    rows = [
+        row(RESNET, seconds=500, **HEALTHY),
+        row(replace(RESNET, stretch=2.0), seconds=325, **HEALTHY | {"cores_busy": 0.8}),
+        row(replace(RESNET, epochs=2), seconds=50, **HEALTHY),
+    ]
+    [line] = report.headline(rows).splitlines()[2:]
+    assert "stretched 2 times | 100 | 2 | ≈1.90× † |" in line
 
 
 def test_only_a_healthy_workers_trouble_is_an_incident():
