@@ -16,11 +16,7 @@ from torch.utils.data import DataLoader
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Obstacle
 from anabranch.frontends.unchanged_loop.patches.backward import watch_backward
 from anabranch.frontends.unchanged_loop.patches.loaders import watch_loaders
-from anabranch.frontends.unchanged_loop.repetition.stand_in_gradients import (
-    FIRST_NORMS,
-    NORM_INTERVAL,
-    StandInGradients,
-)
+from anabranch.frontends.unchanged_loop.repetition.stand_in_gradients import StandInGradients
 from anabranch.frontends.unchanged_loop.repetition.stand_ins import StandIn
 from anabranch.frontends.unchanged_loop.states import BatchContent, TrackedBatch
 from anabranch.frontends.unchanged_loop.tracking.accumulation import AccumulationCheck
@@ -213,22 +209,6 @@ def test_stand_ins_have_the_norms_of_the_last_gradients_and_never_add_to_real_on
     model(INPUTS).sum().backward()
     stand_ins.fill(stand_ins.vacancies(are_cleared=False), is_beside_real=True)
     assert torch.equal(model.weight.grad, real)
-
-
-def test_the_stand_ins_of_alternating_parameters_follow_their_norms_with_a_short_delay():
-    parameters = [nn.Parameter(torch.zeros(4)), nn.Parameter(torch.zeros(4))]
-    stand_ins = StandInGradients(parameters)
-    delays = []
-    for step in range(1, FIRST_NORMS + 3 * NORM_INTERVAL):
-        for parameter in parameters:
-            parameter.grad = torch.full((4,), float(step))
-            stand_ins.after_real_pass()
-            parameter.grad = None
-        stand_ins.fill(stand_ins.vacancies(are_cleared=True), is_beside_real=False)
-        delays += [step - round(float(parameter.grad[0])) for parameter in parameters]
-        stand_ins.remove()
-    assert not any(delays[: 2 * FIRST_NORMS])
-    assert max(delays) == NORM_INTERVAL - 1
 
 
 def test_an_output_that_a_batch_computes_twice_is_not_a_carried_one(stack):

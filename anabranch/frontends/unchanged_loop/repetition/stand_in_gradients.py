@@ -1,20 +1,17 @@
 """Gives the script gradients to look at after another worker's batch. No optimizer ever applies them.
 
 A gradient scaler refuses a step without gradients, and many scripts log their norm or adapt a limit to it. Each
-stand-in is therefore a constant tensor with the norm of one of that parameter's last real gradients.
+stand-in is therefore a constant tensor with the norm of that parameter's last real gradient.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable
 from typing import Any
 
 import torch
-
-FIRST_NORMS = 16  # The norms change quickly at first, so each of a parameter's first gradients is measured.
-NORM_INTERVAL = 4  # After those, one in so many is, because that reads all of its memory.
 
 
 class StandInGradients:
@@ -24,21 +21,16 @@ class StandInGradients:
         self._parameters = list(parameters)
         self._reached: dict[int, torch.Tensor] = {}  # The others must keep None, as they do alone.
         self._values: dict[int, torch.Tensor] = {}  # of every element of each stand-in
-        self._real_gradients: Counter[int] = Counter()  # that each parameter has had
         self._filled: dict[int, tuple[torch.Tensor, bool]] = {}  # a parameter, and whether it had a gradient before
 
     @torch.no_grad()
     def after_real_pass(self) -> None:
-        """This does not wait for the device."""
+        """This reads each gradient once, and does not wait for the device."""
         groups: dict[Any, dict[int, torch.Tensor]] = defaultdict(dict)
         for parameter in self._parameters:
             gradient = parameter.grad
-            if gradient is None or gradient.is_sparse:
-                continue
-            self._reached[id(parameter)] = parameter
-            self._real_gradients[id(parameter)] += 1
-            count = self._real_gradients[id(parameter)]
-            if count <= FIRST_NORMS or count % NORM_INTERVAL == 0:
+            if gradient is not None and not gradient.is_sparse:
+                self._reached[id(parameter)] = parameter
                 groups[gradient.device, gradient.dtype][id(parameter)] = gradient
         for gradients in groups.values():
             norms = torch._foreach_norm(list(gradients.values()))
