@@ -73,6 +73,39 @@ async def test_a_copy_leaves_room_on_the_disk(tmp_path, monkeypatch):
     assert not list(tmp_path.glob("copy*"))
 
 
+def measured_rate(bytes_per_s, round_trip_s, longest_s=filler.LONGEST_S):
+    """Return the result and the seconds of a measurement, in which TCP doubles its window in each round trip."""
+    echoes = filler.Echoes(longest_s)
+    window = 14_600
+    now = 0.0
+    while echoes.received < filler.MAX_BYTES:
+        if now + round_trip_s > echoes.end_s:
+            now = echoes.end_s
+            break
+        now += round_trip_s
+        echoes.add(now, min(window, int(bytes_per_s * round_trip_s)))
+        window *= 2
+    return echoes.rate(now), now
+
+
+@pytest.mark.parametrize(("round_trip_s", "least_mbit"), [(0.02, 400), (0.08, 100), (0.16, 50)])
+def test_a_long_round_trip_does_not_make_a_fast_link_look_slow(round_trip_s, least_mbit):
+    rate, _ = measured_rate(1e9 / 8, round_trip_s)
+    assert rate * 8 / 1e6 > least_mbit
+
+
+@pytest.mark.parametrize(("round_trip_s", "seconds"), [(0.002, 0.5), (0.02, 0.5), (0.08, 0.96), (0.3, 2.0)])
+def test_a_slow_link_is_not_overrated_and_only_a_distant_one_is_measured_for_longer(round_trip_s, seconds):
+    rate, duration_s = measured_rate(5e6 / 8, round_trip_s)
+    assert rate == pytest.approx(5e6 / 8, rel=0.25)
+    assert duration_s == pytest.approx(seconds)
+
+
+def test_a_measurement_in_a_hurry_is_short_on_any_link():
+    _, duration_s = measured_rate(1e9 / 8, 0.16, filler.SHORTEST_S)
+    assert duration_s == filler.SHORTEST_S
+
+
 async def test_the_listener_sends_filler_only_for_its_token_and_ends_with_its_input():
     async with MACHINE.shell.start(MACHINE.installation.command(filler.__name__)) as process:
         write(process, json.dumps({"token": "right"}).encode() + b"\n")
@@ -82,5 +115,6 @@ async def test_the_listener_sends_filler_only_for_its_token_and_ends_with_its_in
             with closing(writer):
                 writer.write(f"{token} gpu2\n".encode())
                 assert bool(await reader.read(1)) == (token == "right")
+        assert await read_report(process, "measuring") == {"measuring": "gpu2"}
         process.stdin.close()
         assert await process.wait() == 0

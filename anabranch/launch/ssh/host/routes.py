@@ -206,7 +206,9 @@ async def measure_candidate(machine: Machine, others: Sequence[Machine]) -> Cand
         try:
             with suppress(TimeoutError):
                 for _ in others:
-                    async with compat.timeout(PEERS_S + filler.MAX_S):
+                    async with compat.timeout(PEERS_S):
+                        await read_report(process, "measuring")
+                    async with compat.timeout(PEERS_S + filler.LONGEST_S):
                         report = await read_report(process, "rate")
                     if report["rate"]:
                         rates[report["name"]] = report["rate"]
