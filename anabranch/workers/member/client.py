@@ -388,6 +388,7 @@ class Client:
         return 0.0
 
     async def _send_heartbeats(self, heartbeat_s: float) -> None:
+        await self._heartbeats.connect()
         await self.joined.wait()
         await self._heartbeats.beat(heartbeat_s)
 

@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from anabranch._util import compat
+from anabranch.errors import ServerError
+from anabranch.queue.client.retries import REPLY_S, STALL
 from anabranch.queue.protocol.messages import Capacity, Load, Progress
 from anabranch.queue.protocol.records import no_such_run
 from anabranch.workers.member.connection import RunConnection
@@ -101,6 +103,12 @@ class Heartbeats:
         self._spacing_s = spacing_s
         self._awaited_s = awaited_s
         self._gone = False
+
+    async def connect(self) -> None:
+        """Open the connection before joining. From afar, its handshakes would make the first heartbeat too late."""
+        with suppress(ServerError, *STALL):  # The first heartbeat tries again, and reports what is wrong.
+            async with compat.timeout(REPLY_S):
+                await self._connection.pulse.ping()
 
     async def beat(self, heartbeat_s: float) -> None:
         """Report at least once per heartbeat, and sooner when it is `due`."""

@@ -104,6 +104,23 @@ async def test_a_joiner_adopts_the_global_model_before_it_trains(run_url: str, r
         assert late.client.tokens == run.state.tokens
 
 
+async def test_the_first_heartbeat_needs_no_new_connection(run_url, run_name, monkeypatch):
+    register = Client._register
+    async with bench(run_url, make_spec(run_name)) as run:
+
+        async def is_connected():
+            return any(client["name"] == "anabranch-heart-distant" for client in await run.redis.client_list())
+
+        async def register_once_connected(client, *arguments):
+            await wait_until(is_connected, "the connection for heartbeats is open before the registration")
+            return await register(client, *arguments)
+
+        monkeypatch.setattr(Client, "_register", register_once_connected)
+        run.add("distant", QUICK)
+        await run.reach(1)
+        assert member_of(run, "distant").report is not None
+
+
 async def test_it_waits_until_a_synchronizer_has_started_the_run(
     run_url: str, run_name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
