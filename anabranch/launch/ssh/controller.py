@@ -263,7 +263,11 @@ class Controller:
 
     def _describe_machines(self) -> list[MachineState]:
         return self._states.describe(
-            self._machines.values(), self._pool.workers, self._job.live_workers, is_trained=self._job.is_trained
+            self._machines.values(),
+            self._pool.workers,
+            self._job.live_workers,
+            is_trained=self._job.is_trained,
+            awaits_model=self._job.awaits_model,
         )
 
     # --- the end ------------------------------------------------------------------------------------------

@@ -33,6 +33,7 @@ class JobWatcher:
         self.live_workers: set[str] = set()  # those that are in the run now
         self.slow_spares: set[str] = set()  # those of them that only follow the job, over a slow link
         self.is_trained = False
+        self.awaits_model = False  # No worker trains, because the initial model is still being uploaded.
         self.first_step_at: float | None = None  # by `time.monotonic`
         self._launch = launch
         self._hosting = hosting
@@ -81,6 +82,7 @@ class JobWatcher:
         if job.get("is_measured") and job["speedup"]:
             self.measured_speedup = job["speedup"]
         has_steps = bool(job.get("step"))  # An unchanged loop has no known length.
+        self.awaits_model = status.get("parameters") == 0 and not has_steps
         if progress or has_steps:
             if self.first_step_at is None and progress < 1:
                 self.first_step_at = time.monotonic()

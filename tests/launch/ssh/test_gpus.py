@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from rich.console import Console
@@ -11,6 +12,7 @@ from anabranch.launch.hook import guards, marks
 from anabranch.launch.hook.options import LaunchOptions, note_start, writes_for_its_machine
 from anabranch.launch.ssh.display import machine_states, screen
 from anabranch.launch.ssh.display.activity import MachineActivity
+from anabranch.launch.ssh.job_watcher import JobWatcher
 from anabranch.launch.ssh.launch_folder import LaunchPlan
 from anabranch.launch.ssh.machines import probe
 from anabranch.launch.ssh.workers import layout
@@ -155,4 +157,19 @@ def test_a_script_that_runs_on_after_the_job_is_not_shown_as_starting(is_trained
     machine = machine_with(name="gpu1")
     workers = [SimpleNamespace(name="gpu1", machine=machine, state="running")]
     [shown] = machine_states.MachineStates().describe([machine], workers, set(), is_trained=is_trained)
+    assert shown.state == stage
+
+
+@pytest.mark.parametrize(
+    ("parameters", "step", "stage"), [(0, 0, "waiting"), (0, 5, "training"), (1000, 0, "training")]
+)
+def test_a_worker_is_shown_as_waiting_until_the_host_has_a_model_or_a_head_start_trains(parameters, step, stage):
+    launch = SimpleNamespace(plan=SimpleNamespace(url=""), note_progress=Mock(), screen=Mock())
+    watcher = JobWatcher(launch, hosting=None)
+    status = {"members": [{"name": "gpu1", "gone": ""}], "parameters": parameters, "job": {"step": step}}
+    watcher._update(status, {"gpu1"})
+    machine = machine_with(name="gpu1")
+    workers = [SimpleNamespace(name="gpu1", machine=machine, state="running")]
+    board = machine_states.MachineStates()
+    [shown] = board.describe([machine], workers, watcher.live_workers, awaits_model=watcher.awaits_model)
     assert shown.state == stage

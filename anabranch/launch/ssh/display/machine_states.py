@@ -33,6 +33,7 @@ class MachineStates:
         joined: Collection[str],
         *,
         is_trained: bool = False,
+        awaits_model: bool = False,
     ) -> list[MachineState]:
         """Return the state of each machine. `joined` names the workers that are in the run."""
         now = time.monotonic()
@@ -45,6 +46,9 @@ class MachineStates:
                 detail = task.detail
             elif its_workers:
                 stage, detail = _of_workers(its_workers, joined, is_trained=is_trained)
+                if stage == "training" and awaits_model:
+                    stage = "waiting"
+                    detail = "for the initial model to reach the host"
             else:
                 stage, detail = self._idle.get(machine.name, ("checking", "its links"))
             if machine.name not in self._since or self._since[machine.name][0] != stage:
