@@ -434,7 +434,7 @@ def _writes(
     saved = sizing.checkpoint_writes(spec, size, every_s)
     cycle = sizing.version_bytes(spec, size, base=base) + senders * encoded_bytes(spec.workers.codec, size)
     cycles = DAY_S / (spec.rounds.inner_steps * (step_s or 1.0)) * int(info.get("aof_enabled", 1))
-    appended = cycle * cycles * sizing.rewrite_factor(spec, size)
+    appended = cycle * cycles * sizing.rewrite_factor(spec, size, base=base)
     message = f"about {size_text(saved + appended)} per day{'' if step_s else ' at one step per second'}: "
     message += f"{size_text(appended)} for the append-only file, {size_text(saved)} for checkpoints"
     message += f" (one every {duration_text(every_s)})" if every_s else ""

@@ -94,12 +94,13 @@ def checkpoint_writes(spec: RunSpec, size: int, every_s: float | None) -> float:
     return checkpoint_bytes(spec, size) * DAY_S / every_s
 
 
-def rewrite_factor(spec: RunSpec, size: int) -> float:
+def rewrite_factor(spec: RunSpec, size: int, *, base: BaseCodec = "bf16") -> float:
     """Return the bytes written per appended byte, since each rewrite of the append-only file copies all data."""
-    held = memory_needed(spec, size, 0)
+    held = memory_needed(spec, size, 0, base=base)
     return 1 + held / max(rewritten_from(size) - held, held)
 
 
-def appending_allowed(spec: RunSpec, size: int, every_s: float, budget: float) -> float:
+def appending_allowed(spec: RunSpec, size: int, every_s: float, budget: float, *, base: BaseCodec = "bf16") -> float:
     """Return the bytes per day that the server may append within a write budget."""
-    return max(0.0, (1 - LOG_SHARE) * budget - checkpoint_writes(spec, size, every_s)) / rewrite_factor(spec, size)
+    left = max(0.0, (1 - LOG_SHARE) * budget - checkpoint_writes(spec, size, every_s))
+    return left / rewrite_factor(spec, size, base=base)

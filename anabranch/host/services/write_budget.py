@@ -58,8 +58,10 @@ async def _exceeds(server: EmbeddedServer, synchronizer: Synchronizer, term: Ter
     """Wait until the appended bytes overflow a leaky bucket. Returns False if the term or the server ends first."""
     spec = term.core.state.spec
     size = term.parameters()
+    layout = term.global_model.layout
+    base = layout.base if layout else "bf16"
     every_s = term.checkpoint_every_s()
-    burst = max(budget * BURST_S / DAY_S, version_bytes(spec, size))
+    burst = max(budget * BURST_S / DAY_S, version_bytes(spec, size, base=base))
     level = 0.0
     before = None
     since = time.monotonic()
@@ -67,7 +69,7 @@ async def _exceeds(server: EmbeddedServer, synchronizer: Synchronizer, term: Ter
         if budget and every_s is not None:  # Without checkpoints, a power failure would cost the whole run.
             received = await asyncio.to_thread(server.received_bytes)
             now = time.monotonic()
-            allowed = appending_allowed(spec, size, every_s, budget) * (now - since) / DAY_S
+            allowed = appending_allowed(spec, size, every_s, budget, base=base) * (now - since) / DAY_S
             level = max(0.0, level + received - (before or received) - allowed)
             before = received
             since = now

@@ -152,3 +152,8 @@ def test_default_checkpoints_fit_the_budget_and_explicit_ones_are_kept(size):
     assert sizing.checkpoint_writes(spec, size, every_s) < 250e9
     assert (every_s == 300) == (size < 200e6)
     assert interval_s(explicit, size, 300e9, explicit.pinned()) == interval_s(spec, size, 0, spec.pinned()) == 300
+
+
+def test_a_float32_base_leaves_less_of_the_budget_for_appending():
+    case = RunSpec(), 10**7, 300.0, 300e9
+    assert 0 < sizing.appending_allowed(*case, base="fp32") < sizing.appending_allowed(*case)
