@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 CYCLES = 2
 SAMPLES = 5
 
-_AWAY = ("gone", "left", "stuck", "set aside", "deferred")
+_AWAY = ("gone", "left", "stuck", "heartbeat overdue", "set aside", "deferred")
 
 
 class _Sample(NamedTuple):

@@ -20,7 +20,7 @@ MAX_HELD = 256  # leases per worker: as many as a heartbeat may list (`messages.
 #: Released values of the JSON API and metric labels. "set aside" means quarantined.
 Condition = Literal[
     "live", "deferred", "waits for a merge", "out of data", "joining", "stuck", "step too long for H", "set aside",
-    "leaving", "gone", "left", "evaluating",
+    "leaving", "gone", "left", "evaluating", "heartbeat overdue",
 ]  # fmt: skip
 
 #: Idle workers are always at a step boundary, so they can answer.
@@ -44,7 +44,9 @@ def condition(member: Member, state: State, now: float, longest_s: float) -> Con
     if member.stepped_at is None:
         return "joining"  # or it has not reported since this leader began
     if now - member.stepped_at > stuck_after_s(member, state):
-        return "stuck"
+        # A full link can hold back the heartbeats that report the steps.
+        is_silent = now - member.seen_at > EXPIRY_HEARTBEATS * state.spec.workers.heartbeat_s
+        return "heartbeat overdue" if is_silent else "stuck"
     if member.deferred:
         return "deferred"
     if member.standing.aside:

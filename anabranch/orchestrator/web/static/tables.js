@@ -14,7 +14,7 @@ const SEARCH_MS = 1000; // between two answers to the same search
 const PARTS = ["applied", "rejected", "discarded", "lost", "pending"];
 const CONDITIONS = {
   live: "●", deferred: "◒", "waits for a merge": "◒", "out of data": "◒", joining: "◌", stuck: "▲", "step too long for H": "▲",
-  "set aside": "▲", evaluating: "◒",
+  "set aside": "▲", evaluating: "◒", "heartbeat overdue": "◌",
   leaving: "◔", gone: "✕", left: "○",
 };
 

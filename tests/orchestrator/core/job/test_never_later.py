@@ -6,6 +6,7 @@ from anabranch.orchestrator.core.job import pace_check, progress
 from anabranch.orchestrator.core.job.loop_division import LoopCosts
 from anabranch.orchestrator.core.job.pace_check import PaceCheck
 from anabranch.orchestrator.core.rounds import link_waits, standstill
+from anabranch.orchestrator.core.status.view import view
 from anabranch.queue.protocol.messages import SLOW_PAUSE_S, LoopTimes
 from tests.support.core.bench import notes
 from tests.support.core.linked_loop import BATCH_S, FRAGMENTS, LinkedLoop
@@ -111,6 +112,21 @@ def test_a_spare_whose_download_delays_its_heartbeats_stays_in_the_job():
     assert member.live
     job.run(6, "a")
     assert not member.live
+
+
+@pytest.mark.parametrize(("is_silent", "condition"), [(True, "heartbeat overdue"), (False, "stuck")])
+def test_a_worker_is_called_stuck_only_if_its_heartbeats_show_no_steps(is_silent, condition):
+    job = LoopJob("a", "b", least=BATCH)
+    spare = job.bench.puppets["b"]
+    spare.train(1)
+    job.report("b", downloading=True)
+    spare.silent = is_silent
+    for _ in range(60):
+        job.bench.puppets["a"].train(1)
+        job.run(0.1, "a")
+    shown = view(job.bench.state, job.bench.now)
+    assert shown["members"][1]["condition"] == condition
+    assert any(finding["kind"] == "stuck worker" for finding in shown["findings"]) == (not is_silent)
 
 
 def test_the_first_merge_waits_for_a_worker_that_is_still_starting():
