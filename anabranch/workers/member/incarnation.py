@@ -256,7 +256,7 @@ class Incarnation:
         self.learner.is_awaited = self._trains_a_script and self.settings.rounds_follow_links
         self._fetcher.defer(self.number in call.deferred and self._stage is _Stage.PARTICIPATING)
         self._set_push_mode(self.number in call.distant)
-        if self.number not in call.called:
+        if self.number not in call.called or self.outbox.is_closed:
             return
         answer = self.learner.call(call)
         if answer is not None:
@@ -369,8 +369,13 @@ class Incarnation:
         await self._fetcher.done(within_s)
 
     async def finish(self, within_s: float) -> None:
-        """Before leaving, wait until results and contributions are sent, or the outbox's task has ended."""
+        """Before leaving, wait until results and contributions are sent, or the outbox's task has ended.
+
+        No answer may follow the leave message, which counts unsent work as discarded. The run may also have deleted
+        this member's inbox by then, so that the answer would stay on the server.
+        """
         self._stage = _Stage.LEAVING
+        self.outbox.close()
         for task in self._background:
             task.cancel()  # its uploads would compete for bandwidth
         flushing = asyncio.create_task(self._flush(), name="client: send the rest")
@@ -379,6 +384,8 @@ class Incarnation:
             if not flushing.done() and self._lasting.stopped is None:
                 log.warning("leaving without the last contributions: they could not be sent in %.1f s", within_s)
         finally:
+            if not flushing.done():
+                self._sending.cancel()
             flushing.cancel()
             await asyncio.gather(flushing, return_exceptions=True)
 

@@ -470,8 +470,7 @@ async def test_a_farewell_leaves_no_lost_tokens(run_url: str, run_name: str) -> 
             lambda: leaver.step == 60 and any(m.last_round for m in run.state.members.values() if m.name == "leaver"),
             "it has trained and took part",
         )
-        learner = life_of(leaver.client).learner  # A worker's loop has ended before it leaves, and answers no call.
-        learner.boundary, learner.call = lambda *_: [], lambda _: None
+        life_of(leaver.client).learner.boundary = lambda *_: []  # A worker's loop has ended before it leaves.
         await leaver.client.leave("enough")
         await wait_until(lambda: any(d.name == "leaver" for d in run.state.departed), "its books are closed")
         run.kill("leaver")

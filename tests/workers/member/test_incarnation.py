@@ -22,6 +22,7 @@ from anabranch.workers.member.lasting_state import IncarnationEnded, LastingStat
 from anabranch.workers.member.learner import NewVersion
 from anabranch.workers.member.registration import AcceptedRegistration
 from anabranch.workers.member.synthetic import NumpyStore, SyntheticOptions
+from anabranch.workers.member.updates.outgoing import DeclinedCall
 from tests.support.harness import make_spec
 from tests.support.wait import PATIENCE_S
 
@@ -278,6 +279,43 @@ async def test_last_work_that_could_not_be_sent_is_said(
     assert caplog.messages == [
         "leaving without the last contributions: they could not be sent in 0.0 s"
     ] * (stopped is None)  # fmt: skip
+
+
+def call_of_round(number):
+    return messages.Call(round=number, fragment=0, timeline="", base=0, called=[US])
+
+
+async def test_a_leaving_worker_sends_its_last_work_and_nothing_later(bench):
+    """A later message would stay in an inbox that the run no longer reads."""
+    life, posted = bench.life, []
+
+    async def post(message):
+        posted.append(message.round)
+
+    life.outbox.post = post
+    life.outbox.submit(DeclinedCall(call_of_round(1), "before"))
+    await life.finish(PATIENCE_S)
+    life.outbox.submit(DeclinedCall(call_of_round(2), "from a step boundary"))
+    await life.outbox.flush()
+    assert posted == [1]
+
+
+async def test_a_leaving_worker_does_not_count_an_answer_as_sent(bench):
+    """The run would record those tokens as lost."""
+    life, asked = bench.life, []
+    life.learner.call = lambda call: asked.append(call.round)
+    await life._handle(call_of_round(1))
+    await life.finish(PATIENCE_S)
+    await life._handle(call_of_round(2))
+    assert asked == [1]
+
+
+async def test_a_late_upload_is_not_announced_after_the_leave_message(bench):
+    life = bench.life
+    life.outbox.flush = asyncio.Event().wait
+    await life.finish(0.0)
+    await asyncio.wait([life._sending], timeout=10)
+    assert life._sending.cancelled()
 
 
 async def test_the_upload_of_version_0_ends_when_another_worker_was_faster(bench, monkeypatch):

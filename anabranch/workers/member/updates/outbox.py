@@ -54,6 +54,7 @@ class Outbox:
     on_sent: Callable[[int], None]  # receives the size of each upload
     on_free: Callable[[], None]  # called when the queue becomes empty
     transfers: Transfers
+    is_closed: bool = field(default=False, init=False)
     # A number stands for the contribution that is waiting for that fragment.
     _queue: asyncio.Queue[int | DeclinedCall] = field(default_factory=asyncio.Queue, init=False)
     _waiting: dict[int, Outgoing] = field(default_factory=dict, init=False)  # by fragment
@@ -64,6 +65,8 @@ class Outbox:
 
     def submit(self, item: Outgoing | DeclinedCall) -> None:
         """Queue an item from the learner. Must be called in the I/O thread."""
+        if self.is_closed:
+            return
         if isinstance(item, DeclinedCall):
             self._queue.put_nowait(item)
             return
@@ -110,6 +113,10 @@ class Outbox:
     def _was_sent(self, fragment: int, base: int) -> bool:
         """Whether a contribution on this base is in flight. Its outcome then covers all of that base's tokens."""
         return self.sent(fragment, base) or self._under_way == (fragment, base)
+
+    def close(self) -> None:
+        """Ignore further items. Those that were submitted are still sent."""
+        self.is_closed = True
 
     async def flush(self) -> None:
         """Return once everything that was submitted is sent."""
