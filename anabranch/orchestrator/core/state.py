@@ -183,6 +183,7 @@ class Slicing:
     announced_at: float = 0.0
     rebalances: int = 0  # new divisions that only the workers' speeds have asked for
     unbalanced_since: float | None = None
+    slow_linked: set[int] = field(default_factory=set)  # the workers that their links have made spares
     pace_check: PaceCheck = field(default_factory=PaceCheck)
     pauses: PauseForecast = field(default_factory=PauseForecast)
     rest: SpareRest | None = None

@@ -89,7 +89,9 @@ class LoopCosts:
             return 0.0
         # The measured wait also has the time for slower workers and for the merge, which this worker does not cause.
         wait_s = min(pace.times.wait_s, MAX_PAUSE_UPDATES * update_s)
-        if self._state.revision >= 15 and not pace.times.wait_s and update_s >= tuning.VERY_SLOW_LINK_S:
+        # A measurement just below the threshold must not bring a spare back for a pause that seems free.
+        is_very_slow = update_s >= tuning.VERY_SLOW_LINK_S or number in self._state.slicing.slow_linked
+        if self._state.revision >= 15 and not pace.times.wait_s and is_very_slow:
             wait_s = update_s  # It has yet to pause, but that cannot take less.
         if number not in self._job.batches:
             wait_s *= RETURN_HEADROOM

@@ -224,6 +224,10 @@ def _divide(state: State, job: JobState, ready: Mapping[int, Capacity], now: flo
         )
     else:
         yield from _explain(state, costs, old, new, ready)
+    if state.revision >= 18:
+        retired = old.sizes.keys() & ready.keys() - new.sizes.keys()
+        slow_linked = {number for number in retired if costs.has_slow_links([number], new)}
+        state.slicing.slow_linked = (state.slicing.slow_linked | slow_linked) & state.members.keys()
     job.batches = new.sizes
     job.discount = 1 / costs.passes(new.turns)
     state.slicing.turns = new.turns

@@ -103,6 +103,25 @@ def test_one_worker_trains_if_the_pauses_cost_more_than_the_others_save():
     loop.run_until(lambda: len(loop.training) == 2, most_s=90)
 
 
+@pytest.mark.parametrize(("revision", "returns"), [(17, True), (None, False)])
+def test_a_spare_does_not_return_because_its_link_seems_slightly_faster(revision, returns):
+    """It has made no pause yet. Its first one would cost more time than it saves."""
+    loop = LinkedLoop(2, 13.0, revision, exact_epochs=False)
+    loop.run_until(lambda: reasons(loop, "spares"), most_s=30)
+    assert loop.training == ["w0"]
+
+    loop.workers["w1"].fragment_s = 9.8 / FRAGMENTS
+    most_training = 1
+    until = loop.bench.now + 15
+    while loop.bench.now < until:
+        loop.run_until(lambda before=loop.bench.now: loop.bench.now > before, most_s=1)
+        most_training = max(most_training, len(loop.training))
+    assert (most_training == 2) == returns
+
+    loop.workers["w1"].fragment_s = 0.1
+    loop.run_until(lambda: len(loop.training) == 2, most_s=90)
+
+
 @pytest.mark.parametrize("stage", ["training", "merging"])
 @pytest.mark.parametrize("fault", ["dies", "hangs"])
 def test_a_failed_worker_delays_the_rounds_only_for_seconds(stage, fault):
