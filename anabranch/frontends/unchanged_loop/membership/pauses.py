@@ -90,9 +90,11 @@ class Pauses:
         began = time.monotonic()
         self.is_paused = True
         self._account.begin_wait()
-        with writing_weights(self._store.tensors):
-            may_keep_own = not is_last and self._has_precise_base
-            keeps_own = may_keep_own and self._link.pauses_without_merge
+        may_keep_own = not is_last and self._has_precise_base
+        keeps_own = may_keep_own and self._link.pauses_without_merge
+        # A worker that keeps its own weights comes here for each evaluated batch, and writes no tensor.
+        written = () if keeps_own and not self.is_merged else self._store.tensors
+        with writing_weights(written):
             if not (self.is_merged or keeps_own or self._controls.weight_checks.script_has_replaced_weights()):
                 self._link.set_evaluating(is_evaluating=False)
                 self._unmerged = self.checksum()
