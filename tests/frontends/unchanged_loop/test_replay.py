@@ -279,6 +279,19 @@ def test_a_batch_is_copied_only_for_a_script_that_writes_into_it(writes):
     assert (stand_in.copy()["inputs"].data_ptr() != inputs.data_ptr()) == writes
 
 
+def test_a_batch_of_a_subclass_with_its_own_factory_is_kept_and_watched():
+    class Volume(torch.Tensor):
+        def new_empty(self, size):
+            return torch.empty(tuple(size)).as_subclass(Volume)
+
+    stand_in = StandIn()
+    volume = torch.ones(2).as_subclass(Volume)
+    assert stand_in.keep([volume])
+    assert type(stand_in.copy()[0]) is Volume
+    volume.mul_(2)
+    assert stand_in.copy()[0].data_ptr() != volume.data_ptr()
+
+
 def accumulate(model):
     model(INPUTS).sum().backward()
 

@@ -59,8 +59,9 @@ def _version_holder(tensor: torch.Tensor) -> torch.Tensor:
     if not is_dense(tensor) or tensor.is_inference() or tensor.is_quantized:
         return tensor
     with torch._C.DisableTorchFunctionSubclass(), suppress(RuntimeError):  # A wrapper's data cannot be replaced.
-        holder = tensor.detach()
-        holder.data = tensor.new_empty(0)
+        # A subclass may override any method, as MONAI's does with `new_empty`.
+        holder = torch.Tensor.detach(tensor)
+        holder.data = torch.empty(0, dtype=holder.dtype, device=holder.device)
         return holder
     return tensor
 
