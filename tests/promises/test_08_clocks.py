@@ -65,6 +65,7 @@ REMARKS = {
     ("identity/trials/snapshot.py", "_read_clocks"),  # the same
     # These tell a file's version by its time, or compare times of one machine and its disk, never of two machines.
     ("launch/hook/file_layout.py", "files"),
+    ("launch/hook/file_stamps.py", "copy_with_time"),
     ("launch/hook/file_stamps.py", "files_in"),
     ("launch/hook/file_stamps.py", "is_unchanged"),
     ("launch/hook/guards.py", "check_file"),

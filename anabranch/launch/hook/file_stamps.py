@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from stat import S_ISDIR, S_ISLNK, S_ISREG
 
@@ -16,6 +18,15 @@ _scandir = os.scandir  # from before `file_wrappers.py` wraps it, since our own 
 def stamp(status: os.stat_result) -> list[int]:
     """Return a file's size and times. That of the inode also shows an edit that has restored the other."""
     return [status.st_size, status.st_mtime_ns, status.st_ctime_ns]
+
+
+def copy_with_time(source: str | Path, target: str | Path) -> None:
+    """Unlike `shutil.copy2`, this also works on a volume that refuses modes."""
+    shutil.copyfile(source, target)
+    status = os.stat(source)
+    os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns))
+    with suppress(OSError):
+        shutil.copymode(source, target)
 
 
 def is_environment(folder: str | Path) -> bool:

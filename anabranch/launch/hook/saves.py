@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import os
-import shutil
 import stat
 from collections.abc import Callable
 from contextlib import suppress
@@ -16,6 +15,7 @@ from types import ModuleType
 from typing import Any
 
 from anabranch.launch.hook import marks
+from anabranch.launch.hook.file_stamps import copy_with_time
 
 #: By module, the function that saves and the name of its second parameter, which is the file.
 SAVERS = {
@@ -65,7 +65,7 @@ def unshare(path: str) -> None:
         return
     if stat.S_ISREG(status.st_mode) and status.st_nlink > 1:
         copy = os.path.join(os.path.dirname(path), f".anabranch-copy-{os.urandom(4).hex()}")
-        shutil.copy2(path, copy)
+        copy_with_time(path, copy)
         os.replace(copy, path)
 
 

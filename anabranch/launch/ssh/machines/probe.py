@@ -14,8 +14,10 @@ from anabranch.launch.ssh.remote.gpu_probe import Backend
 MIN_FREE_BYTES = 100e6  # for Anabranch, uv and the logs
 MAX_ADDRESSES = 8
 
+# The folder itself may be the user's, with other things in it. Earlier releases have left ours within it readable.
 _BEFORE_LOGIN = """
-mkdir -p -m 700 FOLDER/installed FOLDER/projects && cd FOLDER || exit 1
+(umask 077; mkdir -p FOLDER/installed FOLDER/projects) && cd FOLDER || exit 1
+(umask 077; mkdir -p store .cache; chmod go-rwx installed projects store .cache) 2>/dev/null
 echo; echo "@folder $(pwd -P)"; echo "@system $(uname -sm)"; echo "@connection $SSH_CONNECTION"
 echo "@free $(df -Pk . | awk 'NR == 2 { print $4 }')"
 for one in installed/*; do [ -e "$one" ] && echo "@installed ${one#*/}"; done

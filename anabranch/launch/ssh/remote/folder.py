@@ -115,7 +115,8 @@ def prepare(place: str, store: str, project: dict[str, Any], data: str) -> dict[
     needed = [name for name, key in keys.items() if not entries.has(key, project["files"][name])]
     parts = entries.parts()
     size = sum(project["files"][name][0] for name in (*needed, *(absent & project["unshared"].keys())))
-    size -= sum(os.path.getsize(parts[keys[name]]) for name in needed if keys[name] in parts)
+    with suppress(FileNotFoundError):  # Another launch has just completed a part.
+        size -= sum(os.path.getsize(parts[keys[name]]) for name in needed if keys[name] in parts)
     if size > shutil.disk_usage(store).free or not project["keeps_downloads"]:
         entries.prune(IN_USE_S, set(keys.values()))
     elif entries.is_due_for_pruning():
@@ -126,6 +127,7 @@ def prepare(place: str, store: str, project: dict[str, Any], data: str) -> dict[
         "needed": needed,
         "bases": {name: basis for name, basis in bases.items() if basis},
         "kept": kept,
+        "is_private": any(not path.stat().st_mode & 0o011 for path in (Path(store), *Path(store).parents)),
         "missing": [path for path in project["expected"] if not os.path.exists(_on_this_machine(layout, path))],
         "unwritable": [path for path in project["outside_outputs"] if not _is_writable(layout, path)],
         "size": size,
@@ -223,8 +225,9 @@ def _basis(layout: FileLayout, name: str, size: int, part: str) -> tuple[str, in
         return None
     for path in (part, layout.path_of(name), name):
         if path.startswith("/") and os.path.isfile(path):
-            length = min(size, os.path.getsize(path))
-            return path, length, digest_of(path, length)
+            with suppress(FileNotFoundError):  # Another launch has just completed that part.
+                length = min(size, os.path.getsize(path))
+                return path, length, digest_of(path, length)
     return None
 
 

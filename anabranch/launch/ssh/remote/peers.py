@@ -22,9 +22,10 @@ from pathlib import Path
 from typing import IO, Any, cast
 
 from anabranch.launch.ssh.remote import manifest
-from anabranch.launch.ssh.remote.store import Header, ProgressReports, Store, key_of, pieces, report
+from anabranch.launch.ssh.remote.store import Header, ProgressReports, Store, digest_of, key_of, pieces, report
 
 SILENT_S = 30.0  # after which the other machine counts as gone
+_DIGEST_BYTES_PER_S = 50e6  # even on a slow disk
 _MAX_CLIENTS = 64
 _MAX_LINE_BYTES = 1 << 20
 _BUFFER_BYTES = 1 << 18
@@ -62,12 +63,14 @@ def serving(store: Store, stamps: Mapping[str, list[int]], address: str = "") ->
             listener.shutdown(socket.SHUT_RDWR)
 
 
-def _send(store: Store, stamps: Mapping[str, list[int]], offsets: dict[str, int], stream: IO[bytes]) -> None:
-    for key, offset in offsets.items():
+def _send(store: Store, stamps: Mapping[str, list[int]], known: dict[str, list[Any]], stream: IO[bytes]) -> None:
+    """`known` has the length and digest of what the other machine has of each entry."""
+    for key, (length, digest) in known.items():
         if key in stamps and store.has(key, stamps[key]):
             size, mtime_ns, _ = stamps[key]
+            offset = length if digest and digest_of(store.path_of(key), length) == digest else 0
             with open(store.path_of(key), "rb", buffering=0) as file:
-                stream.write(Header(key, size, mtime_ns, os.fstat(file.fileno()).st_mode).encode())
+                stream.write(Header(key, size, mtime_ns, os.fstat(file.fileno()).st_mode, offset).encode())
                 file.seek(offset)
                 stream.writelines(pieces(file, size - offset))
 
@@ -75,7 +78,11 @@ def _send(store: Store, stamps: Mapping[str, list[int]], offsets: dict[str, int]
 def pull(store: Store, keys: list[str], server: dict[str, Any], on_bytes: Callable[[int], None]) -> list[str]:
     """Fetch entries from the `server` at its `host`, and return the keys of those that have not arrived."""
     parts = store.parts()
-    offsets = dict.fromkeys(keys, 0)
+    known = dict.fromkeys(keys, (0, ""))
+    for key in known.keys() & parts.keys():
+        with suppress(FileNotFoundError):  # Another launch has completed it.
+            length = os.path.getsize(parts[key])
+            known[key] = (length, digest_of(parts[key], length))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -87,13 +94,15 @@ def pull(store: Store, keys: list[str], server: dict[str, Any], on_bytes: Callab
     ):
         if hashlib.sha256(secured.getpeercert(binary_form=True) or b"").hexdigest() != server["certificate"]:
             return keys
-        offsets |= {key: os.path.getsize(parts[key]) for key in keys if key in parts}
-        secured.sendall(f"{server['password']}{json.dumps(offsets)}\n".encode())
-        while offsets:
-            key, size, mtime_ns, mode, *_ = json.loads(stream.readline(_MAX_LINE_BYTES))
-            store.add(Header(key, size, mtime_ns, mode, offsets[key], parts.get(key, "")), stream, on_bytes)
-            del offsets[key]
-    return list(offsets)
+        secured.sendall(f"{server['password']}{json.dumps(known)}\n".encode())
+        secured.settimeout(SILENT_S + sum(length for length, _ in known.values()) / _DIGEST_BYTES_PER_S)
+        while known:
+            key, size, mtime_ns, mode, offset, _ = json.loads(stream.readline(_MAX_LINE_BYTES))
+            if offset not in (0, known[key][0]):
+                break
+            store.add(Header(key, size, mtime_ns, mode, offset, parts.get(key, "")), stream, on_bytes)
+            del known[key]
+    return list(known)
 
 
 def main() -> None:

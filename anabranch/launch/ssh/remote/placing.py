@@ -133,6 +133,7 @@ def rewrite(path: str, replacements: Mapping[str, str]) -> bool:
         return False
     partial = file.with_name(".anabranch-part")  # The file itself may be a link to the store's.
     partial.write_bytes(new_text.encode(encoding, "surrogateescape"))
-    shutil.copymode(file, partial)
+    with suppress(OSError):  # Some network volumes have no modes.
+        shutil.copymode(file, partial)
     partial.replace(file)
     return True

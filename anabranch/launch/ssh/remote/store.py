@@ -2,7 +2,8 @@
 
 An entry is named by its *key*, which digests the file's path and stamp on the launching machine. It appears under
 that name only when it is complete, and is intact while it has the original's size and modification time. So the store
-needs no index and no lock, even on a shared disk. What has arrived of a large file stays for the next attempt.
+needs no index, even on a shared disk. What has arrived of a large file stays as a *part* for the next attempt, which
+continues it in place unless another launch is still writing it.
 
 In a stream, each file is a `Header` on one line of JSON, followed by its bytes from the header's offset on.
 """
@@ -13,12 +14,13 @@ import hashlib
 import json
 import os
 import re
-import shutil
 import sys
 import time
 from collections.abc import Callable, Collection, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import IO, NamedTuple
+
+from anabranch.launch.hook.file_stamps import copy_with_time
 
 FOLDER = "store"
 UNUSED_S = 14 * 24 * 3600.0  # An entry that no worker's tree has had for so long is deleted.
@@ -78,12 +80,23 @@ def digest_of(path: str | os.PathLike[str], length: int) -> str:
     return digest.hexdigest()[:32]
 
 
+def _lock(file: IO[bytes]) -> bool:
+    """Return False if another transfer has the file, or the file system has no locks."""
+    import fcntl  # Windows lacks it, and imports this module for the command line.
+
+    with suppress(OSError):
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return True
+    return False
+
+
 class Store:
     """The entries below one folder."""
 
     def __init__(self, folder: str) -> None:
         self._folder = folder
-        os.makedirs(f"{folder}/{_PARTS}", mode=0o700, exist_ok=True)
+        for path in (folder, f"{folder}/{_PARTS}"):
+            os.makedirs(path, mode=0o700, exist_ok=True)
         self._token = os.urandom(4).hex()
 
     def path_of(self, key: str) -> str:
@@ -106,26 +119,45 @@ class Store:
         """Read one file from a stream."""
         if not _KEY.fullmatch(header.key):
             raise ValueError("the stream is damaged")
-        part = f"{self._folder}/{_PARTS}/{header.key}.{self._token}"
+        with ExitStack() as stack:
+            part = self._begin_part(header, stack)
+            with open(part, "r+b") as file:
+                if header.basis:
+                    file.seek(header.offset)
+                    on_bytes(header.offset)
+                for piece in pieces(stream, header.size - header.offset):
+                    file.write(piece)
+                    on_bytes(len(piece))
+                if header.basis:
+                    file.truncate()
+            with suppress(OSError):  # Some network volumes have no modes.
+                os.chmod(part, header.mode & 0o777 | 0o600)
+            os.utime(part, ns=(time.time_ns(), header.mtime_ns))
+            try:
+                os.replace(part, self.path_of(header.key))
+            except FileNotFoundError:
+                os.makedirs(os.path.dirname(self.path_of(header.key)), exist_ok=True)
+                if os.path.exists(part) or not self.has(header.key, [header.size, header.mtime_ns]):
+                    os.replace(part, self.path_of(header.key))  # A lock may not hold between two machines.
+
+    def _begin_part(self, header: Header, stack: ExitStack) -> str:
+        """Return a file with the bytes before the offset, which no other transfer continues until `stack` closes."""
         if header.basis.startswith(f"{self._folder}/{_PARTS}/"):
-            os.replace(header.basis, part)
-        elif header.basis:
-            shutil.copyfile(header.basis, part)
-        with open(part, "r+b" if header.basis else "wb") as file:
-            if header.basis:
-                file.truncate(header.offset)
-                file.seek(header.offset)
-                on_bytes(header.offset)
-            for piece in pieces(stream, header.size - header.offset):
-                file.write(piece)
-                on_bytes(len(piece))
-        os.chmod(part, header.mode & 0o777 | 0o600)
-        os.utime(part, ns=(time.time_ns(), header.mtime_ns))
-        try:
-            os.replace(part, self.path_of(header.key))
-        except FileNotFoundError:
-            os.makedirs(os.path.dirname(self.path_of(header.key)), exist_ok=True)
-            os.replace(part, self.path_of(header.key))
+            with suppress(FileNotFoundError):
+                earlier = stack.enter_context(open(header.basis, "r+b"))  # noqa: SIM115
+                if _lock(earlier) and os.path.exists(header.basis):
+                    return header.basis
+        part = f"{self._folder}/{_PARTS}/{header.key}.{self._token}"
+        file = stack.enter_context(open(part, "wb"))  # noqa: SIM115
+        _lock(file)
+        if header.basis:
+            try:
+                basis = stack.enter_context(open(header.basis, "rb"))  # noqa: SIM115
+            except FileNotFoundError:  # Another launch has completed that part.
+                basis = stack.enter_context(open(self.path_of(header.key), "rb"))  # noqa: SIM115
+            file.writelines(pieces(basis, header.offset))
+            file.flush()
+        return part
 
     def provide(self, key: str, target: str, *, is_shared: bool) -> None:
         """Put an entry into a worker's tree, as a hard link if it `is_shared`."""
@@ -135,7 +167,7 @@ class Store:
             with suppress(OSError):  # The file system has no hard links.
                 os.link(self.path_of(key), target)
                 return
-        shutil.copy2(self.path_of(key), target)
+        copy_with_time(self.path_of(key), target)
 
     def discard(self, key: str) -> None:
         """Delete an entry. The workers that have it keep their links."""

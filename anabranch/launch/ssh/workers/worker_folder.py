@@ -93,6 +93,11 @@ class WorkerFolder:
             if answer is None:
                 answer = await machine.call_remote("prepare", **request, project=manifest.fields, data=manifest.data)
             self._check_paths(answer)
+            if not answer["is_private"]:
+                self._notify(
+                    f"{machine.store} cannot be made private, so any other users of that disk can read your files. "
+                    "--remote-dir chooses another disk"
+                )
             if answer["kept"]:
                 kept = list_some([f"{name} ({size_text(size)})" for name, size in sorted(answer["kept"].items())])
                 self._notify(f"it still has {kept} from an earlier launch. --fresh deletes such files")

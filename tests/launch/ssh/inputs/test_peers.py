@@ -42,3 +42,12 @@ def test_a_pull_continues_a_file_and_gets_nothing_of_another_launch(server, tmp_
 @pytest.mark.parametrize("wrong", ["password", "certificate"])
 def test_both_sides_must_be_those_that_the_launcher_has_introduced(server, tmp_path, wrong):
     assert peers.pull(Store(str(tmp_path / "target")), [OURS], server | {wrong: "0" * 32}, print) == [OURS]
+
+
+def test_a_part_with_other_bytes_is_not_continued(server, tmp_path):
+    store = Store(str(tmp_path / "target"))
+    with pytest.raises(EOFError):
+        add(store, OURS, bytes(1001))
+    assert peers.pull(store, [OURS], server, lambda _: None) == []
+    with open(store.path_of(OURS), "rb") as file:
+        assert file.read() == CONTENT
