@@ -47,11 +47,12 @@ class CatchUpFiles:
         if self._written is None:
             self._written = set()
 
-    def end(self) -> None:
+    def end(self, *, are_true: bool = False) -> None:
+        """The files `are_true` if the script has had each pause's own weights. They then keep their names."""
         written = self._written
         self._written = None
         for path in sorted(written or ()):
-            self._stamps[path] = _stamp_of(path)
+            self._stamps[path] = None if are_true else _stamp_of(path)
             self._append(path, self._stamps[path] or [])
 
     def before_write(self, file: Any) -> None:

@@ -97,3 +97,9 @@ def test_the_files_of_a_script_that_was_killed_while_it_caught_up_are_stale(run)
         os._exit(0)
     """)
     assert found == {"best.pt": "true", "epoch_0.pt.from-catching-up": "stale"}
+
+
+def test_the_files_of_a_true_replay_keep_their_names(run):
+    found, settled = run(RESTARTED.replace("range(2)", "range(1)").replace("end()", "end(are_true=True)"))
+    assert (found["epoch_0.pt"], found["epoch_0.pt.before-catching-up"]) == ("stale", "from the first start")
+    assert not settled.missing

@@ -155,7 +155,8 @@ def _end_earlier_launch(place: str) -> None:
     end_previous(place)
     marks.clear(place)
     placing.remove_links(place)
-    shutil.rmtree(Path(place, overlay.ENVIRONMENT), ignore_errors=True)
+    for name in (overlay.ENVIRONMENT, marks.PAST):
+        shutil.rmtree(Path(place, name), ignore_errors=True)
 
 
 def _lay_out(place: str, project: dict[str, Any]) -> FileLayout:
