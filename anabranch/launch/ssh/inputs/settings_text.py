@@ -1,7 +1,8 @@
 """Finds the values in a settings file that may be paths.
 
-This is no parser. People's files have comments in JSON, tags in YAML, templates and mistakes, and a launch must get
-past all of them. A value that is overlooked only costs a proposal, since `check.py` notices what a script lacks.
+People's files have comments in JSON, templates and mistakes, and a launch must get past all of them. So a tolerant
+search reads whatever YAML's scanner does not. A value that is overlooked only costs a proposal, since `check.py`
+notices what a script lacks.
 """
 
 from __future__ import annotations
@@ -11,7 +12,10 @@ import os
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from itertools import islice
 from typing import NamedTuple
+
+import yaml
 
 MAX_READ_BYTES = 1 << 20
 MAX_VALUES = 5000  # of one file
@@ -26,11 +30,15 @@ _REFERENCE = r"\$\{[^}\n]{0,200}\}"
 #: A bare value may have spaces, and ends at punctuation. A colon ends it only before a space.
 _BARE = rf"""(?:{_REFERENCE}|[^\s"'\#,:=\[\]{{}}|;]|:(?=\S)|(?<=\w)['\#](?=\w)|[ ](?=[^\s\#"'=:]))+"""
 _TOKEN = re.compile(
-    rf"(?:\#|(?<!\S)//[ ])[^\n]* | -[ ] | (?:{_QUOTED} | (?P<bare>(?![ ]){_BARE})) (?P<is_key>[ \t]*[:=])?",
+    rf"(?:\#|(?<!\S)//[ ])[^\n]* | (?:-|[&!]\w+)[ ]"
+    rf" | (?:{_QUOTED} | (?P<bare>(?![ ]){_BARE})) (?P<is_key>[ \t]*[:=])?",
     re.VERBOSE,
 )
 _WORD = re.compile(rf"""\#[^\n]* | (?:{_QUOTED} | (?P<bare>[^\s"'=,;()\\]+)) (?P<is_key>[ ]?=)?""", re.VERBOSE)
 _VARIABLE = re.compile(r"\$\{(?:oc\.env:|env:)?([\w.]+)(?:(?::-|,)\s*([^}]*))?\}|\$(\w+)")
+_CELL = re.compile(rf"^[ ]*\#[^\n]* | {_QUOTED} | (?P<bare>[^\s,;|][^\n\t,;|]*)", re.VERBOSE | re.MULTILINE)
+_BEFORE_PATH = re.compile(r"[ =](?=[\"']?(?:~|\.\.?)?/)")
+_FILE_BEFORE_LABEL = re.compile(r".*?\.[A-Za-z]\w{0,11}(?=[ :][^/]*$)")
 
 
 class Value(NamedTuple):
@@ -51,16 +59,69 @@ def read(path: str) -> str:
             text = data.decode(encoding, "surrogateescape" if encoding.startswith("utf-8") else "replace")
             if len(data) == MAX_READ_BYTES:  # A path that is cut short would name a folder above it.
                 text = text[: max(text.rfind("\n"), text.rfind(","), 0)]
-            return "" if "\0" in text else text.replace("\r", "\n")
+            return "" if "\0" in text else text.replace("\r\n", "\n").replace("\r", "\n")
     return ""
 
 
 def values_in(text: str, name: str) -> Iterator[Value]:
     """Yield the values of a file with this name. Of Python, those are its strings."""
+    lower = name.lower()
+    if lower.endswith((".yaml", ".yml")):
+        with suppress(yaml.YAMLError, ValueError):
+            return iter(list(islice(_yaml_values(text), MAX_VALUES)))
+    if lower.endswith(LISTS) and not lower.endswith(".jsonl"):
+        return islice(_listed_values(text), MAX_VALUES)
+    return islice(_searched_values(text, name), MAX_VALUES)
+
+
+def _yaml_values(text: str) -> Iterator[Value]:
+    """The scanner builds no objects, so it accepts any tag."""
+    key = ""
+    previous = None
+    anchored: dict[str, Value] = {}
+    for token in islice(yaml.scan(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader)), 8 * MAX_VALUES):
+        if isinstance(token, yaml.ScalarToken) and isinstance(previous, yaml.KeyToken):
+            key = token.value
+        elif isinstance(token, yaml.ScalarToken) and 0 < len(token.value) <= MAX_VALUE_LENGTH:
+            meant = token.value.strip()
+            is_quoted = token.style in ('"', "'")
+            written = text[token.start_mark.index + 1 : token.end_mark.index - 1] if is_quoted else meant
+            if isinstance(previous, yaml.TagToken):  # SpeechBrain refers to another key as in `!ref <root>/train`.
+                meant = re.sub(r"<(\w+)>", r"${\1}", meant)
+            elif isinstance(previous, yaml.AnchorToken):
+                anchored[previous.value] = Value(key, meant, written)
+            yield Value(key, meant, written)
+            if "=" in meant or "," in meant or "\n" in meant:  # It may have a tool's options, or several paths.
+                yield from (part._replace(key=part.key or key) for part in _searched_values(meant, ""))
+        elif isinstance(token, yaml.AliasToken) and token.value in anchored:
+            yield anchored[token.value]._replace(key=key)
+        previous = token
+
+
+def _listed_values(text: str) -> Iterator[Value]:
+    """Spaces may belong to a path, or part it from an id and labels, as in `clip7 /data/day 1/7.wav 3`."""
+    for cell in islice(_CELL.finditer(text), 8 * MAX_VALUES):
+        written = cell["double"] or cell["single"] or cell["bare"] or ""
+        for part in _BEFORE_PATH.split(written[:MAX_VALUE_LENGTH].strip()):
+            if "/" in part and len(part) < MAX_VALUE_LENGTH:
+                yield from (Value("", path, path) for path in _readings(part.strip(" \"'")))
+
+
+def _readings(text: str) -> list[str]:
+    """Nothing shows where a folder's name ends, so that is tried with and without its last words."""
+    file = _FILE_BEFORE_LABEL.match(text)
+    if file:
+        return [file[0]]
+    folder, _, name = text.rpartition("/")
+    if " " not in name or os.path.exists(os.path.expanduser(text)):
+        return [text]
+    return [text, f"{folder}/{name.partition(' ')[0]}"]
+
+
+def _searched_values(text: str, name: str) -> Iterator[Value]:
     is_python = name.endswith(".py")
     is_code = is_python or name.endswith(WRAPPERS)
     key = ""
-    count = 0
     for token in (_WORD if is_code else _TOKEN).finditer(text):
         written = token["double"] or token["single"] or token["bare"]
         if not written or len(written) > MAX_VALUE_LENGTH:
@@ -71,9 +132,6 @@ def values_in(text: str, name: str) -> Iterator[Value]:
         elif not (is_python and token["bare"]):
             yield Value(key, _unescaped(written) if token["double"] else written, written)
             key = "" if is_code else key  # Elsewhere, a list may follow.
-            count += 1
-            if count >= MAX_VALUES:
-                return
 
 
 def _unescaped(written: str) -> str:

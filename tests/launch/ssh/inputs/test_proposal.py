@@ -43,6 +43,15 @@ def traveling(home, inputs, **options):
         ("a.yaml", "sets:\n- @\n"),
         ("a.yml", "top: ~/Bilder/größe\nsets: !custom\n  train: ['${top} 1']\n"),
         ("a.yaml", "train: ${oc.env:HOME}/Bilder/größe 1/*.png\n"),
+        ("a.yaml", "größe: 1\nfolder: &top @\nagain: *top\n"),
+        ("a.yaml", "top: ~/Bilder/größe\ntrain: !ref <top> 1\n"),
+        ("a.yaml", 'train: "~/Bilder/gr\\xF6\\xDFe\\\n  \\ 1"\n'),
+        ("a.yaml", "train: >-\n  @\n"),
+        ("a.yaml", "overrides:\n- data.root=@\n"),
+        ("a.yaml", "{% if large %}\ntrain: &top @\n{% endif %}\n"),
+        ("a.txt", "# ~/other\n" + "".join(f"@/{number}.png 3 red hat\n" for number in range(10))),
+        ("a.scp", "".join(f"clip{number} sox @/{number}.png -t wav - |\n" for number in range(10))),
+        ("a.scp", "".join(f"clip{number} @/{number}.png:17\n" for number in range(10))),
         ("a.json", '{ // "~/other"\n "sets":[{"path":"@",},]'),
         ("a.json", '{"path": "~/Bilder/gr\\u00f6\\u00dfe 1/"}'),
         ("a.ini", "[data]\nroot = ../Bilder/größe 1\n"),
@@ -56,6 +65,13 @@ def test_a_path_is_found_in_settings_as_people_save_them(home, name, text, encod
     (home / "lab" / name).write_bytes(text.replace("@", str(home / PICTURES)).replace("\n", ending).encode(encoding))
     write(home, "lab/job.json", text=json.dumps({"next": name, "itself": "job.json"}))
     assert proposed(home, "tool", "--config=job.json") == {PICTURES: False}
+
+
+@pytest.mark.parametrize(("name", "text"), [("a.yaml", "train: ~/sets/day=7\n"), ("a.txt", "~/sets/day=7 300 2\n")])
+def test_a_partitions_folder_is_proposed(home, name, text):
+    write(home, "sets/day=7/a")
+    write(home, f"lab/{name}", text=text)
+    assert proposed(home, "tool", name) == {"sets/day=7": False}
 
 
 def test_no_settings_file_crashes_or_stalls_a_launch(home):
