@@ -23,7 +23,8 @@ from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.ssh import user_state
 
 if TYPE_CHECKING:
-    from anabranch.launch.ssh.inputs.named_paths import Inputs
+    from anabranch.launch.ssh.inputs.named_paths import Inputs, NamedPath
+    from anabranch.launch.ssh.launch_folder import LaunchFolder
 
 #: A password with any other character could be a command for the shell, and must stay visible.
 _PLAIN_PASSWORD = re.compile(r"(://[\w.%+-]*:)[\w.%+~-]+(?=@)", re.ASCII)
@@ -64,7 +65,7 @@ class Approval:
         """
         from anabranch.launch.ssh.inputs import preview
 
-        name = f"{_digest(os.fsdecode(root.resolve()))}.paths.json"
+        name = _paths_record(root)
         approved = _read(name) if inputs.pending or inputs.variables else {}
         wanted: dict[str, str] = {}
 
@@ -74,7 +75,7 @@ class Approval:
             return all(digest in approved for digest in digests)
 
         for named in inputs.pending:
-            named.is_approved = is_known(named.path, os.path.realpath(named.path), named.is_output)
+            named.is_approved = is_known(*_subject_of(named))
         variables = [one for one in inputs.variables if not is_known(one, os.environ[one])]
         if inputs.pending or variables:
             typer.echo("\n".join(preview.proposal_lines(root, machines, inputs.pending, variables)), err=True)
@@ -82,8 +83,7 @@ class Approval:
         if self.is_dry_run or not self._records:
             inputs.approve()
         elif self._is_trusted or self._ask():
-            for record, digests in self._records.items():
-                RunDirectory(user_state.folder("approvals")).write(record, json.dumps(digests))
+            self._store()
             inputs.approve()
         else:
             inputs.variables = [one for one in inputs.variables if one not in variables]
@@ -91,6 +91,37 @@ class Approval:
                 "anabranch: these stay here, and the launch stops if the script misses one. --trust approves them",
                 err=True,
             )
+
+    def settle_added(self, launch_folder: LaunchFolder, addresses: Collection[str]) -> None:
+        """Ask before further machines get what the user has allowed only for those of a running launch.
+
+        Raises `UsageError` without an approval, because every worker of a job needs the same inputs.
+        """
+        from anabranch.launch.ssh.machines.address import LOCAL
+        from anabranch.launch.ssh.phrases import printable
+
+        machines = sorted(set(addresses) - {LOCAL, *launch_folder.plan().machines.values()})
+        name = _paths_record(launch_folder.root)
+        approved = _read(name)
+        lines = []
+        wanted = {}
+        for description, subject in _private_inputs(launch_folder).items():
+            digests = {_digest([*subject, machine]): "approved" for machine in machines}
+            if digests.keys() - approved.keys():
+                lines.append(f"  {printable(description)}")
+                wanted.update(digests)
+        if not wanted:
+            return
+        listed = ", ".join(machines)
+        typer.echo("\n".join([f"anabranch: besides the project, {listed} would get:", *lines]), err=True)
+        if not (self._is_trusted or self._ask()):
+            raise UsageError(f"that is not approved for {listed}, so no machine was added. --trust approves it")
+        self._records[name] = approved | wanted
+        self._store()
+
+    def _store(self) -> None:
+        for record, digests in self._records.items():
+            RunDirectory(user_state.folder("approvals")).write(record, json.dumps(digests))
 
     def _ask(self) -> bool:
         problem = self._options_problem
@@ -107,6 +138,33 @@ class Approval:
         if not typer.confirm("Use the values above, now and until they change?", default=False, err=True):
             raise UsageError(f"the saved options are not approved, so nothing has started. {remedy}")
         return True
+
+
+def _private_inputs(launch_folder: LaunchFolder) -> dict[str, list[object]]:
+    """Return what a launch sends only with the user's consent. Each description maps to what is approved."""
+    from anabranch.launch.ssh.machines.address import LOCAL
+
+    plan = launch_folder.plan()
+    project = launch_folder.project()
+    subjects = {named.path: _subject_of(named) for named in project.inputs.paths if named.is_approved}
+    for path in (*plan.sent_paths, *project.outside):
+        subjects.setdefault(path, [path, os.path.realpath(path), "--send"])
+    for name, value in plan.variables.items():
+        if value is None:
+            subjects[f"the secret {name}"] = [name, None]
+        elif name in project.inputs.variables:
+            subjects[f"the variable {name}={value}"] = [name, value]
+    if set(plan.machines.values()) == {LOCAL}:
+        subjects["any secrets within its files, for which a launch on this machine alone does not search"] = [plan.id]
+    return subjects
+
+
+def _subject_of(named: NamedPath) -> list[object]:
+    return [named.path, os.path.realpath(named.path), named.is_output]
+
+
+def _paths_record(root: Path) -> str:
+    return f"{_digest(os.fsdecode(root.resolve()))}.paths.json"
 
 
 def _has_terminal() -> bool:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from anabranch._util import compat
+from anabranch.cli.approval import Approval
 from anabranch.cli.common import app
 from anabranch.cli.fleet import hide_outages
 from anabranch.errors import UsageError
@@ -27,7 +28,8 @@ def attach(
     add: Annotated[str, typer.Option(help="Add these machines to the job.", metavar="A,B,…")] = "",
     stop: Annotated[bool, typer.Option("--stop", help="Stop the job. The same launch command continues it.")] = False,
     trust: Annotated[
-        bool, typer.Option("--trust", help="Attach to a launch folder that you have copied or restored.")
+        bool,
+        typer.Option("--trust", help="Approve what added machines get, or a launch folder that you have copied."),
     ] = False,
 ) -> None:
     """Return to a job of `launch --on` from its project folder: show it, and fetch its files when it ends.
@@ -49,6 +51,8 @@ def attach(
         raise typer.Exit(compat.run(recovery.attach(launch_folder, Screen(), stops=stop)))
     if not launch_folder.is_running(plan) and add:
         raise UsageError(f"{launch_folder} is not running: repeat its command, with {add} among the machines")
+    if add:
+        Approval(is_trusted=trust).settle_added(launch_folder, planning.machines_in([add]).values())
     if plan.release != release.digest() and launch_folder.archive.exists():
         options = ["--stop"] if stop else [f"--add={add}"]
         release.hand_over(launch_folder.archive, plan.release, ["attach", launch_folder.path.name, *options])

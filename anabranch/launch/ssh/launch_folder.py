@@ -41,7 +41,7 @@ _DELIVERED = "delivered.json"
 class LaunchPlan(BaseModel):
     """What the user has asked for, and how far the launch has come. It is stored, so its fields keep their names."""
 
-    format: Literal[1, 2, 3, 4] = 4
+    format: Literal[1, 2, 3, 4, 5] = 5
     command: list[str]
     subfolder: str = ""  # of the project, in which the command starts
     options: list[str] = []  # of each worker's `anabranch launch`
@@ -50,6 +50,7 @@ class LaunchPlan(BaseModel):
     settings: dict[str, str] = {}  # of Hugging Face and the trackers, which travel unasked
     withheld_logins: list[str] = []  # variables with which the user has logged in to those services here
     unsent_variables: list[str] = []  # that are set here, and stop the launch if the script asks for one in vain
+    sent_paths: list[str] = []  # those of --send, as absolute paths
     python: str = ""
     conda: str = ""  # the name or path of the machines' own environment
     setup: str = ""  # a command that runs in each worker's folder before the script

@@ -15,6 +15,7 @@ from anabranch.errors import UsageError
 from anabranch.launch.ssh import release
 from anabranch.launch.ssh.display import status_page
 from anabranch.launch.ssh.holdings import MachineHolding
+from anabranch.launch.ssh.inputs.named_paths import Inputs, NamedPath
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.plan import local_environment, planning
 from tests.support.local_environments import environment
@@ -78,6 +79,33 @@ def test_a_running_launch_comes_before_a_later_one_that_has_only_files_left(proj
     with pytest.raises(HandedOver) as raised:
         attach(monkeypatch, project, "--stop")
     assert raised.value.args[0] == ["attach", "1", "--stop"]
+
+
+@pytest.mark.parametrize(
+    ("in_plan", "inputs", "shown"),
+    [
+        ({}, Inputs(paths=[NamedPath(path="/data/patients", origin="job.json", is_approved=True)]), "/data/patients"),
+        ({"variables": {"SITE": "north"}}, Inputs(variables=["SITE"]), "SITE=north"),
+        ({"variables": {"HF_TOKEN": None}}, Inputs(), "the secret HF_TOKEN"),
+        ({"sent_paths": ["/project/.env"]}, Inputs(), "/project/.env"),
+        ({"machines": {"local": "local"}}, Inputs(), "any secrets"),
+    ],
+)
+def test_each_added_machine_needs_its_own_approval(project, monkeypatch, in_plan, inputs, shown):
+    def add(*words):
+        return CliRunner().invoke(app, ["attach", "--add", *words])
+
+    monkeypatch.chdir(project)
+    assert isinstance(add("b").exception, HandedOver), "there is nothing to approve yet"
+    [launch] = LaunchFolder.all_in(project)
+    launch.store(launch.plan().model_copy(update=in_plan))
+    launch.store(launch.project().model_copy(update={"inputs": inputs}))
+    refused = add("b")
+    assert "--trust approves it" in str(refused.exception)
+    assert shown in refused.output
+    assert isinstance(add("b", "--trust").exception, HandedOver)
+    assert isinstance(add("b").exception, HandedOver)
+    assert isinstance(add("b,c").exception, UsageError)
 
 
 def test_a_replaced_archive_is_not_run(project, monkeypatch):

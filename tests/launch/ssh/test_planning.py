@@ -138,7 +138,7 @@ def test_a_secret_is_not_stored(monkeypatch):
     assert {name: stored[name] for name in values} == dict.fromkeys(values) | {"MAX_TOKENS": "5"}
 
 
-@pytest.mark.parametrize("text", ["", "[]", '{"command": 1}', json.dumps({"format": 5, "command": ["a"]})])
+@pytest.mark.parametrize("text", ["", "[]", '{"command": 1}', json.dumps({"format": 6, "command": ["a"]})])
 def test_a_damaged_or_later_record_is_named(root, begin, text):
     begin(ends_as="finished")
     (root / ".anabranch/1/launch.json").write_text(text)

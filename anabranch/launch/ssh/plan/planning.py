@@ -99,6 +99,7 @@ def begin(
     if secrets is not None:
         _check_lists(plan.packages, secrets)
     files = _choose_files(folders, plan, assigned, sent, secrets, inputs)
+    plan.sent_paths = [str(folders.absolute(path)) for path in sent]
     decided = {*plan.variables, *plan.settings, *ignored}
     plan.unsent_variables = [name for name in variables.scripts_own(os.environ) if is_remote and name not in decided]
     plan.packages.floors = versions.floors_for(_trainers(folders, plan, files), plan.setup)
