@@ -53,7 +53,6 @@ REMARKS = {
     ("launch/ssh/plan/succession.py", "_prefer_recent_host"),  # that measurement's age, by the same clock
     ("launch/ssh/remote/folder.py", "seal"),  # when a script began; compared with files on its own machine only
     ("launch/ssh/remote/inventory.py", "_changed"),  # that comparison
-    ("launch/ssh/remote/inventory.py", "take"),  # a file's age, by its own machine's clock
     ("commands/doctor.py", "_clock"),  # how far the server's is from it
     ("queue/client/url.py", "ends"),  # when an invitation ends, as people read it; the server's clock ends it
     ("serving/observer.py", "read"),  # whether a file was written again; compared with itself only
@@ -71,13 +70,13 @@ REMARKS = {
     ("launch/hook/guards.py", "check_file"),
     ("launch/hook/lookups.py", "append"),
     ("launch/hook/marks.py", "first_joined_at"),
-    ("launch/hook/marks.py", "left_at"),
+    ("launch/hook/timeline.py", "_append"),
     ("launch/ssh/inputs/check.py", "_earlier_files"),
     ("launch/ssh/inputs/transfers.py", "_file_in_stream"),
-    ("launch/ssh/outputs/collection.py", "deliver_early"),
+    ("launch/ssh/outputs/arrivals.py", "versions_of"),
+    ("launch/ssh/outputs/results.py", "restore_paths"),
+    ("launch/ssh/outputs/swap.py", "_record"),
     ("launch/ssh/plan/secret_files.py", "in_folder"),
-    ("launch/ssh/remote/finished_files.py", "_is_open"),
-    ("launch/ssh/remote/finished_files.py", "pack"),
     ("launch/ssh/remote/finished_files.py", "survey"),
     ("launch/ssh/remote/folder.py", "receive"),
     ("launch/ssh/remote/inventory.py", "_without_downloads"),
@@ -89,6 +88,7 @@ REMARKS = {
     ("launch/ssh/remote/store.py", "has"),
     ("launch/ssh/remote/store.py", "is_due_for_pruning"),
     ("launch/ssh/remote/store.py", "prune"),
+    ("launch/ssh/remote/written_files.py", "describe"),
 }
 WALL_CLOCKS = {
     "time": {"time", "time_ns", "localtime", "gmtime", "ctime", "asctime", "strftime", "clock_gettime"},

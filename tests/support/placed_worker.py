@@ -22,7 +22,7 @@ from anabranch.launch.ssh.inputs.supply import Supply
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.plan import file_choice
 from anabranch.launch.ssh.plan.project_folders import ProjectFolders
-from anabranch.launch.ssh.remote import folder, store
+from anabranch.launch.ssh.remote import finished_files, folder, store
 
 ROOT = Path(__file__).parents[2]
 
@@ -74,6 +74,11 @@ class Worker:
 
     def files(self) -> set[str]:
         return {str(path.relative_to(self.project)) for path in self.project.rglob("*") if path.is_file()}
+
+    def written(self) -> dict[str, tuple[int, bool]]:
+        """Return the size of each result, and whether it is from before the training."""
+        files = finished_files.survey(self.place)["files"]
+        return {name: (file["size"], file["is_early"]) for name, file in files.items()}
 
     def run(self, code: str, status: int = 0) -> str:
         """Run Python with the start-up hook in the worker's project, and return its output."""

@@ -17,15 +17,19 @@ import json
 import os
 import stat
 import sys
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from anabranch.launch.hook import timeline
 from anabranch.launch.hook.file_stamps import stamp
+from anabranch.launch.hook.options import launched
 
 STALE_SUFFIX = ".from-catching-up"
 EARLIER_SUFFIX = ".before-catching-up"
 LOG_SUFFIX = ".caught-up"
+CLOCK_TICK_S = 0.02  # of a file system
 
 
 class CatchUpFiles:
@@ -46,11 +50,14 @@ class CatchUpFiles:
             sys.addaudithook(self._audit)
         if self._written is None:
             self._written = set()
+            _tell_launcher(timeline.DOUBTFUL)
 
     def end(self, *, are_true: bool = False) -> None:
         """The files `are_true` if the script has had each pause's own weights. They then keep their names."""
         written = self._written
         self._written = None
+        if written is not None:
+            _tell_launcher(timeline.WERE_TRUE if are_true else timeline.WERE_FALSE)
         for path in sorted(written or ()):
             self._stamps[path] = None if are_true else _stamp_of(path)
             self._append(path, self._stamps[path] or [])
@@ -92,6 +99,14 @@ class CatchUpFiles:
     def _append(self, path: str, found: list[int] | None) -> None:
         with suppress(OSError), self._log.open("a", encoding="ascii") as log:
             log.write(json.dumps([path, found]) + "\n")
+
+
+def _tell_launcher(kind: str) -> None:
+    """`launch --on` fetches files while the script runs, and tells by their times which of them are stale."""
+    options = launched()
+    if options is not None and options.own_folder:
+        time.sleep(CLOCK_TICK_S)
+        timeline.add(options.own_folder, kind)
 
 
 class SettledFiles(NamedTuple):

@@ -75,6 +75,15 @@ class FileLayout:
             return self.tree + name
         return f"{self.tree}{self.root}/{name}"
 
+    def name_of(self, path: str) -> str:
+        """Return the name of a file that the script reaches by one of `own_paths`."""
+        if self.tree and is_within(path, [self.tree]):
+            path = path.removeprefix(self.tree)
+        else:
+            here = next((here for here in self.shown if is_within(path, [here])), "")
+            path = self.shown.get(here, "") + path.removeprefix(here)
+        return path.removeprefix(f"{self.root}/")
+
     def comes_back(self, name: str) -> bool:
         """Whether a file of the tree has a place on the launching machine."""
         return not name.startswith("/") or is_within(name, self.outside)

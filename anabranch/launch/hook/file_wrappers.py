@@ -19,12 +19,14 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from types import ModuleType
 from typing import Any
 
 from anabranch.launch.hook import saves
 from anabranch.launch.hook.file_layout import FileLayout
 from anabranch.launch.hook.lookups import LISTED, MADE, MISSED, OF_IMPORTS, READ, UNSET, WROTE, Notes, path_of
+from anabranch.launch.hook.save_tracker import SaveTracker
 from anabranch.launch.hook.wrapping import FunctionWrapper, wrap_function
 
 #: These functions open their first argument without Python. OpenCV does not even raise an error for a missing file.
@@ -55,6 +57,7 @@ class FileWrappers:
 
     def __init__(self, own_folder: str) -> None:
         layout = FileLayout.read(own_folder)
+        self.tracker = SaveTracker(own_folder)
         self._layout = layout
         self._notes = Notes(own_folder, layout)
         self._context = _Context()
@@ -141,7 +144,16 @@ class FileWrappers:
 
     def _open(self, open_file: Any, file: Any, mode: str = "r", *args: Any, **named: Any) -> Any:
         writes = "r" not in mode or "+" in mode
-        return self._opening(file, writes, functools.partial(open_file, file, mode, *args, **named))
+        opening = functools.partial(open_file, file, mode, *args, **named)
+        name = "" if "r" in mode else self._own_name(file)
+        if name and "a" not in mode:
+            with self.tracker.writing(name, path_of(file)):
+                opened = self._opening(file, writes, opening)
+            self.tracker.note_opened(name, opened)
+            return opened
+        if name:
+            self.tracker.note_append(name)
+        return self._opening(file, writes, opening)
 
     def _open_with_flags(self, open_file: Any, path: Any, flags: int, *args: Any, **named: Any) -> Any:
         opening = functools.partial(open_file, path, flags, *args, **named)
@@ -159,6 +171,20 @@ class FileWrappers:
             raise
         self._notes.add(WROTE if writes else READ, file)
         return opened
+
+    def _own_name(self, file: Any) -> str:
+        """Return the name of one of the worker's files, or "" for any other."""
+        path = path_of(file)
+        return self._layout.name_of(path) if self._notes.is_own(path) else ""
+
+    def saving(self, file: Any) -> AbstractContextManager[None]:
+        """Surround a call of one of `saves.SAVERS`."""
+        self.before_write(file)
+        return self._writing(path_of(file) or path_of(getattr(file, "name", None)), is_by_saver=True)
+
+    def _writing(self, path: str, *, is_by_saver: bool = False) -> AbstractContextManager[None]:
+        name = self._own_name(path)
+        return self.tracker.writing(name, path, is_by_saver=is_by_saver) if name else nullcontext()
 
     def before_write(self, file: Any) -> None:
         """Give this worker its own copy of a file that it shares with the machine's store."""
@@ -197,12 +223,13 @@ class FileWrappers:
             self._context.is_quiet = was_quiet
 
     def _move(self, move: Any, src: Any, dst: Any, **named: Any) -> None:
-        try:
-            move(src, dst, **named)
-        except OSError as error:
-            if not self._layout.has_view or named or error.errno not in (errno.EXDEV, errno.EBUSY):
-                raise
-            _move_between_mounts(move, path_of(src), path_of(dst))
+        with self._writing(path_of(dst)):
+            try:
+                move(src, dst, **named)
+            except OSError as error:
+                if not self._layout.has_view or named or error.errno not in (errno.EXDEV, errno.EBUSY):
+                    raise
+                _move_between_mounts(move, path_of(src), path_of(dst))
         self._notes.add(MADE if os.path.isdir(dst) else WROTE, dst)
 
     def _run_program(self, run: Any, *args: Any, **named: Any) -> Any:

@@ -14,6 +14,7 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
+from anabranch.launch.hook import timeline
 from anabranch.launch.hook.file_layout import FileLayout
 from anabranch.launch.hook.file_stamps import stamp
 
@@ -27,6 +28,7 @@ CATCHING_UP = "catching-up"  # Its script is replaying the past, so its files ar
 CAUGHT_UP = "caught-up"  # The time of this mark is the end of its latest replay.
 OWN_CHECKPOINTS = "own-checkpoints"  # The script can continue only from the files that it writes itself.
 SAVED = "saved"  # It has saved a file since it joined, by a function that `saves.py` watches.
+SAVING = "saving"  # Its current save is known to be incomplete (`save_tracker.py`).
 NEEDS_ALL_GPUS = "needs-all-gpus"
 NEEDS_OUTPUTS = "needs-outputs"  # It has tried to read a placeholder.
 #: The script cannot go on as it was started.
@@ -55,15 +57,21 @@ def add(own_folder: str, mark: str) -> None:
     """Leave a mark. This never fails."""
     with suppress(OSError):  # On a full disk, the launcher reports that instead.
         Path(own_folder, _FOLDER).mkdir(exist_ok=True)
+        is_new = not os.path.lexists(Path(own_folder, _FOLDER, mark))
+        if mark == CAUGHT_UP or (is_new and mark in (RUNNING, MISSED_PAUSES, CATCHING_UP)):
+            timeline.add(own_folder, mark)
         Path(own_folder, _FOLDER, mark).touch()
 
 
 def remove(own_folder: str, mark: str) -> None:
-    Path(own_folder, _FOLDER, mark).unlink(missing_ok=True)
+    with suppress(OSError):
+        Path(own_folder, _FOLDER, mark).unlink()
 
 
 def clear(own_folder: str) -> None:
     """Delete all marks and notes."""
+    if SAVING in read(own_folder):
+        timeline.add(own_folder, timeline.TORN)
     shutil.rmtree(Path(own_folder, _FOLDER), ignore_errors=True)
     with suppress(OSError):
         Path(own_folder, _NOTES).unlink()
@@ -130,13 +138,6 @@ def first_joined_at(own_folder: str) -> float:
     """Return the Unix time of `note_first_join`, which is infinite if no script has joined."""
     with suppress(FileNotFoundError):
         return Path(own_folder, FIRST_JOIN).stat().st_mtime
-    return math.inf
-
-
-def left_at(own_folder: str, mark: str) -> float:
-    """Return the Unix time at which a mark was last left, which is infinite if it is absent."""
-    with suppress(FileNotFoundError):
-        return Path(own_folder, _FOLDER, mark).stat().st_mtime
     return math.inf
 
 

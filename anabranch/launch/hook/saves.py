@@ -10,7 +10,7 @@ import functools
 import os
 import stat
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from types import ModuleType
 from typing import Any
 
@@ -27,17 +27,20 @@ SAVERS = {
 }
 TORCHSCRIPT_CLASSES = ("ScriptModule", "RecursiveScriptModule")  # Each has its own copy of the method.
 
+#: Surrounds a save to a path, an open file or a buffer.
+_Saving = Callable[[Any], AbstractContextManager[None]]
 
-def watch(own_folder: str, before_write: Callable[[Any], None], module: ModuleType) -> None:
+
+def watch(own_folder: str, saving: _Saving, module: ModuleType) -> None:
     """Wrap the saving function of a module of `SAVERS`, before any other module imports it from there."""
     owners: list[Any] = [module]
     if module.__name__ == "torch.jit._script":
         owners = [getattr(module, kind, None) for kind in TORCHSCRIPT_CLASSES]
     for owner in owners:
-        _wrap(own_folder, before_write, owner, *SAVERS[module.__name__])
+        _wrap(own_folder, saving, owner, *SAVERS[module.__name__])
 
 
-def _wrap(own_folder: str, before_write: Callable[[Any], None], owner: Any, name: str, parameter: str) -> None:
+def _wrap(own_folder: str, saving: _Saving, owner: Any, name: str, parameter: str) -> None:
     save = getattr(owner, name, None)
     if save is None:
         return
@@ -46,13 +49,13 @@ def _wrap(own_folder: str, before_write: Callable[[Any], None], owner: Any, name
     @functools.wraps(save)
     def noting_save(*args: Any, **named: Any) -> Any:
         file = args[1] if len(args) > 1 else named.get(parameter)
-        before_write(file)
         folder = _folder_of(file)
         # What a script saves before its training is a cache.
         if folder and folder not in noted and marks.JOINED in marks.read(own_folder):
             noted.add(folder)
             marks.add_save_folder(own_folder, folder)
-        return save(*args, **named)
+        with saving(file):
+            return save(*args, **named)
 
     setattr(owner, name, noting_save)
 

@@ -355,7 +355,6 @@ class Controller:
         for worker in self._pool.workers:
             if worker.name == retrieval.results_from:
                 self._output.results_from(worker)
-                self._mirror.remove_deleted(worker, retrieval.result_names)
             await worker.remove_links()
         if self._plan.state != "finished" or self._was_stopped:
             return self._status_without_results

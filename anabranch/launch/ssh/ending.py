@@ -8,7 +8,8 @@ from anabranch.launch.hook.machine_paths import is_weights
 from anabranch.launch.ssh import holdings
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines.machine import Machine
-from anabranch.launch.ssh.outputs import at_end, mirror_order
+from anabranch.launch.ssh.outputs import arrivals, at_end, mirror_order
+from anabranch.launch.ssh.phrases import list_some
 
 EXIT_ERROR = 2
 EXIT_INTERRUPTED = 130
@@ -36,6 +37,7 @@ def report(launch: LaunchContext) -> None:
     """Name what the machines still hold, and tell the user how to go on."""
     plan = launch.plan
     notify = launch.screen.notify
+    _name_files_before_gap(launch)
     if plan.holdings:
         held = holdings.summary(plan.holdings, plan.place_on_machines)
         notify(f"{held}. `anabranch attach {launch.folder.path.name}` fetches that")
@@ -54,15 +56,31 @@ def report(launch: LaunchContext) -> None:
         notify("the job is not finished; the same command continues it")
 
 
+def _name_files_before_gap(launch: LaunchContext) -> None:
+    """The message of that moment may be hours old, or have come from another launcher."""
+    kept = arrivals.Arrivals.read(launch.folder).before_gap
+    for folder in sorted(set(kept.values())):
+        names = sorted((name for name in kept if kept[name] == folder), key=lambda name: (not is_weights(name), name))
+        launch.screen.notify(
+            f"the project has {list_some(names)} from a worker that has missed some evaluations or saves. "
+            f"The versions from before it are in {launch.folder}/{folder}, and a best checkpoint there may be better"
+        )
+
+
 def _name_checkpoint(launch: LaunchContext) -> None:
     """Say what the user has in case the machines never come back."""
     if not launch.held("files"):
         return
-    delivered = launch.folder.delivered()
-    saved = launch.folder.untouched(filter(is_weights, delivered))
+    home = arrivals.at_home(launch.folder)
+    saves_ns = {name: version.file.save_ns for name, version in home.items()}
+    saved = sorted(filter(is_weights, home))
     if saved:
-        name = max(saved, key=lambda name: delivered[name][1])
-        newest = launch.project.as_typed(mirror_order.checkpoint_folder(name) or name)
+        name = max(saved, key=lambda name: (home[name].saved_at, saves_ns[name]))
+        names = [other for other in saved if saves_ns[other] == saves_ns[name]]
+        folder = mirror_order.common_folder(names)
+        inside = [saves_ns[other] for other in home if other.startswith(f"{folder}/")]
+        is_whole_folder = folder and len(inside) > 2 and set(inside) == {saves_ns[name]}
+        newest = list_some([launch.project.as_typed(one) for one in ([folder] if is_whole_folder else names)], 3)
         launch.screen.notify(
             f"the newest checkpoint that has arrived here is {newest}. If the machines are gone for good, resume "
             "the script from it on others, and add --again"

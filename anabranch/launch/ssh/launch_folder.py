@@ -5,7 +5,8 @@ the launch is finished, `snapshot/` has the code that it runs. A launcher holds 
 and reads the files in `requests/` that `anabranch attach` leaves for it.
 
 Fetched files arrive in `incoming/` or `mirror/`, and `delivered.json` lists those that have gone on to their places.
-The others stay in `results/`, `others/` or `outside/`, and `replaced/` has the local files that made way for them.
+The others stay in `results/`, `others/`, `incomplete/` or `outside/`, and `replaced/` has the local files that made
+way for them. `outputs/` keeps `arrivals.json`, `swap.json` and `disks/` here.
 """
 
 from __future__ import annotations

@@ -11,12 +11,14 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from anabranch._util.loops import end_tasks
+from anabranch.errors import UsageError
 from anabranch.launch.ssh import ending, ownership, release
 from anabranch.launch.ssh.context import LaunchContext, opened
 from anabranch.launch.ssh.display.machine_states import MachineStates, keep_showing
 from anabranch.launch.ssh.display.screen import Screen
 from anabranch.launch.ssh.launch_folder import LaunchFolder
 from anabranch.launch.ssh.machines.machine import Machine
+from anabranch.launch.ssh.outputs import swap
 from anabranch.launch.ssh.outputs.retrieval import Retrieval
 
 
@@ -43,6 +45,13 @@ async def before_next_launch(folder: Path, screen: Screen) -> None:
     """
     for launch_folder in reversed(LaunchFolder.all_around(folder)):
         plan = launch_folder.plan()
+        if swap.is_pending(launch_folder) and ownership.is_own(launch_folder, plan) and launch_folder.lock():
+            try:
+                swap.finish(launch_folder)
+            except OSError as error:
+                raise UsageError(f"the files that {launch_folder} has fetched cannot be placed: {error}") from None
+            finally:
+                launch_folder.unlock()
         if not plan.holds_its_place or plan.is_passed_over or plan.is_detached:
             continue
         if plan.can_continue or plan.is_trained:  # `succession.py` continues it, or stops and names it.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -85,7 +86,7 @@ def test_it_waits_for_the_attach_that_fetches_the_results(fleet):
 
 def test_only_saves_since_the_training_are_noted(tmp_path):
     module = SimpleNamespace(__name__="torch.serialization", save=lambda obj, f: obj)
-    saves.watch(str(tmp_path), lambda file: None, module)
+    saves.watch(str(tmp_path), nullcontext, module)
     module.save(1, tmp_path / "cache/features.pt")
     marks.add(str(tmp_path), marks.JOINED)
     assert module.save(2, tmp_path / "by name/model.pt") == 2
@@ -100,7 +101,7 @@ def test_a_saved_torchscript_model_is_noted(tmp_path, monkeypatch):
 
     for kind in (torch.jit.ScriptModule, torch.jit.RecursiveScriptModule):
         monkeypatch.setattr(kind, "save", kind.save)
-    saves.watch(str(tmp_path), lambda file: None, torch.jit._script)
+    saves.watch(str(tmp_path), nullcontext, torch.jit._script)
     marks.add(str(tmp_path), marks.JOINED)
     torch.jit.save(torch.jit.trace(torch.nn.Tanh(), torch.ones(1)), tmp_path / "model.pt")
     assert marks.read_save_folders(str(tmp_path)) == [str(tmp_path)]

@@ -6,8 +6,14 @@ import os
 
 import pytest
 
+from anabranch._util import compat
 from anabranch.errors import UsageError
+from anabranch.launch.ssh.context import LaunchContext
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.outputs import results, returned
+from anabranch.launch.ssh.outputs.arrivals import versions_of
+from anabranch.launch.ssh.outputs.delivery import Delivery
+from anabranch.launch.ssh.outputs.room import Staging
 from anabranch.launch.ssh.plan import file_choice, project
 from tests.support.planned_launch import git, write
 
@@ -234,7 +240,9 @@ def test_a_script_can_read_its_commit_and_gets_history_only_on_request(repositor
 
 def test_results_replace_no_changed_file_and_lose_none(root, tmp_path):
     write(root, "sent.txt", "changed.txt", "history.log", "a file", text="before")
-    found, fetched = file_choice.choose(root, ["python"]), tmp_path / "fetched"
+    found = file_choice.choose(root, ["python"])
+    launch_folder = LaunchFolder(root / ".anabranch/1")
+    fetched = launch_folder.path / "fetched"
     began_ns = max(one.lstat().st_ctime_ns for one in root.iterdir()) + 1
     while (root / "new.log").touch() or (root / "new.log").stat().st_ctime_ns < began_ns:
         pass
@@ -248,13 +256,16 @@ def test_results_replace_no_changed_file_and_lose_none(root, tmp_path):
     (fetched / "out/last").symlink_to("model")
     write(tmp_path, "private")
     names += ["away", "away/private", "out/last"]
-    placed = results.move_into_project(names, fetched, root, found, began_ns, tmp_path / "replaced")
+    launch = LaunchContext(launch_folder, LaunchPlan(command=[], began_ns=began_ns), found, None, root)
+    offered = versions_of("gpu1", {name: {"size": 6, "mtime_ns": 1, "age_s": 0} for name in names})
+    placed = Delivery(launch, offered, Staging(launch_folder, "fetched"))
+    compat.run(placed.run("final"))
     assert (placed.held_back, placed.links) == (["a file/x", "changed.txt", "new.log"], ["away", "away/private"])
     assert placed.moved == ["history.log", "out/last", "out/model", "sent.txt"]
     assert {(root / name).read_text() for name in placed.moved} == {"result"}
     assert {(root / name).read_text() for name in ("changed.txt", "new.log")} == {"the user's"}
     assert (fetched / "changed.txt").read_text() == "result"
-    assert (tmp_path / "replaced/history.log").read_text() == "before"
+    assert (launch_folder.path / "replaced/history.log").read_text() == "before"
     assert (tmp_path / "private").exists()
     assert not os.path.lexists(root / "away")
 

@@ -38,7 +38,7 @@ def test_a_new_launch_starts_from_exactly_the_projects_files(worker):
     assert len(worker.start("1")) == 4
     worker.join()
     write(worker.project, "overwritten there", "out/model", "__pycache__/a.pyc", ".venv/pyvenv.cfg", size=2)
-    assert inventory.written(worker.place) == {"overwritten there": (2, False), "out/model": (2, False)}
+    assert worker.written() == {"overwritten there": (2, False), "out/model": (2, False)}
     assert worker.start("1") == []
     assert "out/model" in worker.files(), "a restarted worker keeps its checkpoints"
     shutil.rmtree(worker.root / "lib")
@@ -57,7 +57,7 @@ def test_the_workers_of_a_machine_share_what_has_crossed_the_link(worker):
     assert second.start("1") == []
     assert (second.project / "log").read_bytes() == b"x"
     assert (second.project / "rows").samefile(worker.project / "rows")
-    assert inventory.written(worker.place).keys() == {"log"}
+    assert worker.written().keys() == {"log"}
     assert second.files() == {"train.py", "rows", "log"}
 
 
@@ -81,7 +81,7 @@ def test_downloads_stay_until_the_user_changes_their_counterpart(worker, change,
     change(worker.root)
     worker.start("2")
     assert worker.files() == {"train.py", *kept}
-    assert inventory.written(worker.place) == {}
+    assert worker.written() == {}
     worker.start("3", keeps_downloads=False)
     assert worker.files() == {"train.py"}
 
@@ -94,7 +94,7 @@ def test_an_earlier_output_is_a_placeholder_until_it_is_needed(worker):
     shutil.copy(worker.project / "out/weights", worker.project / "backup")
     assert worker.start("1", "--output_dir", "out", sends_outputs=True) == ["out/weights"]
     assert (worker.project / "out/weights").stat().st_size == LARGE
-    assert inventory.written(worker.place) == {}
+    assert worker.written() == {}
 
 
 def test_an_output_folder_that_cannot_be_written_is_found(worker, monkeypatch):

@@ -21,7 +21,7 @@ import os
 import shutil
 import time
 from collections import Counter
-from contextlib import asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -54,6 +54,7 @@ from anabranch.launch.ssh.remote import (
     sought,
     store,
     view,
+    written_files,
 )
 from anabranch.launch.ssh.workers import pool, worker
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
@@ -374,23 +375,23 @@ class Fleet:
             return sorted(set(keys) - set(present))
 
         @asynccontextmanager
-        async def opened_group(worker, known):
+        async def opened_group(worker, request):
             async def read(count):
                 await reach("mirror", worker.machine)
                 if self.is_laptop_full:
                     raise OSError(errno.ENOSPC, "No space left on device")
-                return copy.read(count)
+                return parcel.read(count)
 
-            copy = io.BytesIO()
-            report = finished_files.pack(worker.machine.worker_path(worker.name), known, copy)
-            copy.seek(0)
-            yield report, read
+            with ExitStack() as stack:
+                parcel = finished_files.Parcel(worker.machine.worker_path(worker.name), stack)
+                yield parcel.pack(**request), read
 
         monkeypatch.setattr(transfers, "upload", upload)
         monkeypatch.setattr(transfers, "serving", serving)
         monkeypatch.setattr(transfers, "pull", pull)
         monkeypatch.setattr(mirror, "_opened_group", opened_group)
-        monkeypatch.setattr(finished_files, "_open_for_writing", set)
+        monkeypatch.setattr(written_files, "_open_for_writing", set)
+        monkeypatch.setattr(finished_files, "STEP_WAIT_S", 0.0)
         monkeypatch.setattr(distribution, "MIN_SHARED_BYTES", 0)
         monkeypatch.setattr(view, "works", lambda *_: True)
         monkeypatch.setattr(placing, "has_own", lambda _: False)
@@ -410,7 +411,7 @@ class Fleet:
         write_bytes = RunDirectory.write_bytes
         remove = LaunchFolder.remove
         lock = LaunchFolder.lock
-        are_equal = results._are_equal
+        are_equal = results.are_equal
         clean = folder._clean
 
         def write_unless_dead(directory, name, data):
@@ -438,7 +439,7 @@ class Fleet:
         monkeypatch.setattr(RunDirectory, "write_bytes", write_unless_dead)
         monkeypatch.setattr(LaunchFolder, "remove", remove_unless_dead)
         monkeypatch.setattr(LaunchFolder, "lock", note_lock)
-        monkeypatch.setattr(results, "_are_equal", deliver_one)
+        monkeypatch.setattr(results, "are_equal", deliver_one)
         monkeypatch.setattr(folder, "_clean", note_cleaning)
         monkeypatch.setattr("os.fsync", lambda _: None)
 

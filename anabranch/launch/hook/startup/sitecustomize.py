@@ -303,7 +303,8 @@ def _watch_files(launch: dict[str, Any], finder: Finder) -> None:
     for name in file_wrappers.PACKAGE_SEARCHES:
         finder.add(name, wrappers.overlook_package_search)
     for name in saves.SAVERS:
-        finder.add(name, functools.partial(saves.watch, launch["own_folder"], wrappers.before_write))
+        finder.add(name, functools.partial(saves.watch, launch["own_folder"], wrappers.saving))
+    finder.add(OPTIMIZERS, wrappers.tracker.watch_steps)
 
 
 def _keep_files_apart(launch: dict[str, Any], finder: Finder) -> None:

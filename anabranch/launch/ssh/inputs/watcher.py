@@ -45,6 +45,7 @@ class InputWatcher:
     def begin_start(self) -> None:
         """The machine may have come back with an empty disk, and so with a new log."""
         self.has_joined = False
+        self.marks = []
         self.needs_outputs = False
         self._offset = 0
 

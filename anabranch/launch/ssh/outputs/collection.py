@@ -1,4 +1,4 @@
-"""Lists and fetches the files that a worker's script has written, and moves them to their place."""
+"""Lists and fetches the files that a worker's script has written."""
 
 from __future__ import annotations
 
@@ -6,25 +6,23 @@ import asyncio
 import math
 import os
 import shutil
-from collections.abc import Collection, Mapping
-from contextlib import suppress
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from shlex import quote
 
 from anabranch._util.values import size_text
-from anabranch.errors import MachineFailed, UsageError
+from anabranch.errors import MachineFailed
 from anabranch.launch.hook import marks
 from anabranch.launch.hook.catch_up_files import STALE_SUFFIX
 from anabranch.launch.ssh.context import LaunchContext
-from anabranch.launch.ssh.launch_folder import LaunchFolder
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.subprocesses import last_line
-from anabranch.launch.ssh.outputs import results, returned
+from anabranch.launch.ssh.outputs.arrivals import Version, versions_of
 from anabranch.launch.ssh.outputs.room import NoRoomHere
-from anabranch.launch.ssh.phrases import counted, list_some
+from anabranch.launch.ssh.phrases import counted
 from anabranch.launch.ssh.plan.command import paths_in
-from anabranch.launch.ssh.remote import inventory, store
+from anabranch.launch.ssh.remote import inventory
 
 SPARE_BYTES = 1e6  # of this machine's disk, for the launch's own record
 
@@ -33,10 +31,8 @@ SPARE_BYTES = 1e6  # of this machine's disk, for the launch's own record
 class Inventory:
     """What a worker's script has left. `remote/inventory.py` sends the fields under these names."""
 
-    files: Mapping[str, tuple[int, bool]]  # each one's size, and whether it is from before the training
+    files: Mapping[str, Version]
     outside: list[str]  # the absolute paths of the files outside the project
-    ages_s: Mapping[str, float]  # of the files in the project
-    mtimes_ns: Mapping[str, int]
     has_joined: bool  # in any start of this launch
     has_succeeded: bool  # It has exited with 0, without being stopped.
     has_filled_disk: bool
@@ -54,15 +50,16 @@ class Inventory:
         stale = [name.removesuffix(STALE_SUFFIX) for name in self.files if name.endswith(STALE_SUFFIX)]
         return set(stale) - self.files.keys()
 
-    def rank(self) -> tuple[bool, bool, bool, bool, bool, float]:
+    def rank(self) -> tuple[bool, bool, bool, bool, bool, bool, float]:
         """Return a key by which the worker with the most useful files comes first."""
         return (
             marks.NOT_THE_WRITER in self.marks,
             marks.TRAINED not in self.marks,
             not self.has_joined,
+            marks.CATCHING_UP in self.marks,
             marks.MISSED_PAUSES in self.marks,
             marks.DECIDES not in self.marks,
-            min(self.ages_s.values(), default=math.inf),
+            min((version.file.age_s for version in self.files.values()), default=math.inf),
         )
 
 
@@ -90,7 +87,9 @@ async def take_inventory(launch: LaunchContext, machine: Machine, worker: str) -
         subfolder=plan.subfolder,
         named_paths=named,
     )
-    return None if answer is None else Inventory(**answer)
+    if answer is None:
+        return None
+    return Inventory(**answer | {"files": versions_of(worker, answer["files"])})
 
 
 def outside_paths(launch: LaunchContext) -> list[str]:
@@ -126,7 +125,7 @@ async def fetch(
     needed = size - await arrived_bytes() + SPARE_BYTES  # An interrupted transfer has left some.
     free = shutil.disk_usage(target).free
     if needed > free:
-        raise NoRoomHere(needed, free)
+        raise NoRoomHere(needed, free, target)
     subject = counted(len(sizes), "file")
     machine.notify(f"fetching {subject} ({size_text(size)})", label)
     try:
@@ -134,7 +133,7 @@ async def fetch(
             await machine.shell.fetch(source, target, sorted(sizes), similar)
     except MachineFailed as error:
         if error.is_disk_full:  # A fetch writes only here.
-            raise NoRoomHere(needed, shutil.disk_usage(target).free) from None
+            raise NoRoomHere(needed, shutil.disk_usage(target).free, target) from None
         raise
     await asyncio.to_thread(_write_to_disk, target)
 
@@ -148,90 +147,3 @@ def _write_to_disk(folder: Path) -> None:
     for path in _files_below(folder):
         with path.open("rb") as file:
             os.fsync(file.fileno())
-
-
-def mirrored(launch_folder: LaunchFolder, versions: Mapping[str, list[int]]) -> set[str]:
-    """Return the files that are here already. `versions` has each one's size and time on its machine."""
-    delivered = launch_folder.delivered()
-    return launch_folder.untouched(name for name in versions if _is_same(delivered.get(name), versions[name]))
-
-
-def _is_same(here: list[int] | None, there: list[int]) -> bool:
-    return here is not None and here[0] == there[0] and store.is_same_time(here[1], there[1])
-
-
-def deliver_early(
-    launch: LaunchContext, names: list[str], continued: Collection[str], fetched: Path
-) -> results.Delivery:
-    """Move a running script's files to their places. Of the `continued` logs, only the new end was fetched."""
-    root = launch.folder.root
-    logs = launch.folder.untouched(continued)
-    for name in logs:  # TensorBoard and `tail -f` keep such a file open, so it is not replaced.
-        end = fetched / launch.project.nested(name)
-        with end.open("rb") as source, (root / name).open("ab") as target:
-            shutil.copyfileobj(source, target)
-        os.utime(root / name, ns=(end.stat().st_mtime_ns,) * 2)
-    _record(launch, logs)
-    return _move(launch, [name for name in names if name not in continued], fetched, keeps_sent=True)
-
-
-def _move(launch: LaunchContext, names: list[str], fetched: Path, **keeps: bool) -> results.Delivery:
-    launch_folder = launch.folder
-    delivery = results.move_into_project(
-        names,
-        fetched,
-        launch_folder.root,
-        launch.project,
-        launch.plan.began_ns,
-        launch_folder.path / "replaced",
-        delivered=launch_folder.delivered(),
-        **keeps,
-    )
-    _record(launch, set(delivery.moved) - set(delivery.unchanged))
-    return delivery
-
-
-def _record(launch: LaunchContext, arrived: Collection[str]) -> None:
-    with suppress(UsageError):  # The disk is full. Without these lists, a later launch is only more careful.
-        if arrived:
-            launch.folder.add_delivered(arrived)
-            returned.add(launch.folder.root, arrived)
-
-
-def deliver(
-    launch: LaunchContext, names: list[str], fetched: Path, *, is_final: bool, present: Collection[str] = ()
-) -> bool:
-    """Move fetched files to their places, and return whether all are there. The `present` ones were mirrored.
-
-    Files that are not final may be incomplete, so every file that they replace is kept.
-    """
-    launch_folder = launch.folder
-    notify = launch.screen.notify
-    delivery = _move(launch, names, fetched, keeps_all=not is_final)
-    if delivery.cut_short:
-        results.move_aside(delivery.cut_short, fetched, launch_folder.path / "results")
-        notify(f"{list_some(delivery.cut_short)} was only half written, and is in {launch_folder}/results")
-    if delivery.moved or present:
-        notify(f"the script has written {list_some(_top_folders([*delivery.moved, *present]))}")
-    elif not names and is_final:
-        notify("the script has written no file in the project folder")
-    if delivery.links:
-        notify(f"links that lead to other places on the machine are left out: {list_some(delivery.links)}")
-    if delivery.replaced:
-        notify(
-            f"the earlier versions of {list_some(_top_folders(delivery.replaced))} are in {launch_folder}/replaced"
-        )
-    if delivery.held_back:
-        results.move_aside(delivery.held_back, fetched, launch_folder.path / "results")
-        notify(
-            f"{list_some(delivery.held_back)} changed here during the job, and stays as it is. The script's version "
-            f"is in {launch_folder}/results"
-        )
-    return not delivery.held_back
-
-
-def _top_folders(names: list[str]) -> list[str]:
-    """Name a folder instead of its files."""
-    parents = {os.path.dirname(name) for name in names} - {""}
-    tops = {folder for folder in parents if not any(folder.startswith(f"{other}/") for other in parents)}
-    return sorted([*(f"{folder}/" for folder in tops), *(name for name in names if "/" not in name)])

@@ -10,25 +10,24 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import shutil
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.launch.hook import marks
+from anabranch.launch.hook.catch_up_files import EARLIER_SUFFIX
 from anabranch.launch.hook.machine_paths import is_weights
 from anabranch.launch.ssh.background_transfers import TransferPacer
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines.subprocesses import read_report, write
-from anabranch.launch.ssh.outputs import collection, mirror_order, results
-from anabranch.launch.ssh.outputs.mirror_order import WrittenFile
-from anabranch.launch.ssh.outputs.room import NoRoomHere
-from anabranch.launch.ssh.phrases import printable
+from anabranch.launch.ssh.outputs import arrivals, delivery, mirror_order, results, swap
+from anabranch.launch.ssh.outputs.arrivals import Version
+from anabranch.launch.ssh.outputs.room import Staging
+from anabranch.launch.ssh.phrases import list_some, printable
 from anabranch.launch.ssh.remote import finished_files
-from anabranch.launch.ssh.remote.store import digest_of
 from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState
 from anabranch.queue.protocol.host import ScriptFile
 
@@ -36,9 +35,11 @@ LINK_SHARE = 0.25
 MIN_INTERVAL_S = 2.0  # between two surveys of the worker's files
 MAX_INTERVAL_S = 10.0
 INTERVAL_PER_FILE_S = 1e-4  # is added, because a survey looks at every file of the data too
-SPARE_BYTES = 200e6  # of this machine's disk
+IDLE_S = 120.0  # A trainer's worker without a step for so long may be a spare, which saves nothing.
+STALLED_S = 300.0  # after which the user is told that no checkpoint can come
 
 _ARRIVING = "mirror"  # in the launch's folder
+_UNWANTED = ".anabranch"  # takes the bytes of a file that has come with its save, but has no place here
 _MAX_TURN_BYTES = 1 << 24
 
 #: Returns so many further bytes of a group.
@@ -46,18 +47,22 @@ _Read = Callable[[int], Awaitable[bytes]]
 
 
 class Mirror:
-    """The controller runs `run` in a task until the workers have ended, and then calls `remove_deleted`."""
+    """The controller runs `run` in a task until the workers have ended."""
 
     def __init__(self, launch: LaunchContext) -> None:
         self.worker: RemoteWorker | None = None  # whose files are mirrored
         self._launch = launch
-        self._files: dict[str, WrittenFile] = {}  # by its latest survey
+        self._files: dict[str, Version] = {}  # by its latest survey
         self._surveyed_at = 0.0
         self._arrived: set[str] = set()  # those of them that are here
-        self._origins: dict[str, tuple[RemoteWorker, int]] = {}  # of each mirrored file, with its folder's number
-        self._held_back: set[str] = set()  # The user has changed these here.
-        self._equal: dict[str, list[int]] = {}  # the versions whose content was here already
+        self._deleted: set[str] = set()  # the delivered files that were missing in the survey before
+        self._equal: dict[str, Version] = {}  # the versions whose content was here already
+        self._held_back: dict[str, Version] = {}  # the versions whose places the user has taken
+        self._edited: dict[str, list[int]] = {}
+        self._overwritten: set[str] = set()  # These have changed during a transfer, so they need a copy.
         self._pacer = TransferPacer(LINK_SHARE, _MAX_TURN_BYTES, launch.merge_waits)
+        self._worked_at = time.monotonic()  # when a checkpoint last came, or none was waiting
+        self._problem = ""  # the kind of the one that the user knows of
         self._shown_messages: set[str] = set()
 
     async def run(self, current_workers: Callable[[], list[RemoteWorker]]) -> None:
@@ -65,20 +70,34 @@ class Mirror:
         began = time.monotonic()
         while True:
             await asyncio.sleep(min(max(MIN_INTERVAL_S, (time.monotonic() - began) / 100), MAX_INTERVAL_S))
-            if self._choose(current_workers()) is not None:
+            if _training(current_workers()):
                 await asyncio.sleep(INTERVAL_PER_FILE_S * len(self._launch.project.files))
-            worker = self._choose(current_workers())
-            if worker is None:
+            training = _training(current_workers())
+            if not training or self._launch.plan.missing_inputs:
+                self._worked_at = time.monotonic()
                 continue
             try:
-                await self._survey(worker)
-                await self._update(worker)
-            except (ConnectionLost, asyncio.IncompleteReadError):
-                pass  # The worker notices that too.
+                obstacle = await self._take_round(training)
+            except ConnectionLost:
+                obstacle = "the connection keeps failing"
             except (MachineFailed, OSError) as error:
-                self._notify_once("failed", f"the script's files cannot be fetched during the job: {error}")
+                self._report("failed", f"the script's files cannot be fetched during the job: {error}")
+                continue
             finally:
-                self._launch.folder.remove(_ARRIVING)
+                Staging(self._launch.folder, _ARRIVING).clear()
+            self._note_round(obstacle)
+
+    def _note_round(self, obstacle: str) -> None:
+        if not obstacle:
+            self._worked_at = time.monotonic()
+            self._report("", "the script's files arrive here again")
+        elif time.monotonic() - self._worked_at > STALLED_S:
+            self._report("stalled", f"no checkpoint has arrived here for {STALLED_S / 60:.0f} minutes: {obstacle}")
+
+    def _report(self, problem: str, text: str) -> None:
+        if problem != self._problem:
+            self._problem = problem
+            self._launch.screen.notify(text)
 
     def checkpoints(self) -> list[ScriptFile]:
         """Describe the script's saved models for the status page."""
@@ -86,102 +105,129 @@ class Mirror:
         return [
             ScriptFile(
                 name=printable(name),
-                size_bytes=file.size,
-                age_s=file.age_s + since_s,
+                size_bytes=version.file.size,
+                age_s=version.file.age_s + since_s,
                 has_arrived=name in self._arrived,
             )
-            for name, file in self._files.items()
-            if is_weights(name) and not file.is_early
+            for name, version in self._files.items()
+            if is_weights(name) and not (version.file.is_early or version.file.is_false)
         ]
 
-    def _choose(self, workers: list[RemoteWorker]) -> RemoteWorker | None:
-        """Stay with one worker, because a tool may name its files after the time or the machine."""
-        able = []
-        for worker in workers:
-            is_training = worker.state == WorkerState.RUNNING and worker.machine.shell.is_connected
-            has_true_files = {marks.MISSED_PAUSES, marks.NOT_THE_WRITER}.isdisjoint(worker.inputs.marks)
-            if is_training and worker.inputs.has_joined and has_true_files:
-                able.append(worker)
-        able = [one for one in able if marks.DECIDES in one.inputs.marks or not _has_a_lead(one)]
-        if not able or self._launch.plan.missing_inputs:
-            return None
-        if self.worker not in able:
-            self.worker = min(able, key=lambda worker: worker.restarts)
-        return self.worker
+    async def _take_round(self, training: list[RemoteWorker]) -> str:
+        """Return what keeps the script's checkpoints from arriving, or ""."""
+        able = _candidates(training, self.worker)
+        if not able:
+            return "the worker whose files count is catching up, or cannot be reached"
+        swap.finish(self._launch.folder)
+        await arrivals.accept_new_metadata(self._launch.folder, self._edited)
+        worker = await self._survey(able)
+        absent = self._absent()
+        files = {name: version.file for name, version in self._files.items()}
+        waiting = {name for name in absent if is_weights(name) and not files[name].is_open}
+        obstacle = (
+            f"the script keeps writing {list_some(sorted(waiting), 3)} or the files beside it" if waiting else ""
+        )
+        for group in mirror_order.next_groups(files, absent):
+            if await self._fetch(worker, group) and not waiting.isdisjoint(group):
+                obstacle = ""
+            self._absent()
+        self._follow_deletions()
+        return obstacle
 
-    async def _survey(self, worker: RemoteWorker) -> None:
-        place = worker.machine.worker_path(worker.name)
-        answer = await worker.machine.call_remote("survey", finished_files.__name__, place=place)
-        files = {name: WrittenFile(**fields) for name, fields in answer.items()}
-        written = {name: (file.size, file.is_early) for name, file in files.items()}
-        names, _ = await asyncio.to_thread(results.select, written, self._launch.folder.root, self._launch.project)
-        self._files = {name: files[name] for name in names}
+    async def _survey(self, able: list[RemoteWorker]) -> RemoteWorker:
+        """List the files of the first of these workers, unless only another one trains."""
+        surveys = {}
+        for worker in able:
+            place = worker.machine.worker_path(worker.name)
+            answer = await worker.machine.call_remote("survey", finished_files.__name__, place=place)
+            surveys[worker] = arrivals.versions_of(worker.name, answer["files"])
+            if answer["idle_s"] < IDLE_S / (1 if worker is able[0] else 4) or marks.DECIDES in worker.inputs.marks:
+                break
+        else:
+            worker = able[0]
+        self.worker = worker
+        self._files = await self._wanted(surveys[worker])
         self._surveyed_at = time.monotonic()
+        return worker
 
-    def _note_arrivals(self) -> None:
-        versions = {name: [file.size, file.mtime_ns] for name, file in self._files.items()}
-        self._arrived = collection.mirrored(self._launch.folder, versions)
-        self._arrived |= {name for name, version in self._equal.items() if versions.get(name) == version}
+    async def _wanted(self, versions: Mapping[str, Version]) -> dict[str, Version]:
+        written = {name: (version.file.size, version.file.is_early) for name, version in versions.items()}
+        names, _ = await asyncio.to_thread(results.select, written, self._launch.folder.root, self._launch.project)
+        return {name: versions[name] for name in names if not name.endswith(EARLIER_SUFFIX)}
 
-    async def _update(self, worker: RemoteWorker) -> None:
-        self._note_arrivals()
-        for group in mirror_order.next_groups(self._files, self._files.keys() - self._arrived - self._held_back):
-            await self._fetch(worker, group)
-            self._note_arrivals()
-        delivered = self._launch.folder.delivered()
-        deleted_ns = {name: delivered[name][1] for name in self._deleted(worker, self._files) if name in delivered}
-        self._remove(mirror_order.superseded(deleted_ns, self._files, self._arrived))
+    def _absent(self) -> set[str]:
+        """Note which files have arrived, and return those that should."""
 
-    def remove_deleted(self, worker: RemoteWorker, present: Collection[str]) -> None:
-        """Delete the mirrored files that their script has deleted since, as to keep only a few checkpoints."""
-        self._remove(self._deleted(worker, present))
+        def still(versions: Mapping[str, Version]) -> set[str]:
+            return {name for name in versions.keys() & self._files if versions[name].is_same(self._files[name])}
 
-    def _deleted(self, worker: RemoteWorker, present: Collection[str]) -> list[str]:
-        origin = (worker, worker.folder_number)
-        return [name for name in self._origins.keys() - present if self._origins[name] == origin]
+        choice = arrivals.choose(arrivals.at_home(self._launch.folder, self._files), self._files)
+        self._arrived = choice.present | still(self._equal)
+        absent = choice.due - self._arrived - still(self._held_back)
+        return {name for name in absent if not self._files[name].file.is_behind}
 
-    def _remove(self, names: list[str]) -> None:
+    def _follow_deletions(self) -> None:
+        """One survey may have come while the script was deleting a checkpoint, so two must agree."""
         launch = self._launch
-        for name in launch.folder.untouched(names).difference(launch.project.files):
-            del self._origins[name]
+        deleted = {name: version.file for name, version in delivery.deleted_by(launch, self._files).items()}
+        unsettled = {file.save_ns for name, file in deleted.items() if name not in self._deleted}
+        self._deleted = set(deleted)
+        settled = {name: file for name, file in deleted.items() if file.save_ns not in unsettled}
+        files = {name: version.file for name, version in self._files.items()}
+        for name in mirror_order.superseded(settled, files, self._arrived):
             results.remove(launch.folder.root, name, launch.project)
 
-    async def _fetch(self, worker: RemoteWorker, group: list[str]) -> None:
-        launch_folder = self._launch.folder
-        arriving = launch_folder.path / _ARRIVING
-        needed = sum(self._files[name].size for name in group) + SPARE_BYTES
-        if needed > shutil.disk_usage(launch_folder.path).free:
-            raise NoRoomHere(needed, shutil.disk_usage(launch_folder.path).free)
-        known = await asyncio.to_thread(self._beginnings, group)
-        async with _opened_group(worker, known) as (report, read):
-            if report.get("lacks_room"):
-                raise MachineFailed(f"{worker.machine.name} has no room for a copy of {group[0]}")
-            files = report["files"]
-            if [file[0] for file in files] != group:  # The script is writing them again.
-                return
-            data = self._paced(read, sum(size - offset for _, size, _, _, offset in files))
-            await _unpack(data, files, lambda name: arriving / self._launch.project.nested(name))
-        if self._launch.plan.missing_inputs:
-            return
-        continued = [name for name, _, _, _, offset in files if offset]
-        delivery = collection.deliver_early(self._launch, group, continued, arriving)
-        self._held_back.update(delivery.held_back)
-        self._equal |= {file[0]: file[1:3] for file in files if file[0] in delivery.unchanged}
-        new = set(delivery.moved) - set(delivery.unchanged) - set(delivery.replaced)
-        self._origins |= dict.fromkeys(new, (worker, worker.folder_number))
-        self._notify_once(
-            "began", f"the files that the script writes on {worker.name} arrive here as they are finished"
-        )
-        if delivery.replaced:
-            self._notify_once("replaced", f"the earlier files that they replace go to {launch_folder}/replaced")
+    async def _fetch(self, worker: RemoteWorker, group: list[str]) -> bool:
+        """Return whether the group has come."""
+        arriving = Staging(self._launch.folder, _ARRIVING)
+        request = {"wanted": self._known(group), "copies": not self._overwritten.isdisjoint(group)}
+        try:
+            async with _opened_group(worker, request) as (report, read):
+                if report.get("lacks_room"):
+                    self._notify_once(
+                        f"{worker.machine.name} has no room for a copy of a checkpoint, so one arrives here only if "
+                        "the script does not overwrite it during the transfer"
+                    )
+                entries = report["files"]
+                offered = await self._wanted(arrivals.versions_of(worker.name, {one[0]: one[1] for one in entries}))
+                sizes = {name: fields["size"] - offset for name, fields, _, offset in entries}
+                arriving.check_room({name: sizes[name] for name in offered})
+                data = self._paced(read, sum(sizes.values()))
+                for name, fields, mode, _ in entries:
+                    path = arriving.path_of(name if name in offered else _UNWANTED)
+                    await _receive(data, path, sizes[name], mode, fields["mtime_ns"])
+        except EOFError:
+            self._overwritten.update(group)
+            return False
+        if not offered or self._launch.plan.missing_inputs or any(one.file.is_behind for one in offered.values()):
+            return False
+        self._files |= offered
+        continued = {name: offered.pop(name) for name in list(offered) if sizes[name] < offered[name].file.size}
+        delivery.extend_logs(self._launch, continued, arriving)
+        if offered:
+            await self._deliver(worker, offered, arriving)
+        return True
 
-    def _beginnings(self, group: list[str]) -> dict[str, tuple[int, str]]:
-        """Return the length and digest of what is here of each log."""
-        known = dict.fromkeys(group, (0, ""))
-        for name in self._launch.folder.untouched(filter(finished_files.is_growing, group)):
-            path = self._launch.folder.root / name
-            known[name] = (path.stat().st_size, digest_of(path, path.stat().st_size))
-        return known
+    async def _deliver(self, worker: RemoteWorker, offered: Mapping[str, Version], arriving: Staging) -> None:
+        await arrivals.accept_new_metadata(self._launch.folder, self._edited)
+        placing = delivery.Delivery(self._launch, offered, arriving)
+        await placing.run("running")
+        self._notify_once(f"the files that the script writes on {worker.name} arrive here as they are finished")
+        if placing.replaced:
+            self._notify_once(f"the earlier files that they replace go to {self._launch.folder}/replaced")
+        if placing.edited:
+            self._notify_once(
+                f"{list_some(placing.edited)} changed here during the job, so the script's later versions do not "
+                "arrive. Rename yours to get them"
+            )
+        self._equal |= {name: offered[name] for name in placing.unchanged}
+        self._held_back |= {name: offered[name] for name in placing.held_back}
+
+    def _known(self, group: list[str]) -> dict[str, tuple[int, int, str]]:
+        """Return each file's time, and the length and digest of what is here of a log."""
+        logs = arrivals.at_home(self._launch.folder, [name for name in group if self._files[name].file.is_log])
+        beginnings = {name: (version.file.size, version.digest) for name, version in logs.items()}
+        return {name: (self._files[name].file.mtime_ns, *beginnings.get(name, (0, ""))) for name in group}
 
     def _paced(self, read: _Read, size: int) -> _Read:
         """Return a function that gives up to so many bytes, and leaves the link free between its turns."""
@@ -199,22 +245,41 @@ class Mirror:
 
         return take
 
-    def _notify_once(self, kind: str, text: str) -> None:
-        if kind not in self._shown_messages:
-            self._shown_messages.add(kind)
+    def _notify_once(self, text: str) -> None:
+        if text not in self._shown_messages:
+            self._shown_messages.add(text)
             self._launch.screen.notify(text)
 
 
-def _has_a_lead(worker: RemoteWorker) -> bool:
-    """In an unchanged loop, only the lead worker's files count."""
-    return marks.OWN_CHECKPOINTS in worker.inputs.marks
+def _training(workers: list[RemoteWorker]) -> list[RemoteWorker]:
+    running = [worker for worker in workers if worker.state == WorkerState.RUNNING]
+    return [worker for worker in running if worker.machine.shell.is_connected and worker.inputs.has_joined]
+
+
+def _candidates(training: list[RemoteWorker], current: RemoteWorker | None) -> list[RemoteWorker]:
+    """Return the workers whose files may come, the best first.
+
+    In an unchanged loop, that is the lead worker. Otherwise the mirror stays with its worker, because a tool may
+    name its files after the time or the machine.
+    """
+
+    def rank(worker: RemoteWorker) -> tuple[bool, bool, bool, int]:
+        left = worker.inputs.marks
+        return marks.DECIDES not in left, marks.MISSED_PAUSES in left, worker is not current, worker.restarts
+
+    able = [one for one in training if {marks.CATCHING_UP, marks.NOT_THE_WRITER}.isdisjoint(one.inputs.marks)]
+    if current is None:  # The lead worker's marks may be the last to be seen.
+        able = [
+            one for one in able if marks.DECIDES in one.inputs.marks or marks.OWN_CHECKPOINTS not in one.inputs.marks
+        ]
+    return sorted(able, key=rank)
 
 
 @asynccontextmanager
 async def _opened_group(
-    worker: RemoteWorker, known: Mapping[str, tuple[int, str]]
+    worker: RemoteWorker, request: Mapping[str, Any]
 ) -> AsyncIterator[tuple[dict[str, Any], _Read]]:
-    """Yield the answer of `finished_files.pack`, and a function that reads its copy."""
+    """Yield the answer of `Parcel.pack`, and a function that reads its bytes."""
     machine = worker.machine
     async with machine.shell.start(f"{machine.installation.command(finished_files.__name__)} send") as process:
 
@@ -223,19 +288,17 @@ async def _opened_group(
             write(process, b"%d\n" % count)
             return await process.stdout.readexactly(count)
 
-        write(process, json.dumps({"place": machine.worker_path(worker.name), "known": known}).encode() + b"\n")
+        write(process, json.dumps({"place": machine.worker_path(worker.name), **request}).encode() + b"\n")
         yield await read_report(process, "files"), read
 
 
-async def _unpack(read: _Read, files: list[list[Any]], path_of: Callable[[str], Path]) -> None:
-    for name, size, mtime_ns, mode, offset in files:
-        path = path_of(name)
-        path.parent.mkdir(parents=True, exist_ok=True)
-        with path.open("wb") as file:
-            while file.tell() < size - offset:
-                file.write(await read(size - offset - file.tell()))
-            file.flush()
-            await asyncio.to_thread(os.fsync, file.fileno())
-        with suppress(PermissionError):  # Some file systems have no modes.
-            path.chmod(mode & 0o755 | 0o600)
-        os.utime(path, ns=(mtime_ns, mtime_ns))
+async def _receive(read: _Read, path: Path, size: int, mode: int, mtime_ns: int) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("wb") as file:
+        while file.tell() < size:
+            file.write(await read(size - file.tell()))
+        file.flush()
+        await asyncio.to_thread(os.fsync, file.fileno())
+    with suppress(PermissionError):  # Some file systems have no modes.
+        os.chmod(path, mode & 0o755 | 0o600)
+    os.utime(path, ns=(mtime_ns, mtime_ns))

@@ -1,35 +1,26 @@
-"""Moves the files that a worker has written into the project folder, without losing any local file."""
+"""Decides which of a worker's files belong into the project, and whether their places there are free."""
 
 from __future__ import annotations
 
 import filecmp
+import json
 import os
-import shutil
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 
 from anabranch.launch.hook.catch_up_files import STALE_SUFFIX
 from anabranch.launch.hook.file_layout import is_within
-from anabranch.launch.hook.file_stamps import stamp
+from anabranch.launch.hook.file_stamps import is_unchanged, stamp
 from anabranch.launch.ssh.plan.file_choice import is_ignored
-from anabranch.launch.ssh.plan.project import OURS, Project
+from anabranch.launch.ssh.plan.project import MAX_COPIED_FILE_BYTES, OURS, Project
 from anabranch.launch.ssh.plan.secret_files import has_keys_name
-from anabranch.launch.ssh.remote.finished_files import is_cut_short
 from anabranch.launch.ssh.remote.folder import LARGE_DOWNLOAD_BYTES, by_top, overlaps
+from anabranch.launch.ssh.remote.placing import leads_into_a_tree
 
+REPLACED = "replaced"  # in the launch's folder
 
-@dataclass
-class Delivery:
-    """What has become of each fetched file."""
-
-    moved: list[str] = field(default_factory=list)
-    unchanged: list[str] = field(default_factory=list)  # those of them that were here already, with that content
-    held_back: list[str] = field(default_factory=list)  # because the local file has changed since the launch began
-    cut_short: list[str] = field(default_factory=list)  # half-written, and therefore kept from their places
-    links: list[str] = field(default_factory=list)  # that lead out of the project, and are left out
-    replaced: list[str] = field(default_factory=list)  # local files that the script has not seen
+_TEXTS = (".json", ".yaml", ".yml", ".toml", ".md", ".txt", ".cfg", ".ini")
 
 
 def is_wanted(name: str, outside: Collection[str] = ()) -> bool:
@@ -81,57 +72,19 @@ def _is_cache(root: Path, path: str, is_folder: bool) -> bool:
     return path.startswith("/") or PurePosixPath(path).name == ".cache" or is_ignored(root, path, is_folder=is_folder)
 
 
-def move_into_project(
-    names: Collection[str],
-    fetched: Path,
-    root: Path,
-    project: Project,
-    began_ns: int,
-    replaced_folder: Path,
-    *,
-    delivered: Mapping[str, list[int]] | None = None,
-    keeps_all: bool = False,
-    keeps_sent: bool = False,
-) -> Delivery:
-    """Move the fetched files into the project, unless the user has changed their counterparts.
-
-    A local file that was not sent moves to `replaced_folder` first, because the script alone might have appended to
-    it. So does one outside the project, and with `keeps_sent` any other of the user's. `delivered` has the stamps of
-    the files that the same launch has put there earlier. Without `keeps_all`, those give way to their later versions.
-    """
-    delivery = Delivery(links=[name for name in sorted(names) if _leaves(fetched, name, project.outside)])
-    placeholders = set(project.placeholders)
-    for name in sorted({*names} - {*delivery.links}):
-        source = fetched / project.nested(name)
-        target = root / name
-        if _are_equal(source, target):  # as after an interrupted delivery
-            delivery.moved.append(name)
-            delivery.unchanged.append(name)
-            continue
-        exists = os.path.lexists(target)
-        is_ours = exists and (delivered or {}).get(name) == stamp(target.lstat())
-        if not is_ours and _has_changed(target, project.files.get(name), began_ns):
-            delivery.held_back.append(name)
-            continue
-        if keeps_all and is_cut_short(source):
-            delivery.cut_short.append(name)
-            continue
-        was_seen = name in project.files and name not in placeholders and not name.startswith("/")
-        target.parent.mkdir(parents=True, exist_ok=True)
-        partial = target.with_name(f"{OURS}-part")
-        shutil.move(source, partial)  # Between two disks, this is not atomic.
-        if exists and (keeps_all or not (is_ours or (was_seen and not keeps_sent))):
-            _move(target, _free_name(replaced_folder / project.nested(name)))
-            delivery.replaced.append(name)
-        partial.replace(target)
-        delivery.moved.append(name)
-    return delivery
-
-
-def move_aside(names: Collection[str], source: Path, target: Path) -> None:
-    """Move fetched files to the same names in another folder, apart from the links that lead to other places."""
-    for name in [name for name in names if not _leaves(source, name)]:
-        _move(source / Project.nested(name), target / Project.nested(name))
+def restore_paths(path: Path, trees: Collection[str]) -> None:
+    """Let fetched settings name the user's paths. Without a mount namespace, the script has seen its tree's."""
+    status = path.stat()
+    if not trees or not path.name.endswith(_TEXTS) or status.st_size > MAX_COPIED_FILE_BYTES:
+        return
+    data = path.read_bytes()
+    for tree in trees:
+        for spelling in (tree, json.dumps(tree)[1:-1]):
+            data = data.replace(os.fsencode(f"{spelling}/"), b"/")
+    if len(data) != status.st_size and b"\0" not in data:
+        with suppress(PermissionError):  # The script has made it read-only.
+            path.write_bytes(data)
+            os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
 
 
 def remove(root: Path, name: str, project: Project) -> None:
@@ -144,7 +97,7 @@ def remove(root: Path, name: str, project: Project) -> None:
             (root / folder).rmdir()
 
 
-def _free_name(path: Path) -> Path:
+def free_name(path: Path) -> Path:
     """The first version that a launch replaces is the user's own, and keeps its name."""
     number = 1
     free = path
@@ -154,30 +107,26 @@ def _free_name(path: Path) -> Path:
     return free
 
 
-def _move(source: Path, target: Path) -> None:
-    target.parent.mkdir(parents=True, exist_ok=True)
-    if target.is_symlink():  # `shutil.move` would follow one to a folder.
-        target.unlink()
-    shutil.move(source, target)
-
-
-def _are_equal(source: Path, target: Path) -> bool:
+def are_equal(source: Path, target: Path) -> bool:
+    """On a shared disk, a link may show the worker's own file, which the next launch would delete."""
     are_files = all(path.is_file() and not path.is_symlink() for path in (source, target))
-    return are_files and filecmp.cmp(source, target, shallow=False)
+    return are_files and not leads_into_a_tree(target) and filecmp.cmp(source, target, shallow=False)
 
 
-def _has_changed(target: Path, sent: list[int] | None, began_ns: int) -> bool:
-    """Whether the user has touched the local file since the launch began. `sent` is its stamp, if it was sent."""
+def has_changed(target: Path, sent: list[int] | None, began_ns: int) -> bool:
+    """Whether the user has written the local file since the launch began. `sent` is its stamp, if it was sent."""
+    if leads_into_a_tree(target):
+        return True
     if not os.path.lexists(target):
         return any(os.path.lexists(above) and not above.is_dir() for above in target.parents)
     if target.is_dir() and not target.is_symlink():
         return True
     if sent is None:
-        return stamp(target.lstat())[-1] >= began_ns
-    return sent != stamp(target.lstat()) and not (target.exists() and sent == stamp(target.stat()))
+        return min(stamp(target.lstat())[1:]) >= began_ns
+    return not is_unchanged(target.lstat(), sent) and not (target.exists() and is_unchanged(target.stat(), sent))
 
 
-def _leaves(fetched: Path, name: str, outside: Collection[str] = ()) -> bool:
+def leaves(fetched: Path, name: str, outside: Collection[str] = ()) -> bool:
     """Whether the file is, or lies behind, a link that would lead to another place on this machine."""
     top = next((Project.nested(path) for path in outside if is_within(name, [path])), "")
     name = Project.nested(name)

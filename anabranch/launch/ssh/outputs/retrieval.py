@@ -20,30 +20,30 @@ from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.launch.hook import marks
 from anabranch.launch.hook.file_layout import TREE, is_within
 from anabranch.launch.hook.file_stamps import PROJECT
+from anabranch.launch.hook.machine_paths import is_weights
 from anabranch.launch.ssh.context import LaunchContext
-from anabranch.launch.ssh.holdings import HOST_FOLDER, MachineHolding
+from anabranch.launch.ssh.holdings import HOST_FOLDER, HoldingKind, MachineHolding
 from anabranch.launch.ssh.host.host_copy import HostCopy
 from anabranch.launch.ssh.inputs import check, remedy
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.remote_process import MAX_RESTARTS, SETTLE_S
-from anabranch.launch.ssh.outputs import collection, results, similar_files
+from anabranch.launch.ssh.outputs import arrivals, collection, delivery, results, similar_files, swap
+from anabranch.launch.ssh.outputs.arrivals import SAME_SAVE_S, Choice, Version
 from anabranch.launch.ssh.outputs.collection import Inventory
-from anabranch.launch.ssh.outputs.room import NoRoomHere
+from anabranch.launch.ssh.outputs.room import NoRoomHere, Staging
 from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.plan.project import OUTSIDE
 from anabranch.launch.ssh.remote import host_files, inventory
 
 CLEANUP_TIMEOUT_S = 5.0
-#: The workers write the same checkpoint within about this time. A file that is newer by more is another checkpoint.
-SAME_SAVE_S = 10.0
 
 _INCOMING = "incoming"  # in the launch's folder, with a folder for each worker
 
 
 class Retrieval:
-    """Empties the record of one launch as far as its machines answer. No script of the launch may be started again.
+    """Empties the record of one launch as far as its machines answer.
 
-    `run` fetches these things. A failure is shown, and leaves its entry.
+    Once no script will start again, `run` fetches these things. A failure is shown, and leaves its entry.
 
     1. The files of a worker that has finished. They replace those of all others.
     2. If there is no such worker, the checkpoints that the scripts have saved.
@@ -54,7 +54,6 @@ class Retrieval:
     def __init__(self, launch: LaunchContext, machines: Mapping[str, Machine]) -> None:
         self.is_incomplete = False  # A result is missing, or could not go to its place in the project.
         self.results_from = ""  # the worker whose results are here
-        self.result_names: Collection[str] = ()  # all that it has
         self._launch = launch
         self._plan = launch.plan
         self._notify = launch.screen.notify
@@ -67,6 +66,7 @@ class Retrieval:
     ) -> None:
         """`finished` names the workers that are known to have results, the best first."""
         try:
+            await self._look_at_project()
             if self._plan.state != "finished" and not await self._fetch_results(finished):
                 await self._fetch_unfinished()
             if ending_host is not None:
@@ -79,13 +79,41 @@ class Retrieval:
             if self._plan.state == "finished":
                 await self._delete_leftovers()
         except OSError as error:
-            if isinstance(error, NoRoomHere) or error.errno in (errno.ENOSPC, errno.EDQUOT):
-                self._launch.folder.remove(_INCOMING)
-                self._notify(f"this machine has no room in {self._launch.folder.root}: {error}. Free some space")
-            else:
-                self._notify(f"the fetched files cannot be written on this machine: {error}")
+            self._report(error, _INCOMING)
         finally:
             await asyncio.gather(*(machine.close() for machine in self._former_machines.values()))
+
+    async def fetch_ended(self, worker: str) -> bool:
+        """Fetch what an ended worker has while the job goes on, and return whether it then holds nothing."""
+
+        def held(kind: HoldingKind) -> list[MachineHolding]:
+            return [holding for holding in self._launch.held(kind) if holding.folder == worker]
+
+        try:
+            await self._look_at_project()
+            for holding in held("files"):
+                found = await self._take_inventory(holding, waits=False)
+                if found is not None:
+                    offered = self._select(holding, found, is_final=False)
+                    await self._empty(holding, found, offered, takes_places=marks.NOT_THE_WRITER not in found.marks)
+            for holding in held("outside"):
+                await self._try(holding, partial(self._copy_outside, holding))
+        except OSError as error:
+            self._report(error, f"{_INCOMING}/{worker}")
+        finally:
+            await asyncio.gather(*(machine.close() for machine in self._former_machines.values()))
+        return not (held("files") or held("outside"))
+
+    async def _look_at_project(self) -> None:
+        swap.finish(self._launch.folder)
+        await arrivals.accept_new_metadata(self._launch.folder, {})
+
+    def _report(self, error: OSError, incoming: str) -> None:
+        if isinstance(error, NoRoomHere) or error.errno in (errno.ENOSPC, errno.EDQUOT):
+            Staging(self._launch.folder, incoming).clear()
+            self._notify(f"this machine has no room for the script's files: {error}. Free some space")
+        else:
+            self._notify(f"the fetched files cannot be written on this machine: {error}")
 
     async def _delete_leftovers(self) -> None:
         """A finished launch needs neither its code nor its host any more."""
@@ -127,18 +155,42 @@ class Retrieval:
         self._note_progress([found for _, found in workers])
         fetched: dict[str, float] = {}  # the age of each file's newest version that is here
         for holding, found in workers:
-            sizes = self._select(holding, found, is_final=False)
-            missing = {}
-            for name, size in sizes.items():
-                if found.ages_s[name] + SAME_SAVE_S < fetched.get(name, math.inf):
-                    missing[name] = size
-            absent = self._not_mirrored(found, missing)
-            if not await self._fetch_files(holding, absent):
-                continue
-            self._keep_unfinished(holding, found, sorted(absent), is_first=not fetched)
-            fetched |= {name: found.ages_s[name] for name in missing}
-            self._launch.settle([holding], self._outside_of(holding, found))
-            self._launch.folder.remove(f"{_INCOMING}/{holding.folder}")
+            offered = self._select(holding, found, is_final=False)
+            ages_s = {name: math.inf if one.file.is_behind else one.file.age_s for name, one in offered.items()}
+            later = {
+                name: offered[name] for name in offered if ages_s[name] + SAME_SAVE_S <= fetched.get(name, math.inf)
+            }
+            if await self._empty(holding, found, later, takes_places=not fetched):
+                fetched |= {name: ages_s[name] for name in later if not later[name].file.is_torn}
+
+    async def _empty(
+        self, holding: MachineHolding, found: Inventory, offered: Mapping[str, Version], *, takes_places: bool
+    ) -> bool:
+        """Fetch the files of a script without the job's result, remove its entry, and return whether that is done.
+
+        Alone, the script would have left them in the project, where it looks for them when it resumes.
+        """
+        launch = self._launch
+        choice = await self._fetch_absent(holding, offered, is_final=False)
+        if choice is None:
+            return False
+        due = {name: offered[name] for name in choice.due}
+        incoming = self._incoming(holding)
+        if not due or not takes_places:
+            delivery.keep_apart(launch, due, incoming)
+        elif self._plan.missing_inputs:
+            delivery.set_aside(launch, due, incoming, "results")
+            self._notify(f"the files that the script wrote without all its inputs are in {launch.folder}/results")
+        elif self._plan.has_script_failed and not self._plan.is_unchanged_loop:
+            delivery.set_aside(launch, due, incoming, "results")
+            self._notify(f"the files that the script wrote before it failed are in {launch.folder}/results")
+        else:
+            await self._deliver(holding, due, "ended")
+        if due and found.has_filled_disk:
+            self._notify(f"the disk of {holding.machine} was full, so the newest of these files may be incomplete")
+        launch.settle([holding], self._outside_of(holding, found))
+        incoming.clear()
+        return True
 
     async def _is_as_alone(self, holding: MachineHolding) -> bool:
         """Check the inputs of a script whose end no launcher has seen."""
@@ -152,27 +204,59 @@ class Retrieval:
 
         return not self._plan.missing_inputs and await self._try(holding, look) and not self._plan.missing_inputs
 
-    def _not_mirrored(self, found: Inventory, sizes: Mapping[str, int]) -> dict[str, int]:
-        versions = {name: [size, found.mtimes_ns[name]] for name, size in sizes.items()}
-        present = collection.mirrored(self._launch.folder, versions)
-        return {name: size for name, size in sizes.items() if name not in present}
+    async def _fetch_absent(
+        self, holding: MachineHolding, offered: Mapping[str, Version], *, is_final: bool
+    ) -> Choice | None:
+        """Fetch the files that are not here, and put away those that are not due. Returns None after a failure."""
+        choice = arrivals.choose(arrivals.at_home(self._launch.folder, offered), offered, is_final=is_final)
+        sizes = {name: offered[name].file.size for name in (*choice.due, *choice.older, *choice.torn)}
+        if not await self._fetch_files(holding, sizes):
+            return None
+        delivery.keep_apart(self._launch, {name: offered[name] for name in choice.older}, self._incoming(holding))
+        if choice.torn:
+            folder = f"incomplete/{holding.folder}"
+            delivery.set_aside(self._launch, choice.torn, self._incoming(holding), folder)
+            self._notify(
+                f"the checkpoint with {list_some(sorted(choice.torn), 3)} was only half written when its script "
+                f"ended, and is in {self._launch.folder}/{folder}"
+            )
+        return choice
+
+    async def _deliver(
+        self,
+        holding: MachineHolding,
+        due: Mapping[str, Version],
+        occasion: delivery.Occasion,
+        present: Collection[str] = (),
+    ) -> list[str]:
+        """Return the files whose places the user has taken."""
+        placing = delivery.Delivery(self._launch, due, self._incoming(holding))
+        await placing.run(occasion)
+        placing.conclude(present)
+        return placing.held_back
 
     async def _deliver_results(self, holding: MachineHolding, found: Inventory) -> bool:
-        sizes = self._select(holding, found, is_final=True)
-        absent = self._not_mirrored(found, sizes)
-        if not await self._fetch_files(holding, absent):
+        offered = self._select(holding, found, is_final=True)
+        await self._fetch_originals(holding, offered)
+        choice = await self._fetch_absent(holding, offered, is_final=True)
+        if choice is None:
             return False
-        present = sizes.keys() - absent.keys()
-        incoming = self._incoming(holding)
-        is_complete = collection.deliver(self._launch, sorted(absent), incoming, is_final=True, present=present)
+        held_back = await self._deliver(
+            holding, {name: offered[name] for name in choice.due}, "final", choice.present
+        )
+        if not offered:
+            self._notify("the script has written no file in the project folder")
+        if not any(map(is_weights, held_back)):
+            for name in delivery.deleted_by(self._launch, found.files).keys() - found.missing:
+                results.remove(self._launch.folder.root, name, self._launch.project)
+        is_complete = not held_back
         if marks.MISSED_PAUSES in found.marks:
             is_complete &= await self._fetch_earlier_files(holding, found)
         self.is_incomplete = not is_complete
         self.results_from = holding.folder
-        self.result_names = {*found.files, *found.missing}
         replaced = self._launch.held("files") + self._launch.held("outside")
         # A script may save in a way that nobody sees. That matters only if its machine is about to be given up.
-        replaces_host = bool(sizes) and (marks.SAVED in found.marks or not self._plan.at_end)
+        replaces_host = bool(offered) and (marks.SAVED in found.marks or not self._plan.at_end)
         if replaces_host:
             replaced += self._launch.held("host")
         self._plan.state = "finished"
@@ -180,8 +264,24 @@ class Retrieval:
         self._plan.keeps_host_model = not replaces_host
         self._plan.exit_status = 0
         self._launch.settle(replaced, self._outside_of(holding, found))
-        self._launch.folder.remove(_INCOMING)
+        Staging(self._launch.folder, _INCOMING).clear()
         return True
+
+    async def _fetch_originals(self, late: MachineHolding, results_offered: Mapping[str, Version]) -> None:
+        """A replayed checkpoint lacks the optimizer's true state, so take its original from a worker that has it."""
+        replayed = {name: one for name, one in results_offered.items() if one.file.is_replayed and is_weights(name)}
+        for holding in self._launch.held("files"):
+            lacking = arrivals.choose(arrivals.at_home(self._launch.folder, replayed), replayed, is_final=True).due
+            found = await self._take_inventory(holding, waits=False) if lacking and holding != late else None
+            if found is None:
+                continue
+            offered = {name: found.files[name] for name in lacking & found.files.keys()}
+            offered = {
+                name: one for name, one in offered.items() if one.is_original_of(replayed[name], is_final=True)
+            }
+            choice = await self._fetch_absent(holding, offered, is_final=False)
+            if choice is not None:
+                await self._deliver(holding, {name: offered[name] for name in choice.due}, "ended")
 
     async def _fetch_earlier_files(self, late: MachineHolding, results_found: Inventory) -> bool:
         """Fetch what the other workers have saved before the one with the results caught up.
@@ -193,17 +293,15 @@ class Retrieval:
             found = await self._take_inventory(holding, waits=False) if holding != late else None
             if found is None or not found.has_joined:
                 continue
-            sizes = self._select(holding, found, is_final=False)
-            if not sizes or not await self._fetch_files(holding, sizes):
+            offered = self._select(holding, found, is_final=False)
+            choice = await self._fetch_absent(holding, offered, is_final=False)
+            if choice is None:
                 continue
-            earlier = sorted(missing & sizes.keys())
-            if earlier and collection.deliver(self._launch, earlier, self._incoming(holding), is_final=True):
-                missing -= set(earlier)
-            rest = sorted(sizes.keys() - set(earlier))
-            if rest:  # Its best checkpoint may be better than any that the late worker has seen.
-                target = Path("others", holding.folder)
-                results.move_aside(rest, self._incoming(holding), self._launch.folder.path / target)
-                self._notify(f"the other files of {holding.folder} are in {self._launch.folder}/{target}")
+            earlier = {name: offered[name] for name in choice.due & missing}
+            # Its best checkpoint may be better than any that the late worker has seen.
+            rest = {name: offered[name] for name in choice.due - missing}
+            delivery.keep_apart(self._launch, rest, self._incoming(holding))
+            missing -= earlier.keys() - await self._deliver(holding, earlier, "final")
         if missing:
             self._notify(
                 f"{list_some(sorted(missing))} cannot be had, because {late.folder} has joined later, and no worker "
@@ -223,9 +321,9 @@ class Retrieval:
             self._plan.state = "training"
         self._launch.store_plan()
 
-    def _select(self, holding: MachineHolding, found: Inventory, *, is_final: bool) -> dict[str, int]:
-        """Return the sizes of the files to fetch, and say which downloads stay on the machine."""
-        written = found.files
+    def _select(self, holding: MachineHolding, found: Inventory, *, is_final: bool) -> dict[str, Version]:
+        """Return the files to fetch, and say which downloads stay on the machine."""
+        written = {name: (version.file.size, version.file.is_early) for name, version in found.files.items()}
         if not (is_final or found.has_joined or self._plan.at_end):  # It has ended before its training.
             written = {name: (size, True) for name, (size, _) in written.items()}
         names, downloads = results.select(written, self._launch.folder.root, self._launch.project)
@@ -235,31 +333,7 @@ class Retrieval:
                 f"{holding.folder} keeps {listed} in {self._project_on_machine(holding)}, which is from before the "
                 "training"
             )
-        return {name: written[name][0] for name in names}
-
-    def _keep_unfinished(
-        self, holding: MachineHolding, found: Inventory, names: list[str], *, is_first: bool
-    ) -> None:
-        """Alone, the script would have left its files in the project, where it looks for them when it resumes."""
-        launch_folder = self._launch.folder
-        incoming = self._incoming(holding)
-        if not names:
-            return
-        if not is_first:
-            results.move_aside(names, incoming, launch_folder.path / "others" / holding.folder)
-            self._notify(
-                f"the files that only {holding.folder} has, or has saved later, are in {launch_folder}/others"
-            )
-        elif self._plan.missing_inputs:
-            results.move_aside(names, incoming, launch_folder.path / "results")
-            self._notify(f"the files that the script wrote without all its inputs are in {launch_folder}/results")
-        elif self._plan.has_script_failed and not self._plan.is_unchanged_loop:
-            results.move_aside(names, incoming, launch_folder.path / "results")
-            self._notify(f"the files that the script wrote before it failed are in {launch_folder}/results")
-        else:
-            collection.deliver(self._launch, names, incoming, is_final=False)
-        if found.has_filled_disk:
-            self._notify(f"the disk of {holding.machine} was full, so the newest of these files may be incomplete")
+        return {name: found.files[name] for name in names}
 
     async def _take_inventory(self, holding: MachineHolding, *, waits: bool) -> Inventory | None:
         """Return None if the machine does not answer, or if the folder is gone, whose entry is then removed."""
@@ -283,12 +357,13 @@ class Retrieval:
             # The machine may have come back with an empty disk since its inventory was taken.
             if not await collection.has_folder(machine, holding.folder):
                 raise MachineFailed("its folder there is gone")
-            inside = {name: size for name, size in sizes.items() if not name.startswith("/")}
-            outside = {name[1:]: size for name, size in sizes.items() if name.startswith("/")}
-            await fetch_from(self._project_on_machine(holding), inside, self._incoming(holding))
-            await fetch_from(
-                f"{machine.worker_path(holding.folder)}/{TREE}", outside, self._incoming(holding) / OUTSIDE
-            )
+            incoming = self._incoming(holding)
+            for top in sorted(set(map(incoming.top_of, sizes))):
+                names = [name for name in sizes if incoming.top_of(name) == top]
+                inside = {name: sizes[name] for name in names if not name.startswith("/")}
+                outside = {name[1:]: sizes[name] for name in names if name.startswith("/")}
+                await fetch_from(self._project_on_machine(holding), inside, top)
+                await fetch_from(f"{machine.worker_path(holding.folder)}/{TREE}", outside, top / OUTSIDE)
 
         async def fetch_from(source: str, part: Mapping[str, int], target: Path) -> None:
             is_link_slow = self._plan.chooses_host and bool(self._plan.host_on)  # The host has given way for that.
@@ -307,8 +382,8 @@ class Retrieval:
             if paths
         ]
 
-    def _incoming(self, holding: MachineHolding) -> Path:
-        return self._launch.folder.path / _INCOMING / holding.folder
+    def _incoming(self, holding: MachineHolding) -> Staging:
+        return Staging(self._launch.folder, f"{_INCOMING}/{holding.folder}")
 
     def _project_on_machine(self, holding: MachineHolding) -> str:
         return f"{self._machine_of(holding, waits=True).worker_path(holding.folder)}/{PROJECT}"

@@ -34,7 +34,7 @@ from pathlib import Path
 from stat import S_ISLNK
 from typing import Any
 
-from anabranch.launch.hook import marks
+from anabranch.launch.hook import marks, timeline
 from anabranch.launch.hook.file_layout import TREE, FileLayout, is_within
 from anabranch.launch.hook.file_stamps import PROJECT, is_unchanged, stamp
 from anabranch.launch.ssh.remote import manifest, overlay, placing
@@ -154,6 +154,7 @@ def _listed(state: dict[str, Any], project: dict[str, Any]) -> set[str]:
 def _end_earlier_launch(place: str) -> None:
     end_previous(place)
     marks.clear(place)
+    timeline.clear(place)
     placing.remove_links(place)
     for name in (overlay.ENVIRONMENT, marks.PAST):
         shutil.rmtree(Path(place, name), ignore_errors=True)

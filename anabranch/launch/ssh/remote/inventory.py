@@ -11,7 +11,6 @@ import json
 import os
 import stat
 import sys
-import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -19,9 +18,9 @@ from typing import Any
 
 from anabranch.launch.hook import lookups, marks
 from anabranch.launch.hook.file_layout import FileLayout, is_within
-from anabranch.launch.hook.file_stamps import files_in, is_unchanged
+from anabranch.launch.hook.file_stamps import files_in
 from anabranch.launch.hook.machine_paths import is_librarys_name, is_machines_path
-from anabranch.launch.ssh.remote import folder, keeper
+from anabranch.launch.ssh.remote import folder, keeper, written_files
 from anabranch.launch.ssh.remote.sought import on_disk
 
 CLOCK_SLACK_NS = 60 * 10**9  # A file server's clock may be behind the machine's.
@@ -39,8 +38,6 @@ def take(place: str, launch: str, subfolder: str, named_paths: list[str]) -> dic
     keeper.end_previous(place)
     layout = FileLayout.read(place)
     changed = folder.changed_files(layout, state)
-    files = written(place, changed)
-    now = time.time()  # Ages can be compared between machines whose clocks differ.
     start = layout.path_of(subfolder)
     paths = [os.path.normpath(os.path.join(start, os.path.expanduser(path))) for path in named_paths]
     outside = _changed(_outside_candidates(place, layout, paths), state["sealed_ns"] - CLOCK_SLACK_NS, layout)
@@ -49,30 +46,16 @@ def take(place: str, launch: str, subfolder: str, named_paths: list[str]) -> dic
         if is_stray and stat.S_ISREG(status.st_mode) and status.st_size:
             outside[layout.path_of(name)] = status
     end = keeper.last_exit(place, launch)
+    has_succeeded = end.get("status") == 0 and not end.get("was_stopped")
+    files = written_files.describe(place, changed, written_files.History(place, has_failed=not has_succeeded))
     return {
-        "files": files,
+        "files": {name: vars(file) for name, file in files.items()},
         "outside": _without_downloads(outside, marks.first_joined_at(place)),
-        "ages_s": {name: now - changed[name].st_mtime for name in files},
-        "mtimes_ns": {name: changed[name].st_mtime_ns for name in files},
         "has_joined": marks.stamps_at_first_join(place) is not None,
-        "has_succeeded": end.get("status") == 0 and not end.get("was_stopped"),
+        "has_succeeded": has_succeeded,
         "has_filled_disk": end.get("is_full", False),
         "marks": sorted(marks.read(place)),
     }
-
-
-def written(place: str, changed: Mapping[str, os.stat_result] | None = None) -> dict[str, tuple[int, bool]]:
-    """Return the size of each new or changed file that may come back, and whether it is from before the training."""
-    layout = FileLayout.read(place)
-    if changed is None:
-        changed = folder.changed_files(layout, folder.read_state(Path(place)))
-    early = marks.stamps_at_first_join(place) or {}
-    found = {}
-    for name, status in changed.items():
-        is_placeholder = stat.S_ISREG(status.st_mode) and marks.is_placeholder(layout.path_of(name))
-        if layout.comes_back(name) and not is_placeholder:
-            found[name] = (status.st_size, is_unchanged(status, early.get(name)))
-    return found
 
 
 def _outside_candidates(place: str, layout: FileLayout, named_paths: list[str]) -> Iterator[str]:

@@ -51,9 +51,14 @@ def arrange(place: str, layout: FileLayout, project: dict[str, Any]) -> dict[str
     return replacements
 
 
+def leads_into_a_tree(path: str | Path) -> bool:
+    """Whether a path is, or lies behind, a link to a worker's files."""
+    return _OUR_LINK.search(os.path.realpath(path)) is not None
+
+
 def has_own(path: str) -> bool:
     """Whether the machine has files of its own at this path."""
-    if _OUR_LINK.search(os.path.realpath(path)):
+    if leads_into_a_tree(path):
         return False
     with suppress(OSError):
         return os.path.isfile(path) or any(has_own(f"{path}/{name}") for name in os.listdir(path))

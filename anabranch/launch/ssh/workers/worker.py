@@ -108,11 +108,6 @@ class RemoteWorker:
     def is_active(self) -> bool:
         return self.state in (WorkerState.PREPARING, WorkerState.RUNNING)
 
-    @property
-    def folder_number(self) -> int:
-        """This changes whenever the worker has lost what it had written."""
-        return self._folder.number
-
     async def remove_links(self) -> None:
         await self._folder.remove_links()
 

@@ -27,7 +27,6 @@ class WorkerFolder:
 
     def __init__(self, launch: LaunchContext, machine: Machine, worker: str, supply: Supply) -> None:
         self.has_placeholders = False
-        self.number = 0  # counts how often the folder was made anew
         self._supply = supply
         self._placing: dict[str, Any] = {"project": "", "has_view": False, "shown": {}, "replaced": {}}
         self._launch = launch
@@ -107,7 +106,6 @@ class WorkerFolder:
             )
             if not answer["is_new"]:
                 return
-            self.number += 1
             self._note_placing(manifest)
             if plan.setup:
                 await self._run_setup(plan.setup)

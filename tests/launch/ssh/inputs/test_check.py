@@ -101,7 +101,7 @@ def test_a_script_that_appends_to_shared_data_changes_only_its_own_copy(worker):
     write(worker.root, "rows", text="x" * 2_000_000)
     worker.start("1")
     worker.run("open('rows', 'a').write('y')")
-    assert inventory.written(worker.place) == {"rows": (2_000_001, False)}
+    assert worker.written() == {"rows": (2_000_001, False)}
     assert worker.start("2") == []
 
 
