@@ -24,6 +24,7 @@ from anabranch.queue.client.connection import ServerInstance, connect
 from anabranch.queue.client.retries import REPLY_S, Outages, persist
 from anabranch.queue.client.scripts import FencedWriter
 from anabranch.queue.client.url import RunUrl
+from anabranch.queue.past.store import SnapshotStore
 from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.payloads.routing import Payloads
 from anabranch.queue.protocol.keys import Keys
@@ -54,6 +55,7 @@ class Context:
     journal: Journal | None
     archive: Archive | None
     checkpoints: Checkpoints | None
+    snapshots: SnapshotStore
     outages: Outages
     metrics: Metrics
     replicas: Replicas

@@ -49,6 +49,7 @@ from anabranch.queue.client.retries import REPLY_S, STALL, Outages, persist
 from anabranch.queue.client.scripts import FencedWriter, LeaseHolder
 from anabranch.queue.client.server_errors import NO_ANSWER
 from anabranch.queue.client.url import RunUrl
+from anabranch.queue.past.store import SnapshotStore
 from anabranch.queue.protocol.keys import Keys, fragment_field
 from anabranch.queue.protocol.records import read_run
 from anabranch.spec import RunSpec
@@ -152,6 +153,7 @@ class Synchronizer:
         self.tape = Tape(directory, options.tape_mb * MB)
         self.journal = Journal(directory, options.journal_mb * MB) if directory and options.journal_mb else None
         self.archive = Archive(directory, options.archive_mb * MB) if directory and options.archive_mb else None
+        self._snapshots = SnapshotStore()
         self.owner = secrets.token_hex(8)  # Pages begin a new event log when it changes.
 
     @property
@@ -222,6 +224,7 @@ class Synchronizer:
     async def _run(self) -> None:
         async with AsyncExitStack() as stack:
             stack.callback(self.tape.close)
+            stack.callback(self._snapshots.close)
             for kept in (self.journal, self.archive):
                 if kept is not None:
                     stack.callback(kept.close)
@@ -342,6 +345,7 @@ class Synchronizer:
                     journal=self.journal,
                     archive=self.archive,
                     checkpoints=self.checkpoints,
+                    snapshots=self._snapshots,
                     outages=self.outages,
                     metrics=self.metrics,
                     replicas=self.replicas,

@@ -50,6 +50,7 @@ from anabranch.orchestrator.storage.checkpoint_schedule import CheckpointSchedul
 from anabranch.orchestrator.storage.checkpoint_service import CheckpointService
 from anabranch.orchestrator.storage.checkpoints import Restored, RunSnapshot, take_snapshot
 from anabranch.orchestrator.storage.loading import MEMORY, Loaded, pack_stored
+from anabranch.orchestrator.storage.pause_snapshots import PauseSnapshots
 from anabranch.queue.client.retries import STALL
 from anabranch.queue.client.scripts import PayloadMissing, Transaction, WriteRefused, Written
 from anabranch.queue.protocol import messages
@@ -114,6 +115,7 @@ class Term:
         self._inbox = Inbox(context, self._events, self._members, limits.max_members, lambda: self._slots.fullest)
         self._background = BackgroundWork(context, self._events, loaded.global_model, loaded.state)
         self._checkpoints = CheckpointSchedule(context, self._events, self._single_use_snapshot, loaded.global_model)
+        self._pause_snapshots = PauseSnapshots(context, loaded.state, loaded.global_model)
 
     @property
     def epoch(self) -> int:
@@ -127,6 +129,7 @@ class Term:
         quotas = PayloadQuotas(self._context, self._events, self.parameters)
         self._context.spawn(quotas.watch(), "watch payload shares")
         self._context.spawn(CheckpointService(self._context).serve(), "serve checkpoints")
+        self._context.spawn(self._pause_snapshots.serve(), "serve snapshots")
         self._slots.begin()
         self._checkpoints.keep(self.checkpoint_every_s)
 
@@ -223,6 +226,8 @@ class Term:
                     core.step(event, now)
                     if isinstance(event, Received) and isinstance(event.message, messages.Progress):
                         self._context.metrics.receive(event.message, now)
+                    elif isinstance(event, Received) and isinstance(event.message, messages.Proposal):
+                        self._pause_snapshots.note(event.message)
                 self._checkpoints.hold(core.state)
                 is_last = any(isinstance(event, Saved) and event.last for event in events)  # Nothing follows it.
                 stores_everything = is_last or now - stored_at >= store_every(len(core.state.members))

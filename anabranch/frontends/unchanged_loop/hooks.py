@@ -317,8 +317,19 @@ class _UnchangedLoop:
         self._has_joined = True
         self._has_used_a_loader |= source is not None
         pace = ScriptPace(position=batches.position, accumulation=max(1, accumulation))
+        if is_first_job:
+            self._catch_up.note_arrival()
         admitted = admit(trained, source, batch_size, loss, pace, follows_lead=self._follows_lead)
-        loop = LoopSetup(trained, batches, self._catch_up, loss, not self._declared_loss, passes, is_first_job)
+        loop = LoopSetup(
+            trained,
+            batches,
+            self._catch_up,
+            loss,
+            not self._declared_loss,
+            passes,
+            is_first_job,
+            self._registry.modules,
+        )
         self._worker = LoopWorker(admitted, loop, outside_graphs(self._after_step))
         self._worker.before_step(optimizer)
 

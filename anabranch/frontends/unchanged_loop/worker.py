@@ -33,6 +33,8 @@ from anabranch.frontends.unchanged_loop.membership.sync_triggers import (
     TriggerFilter,
 )
 from anabranch.frontends.unchanged_loop.membership.time_account import TimeAccount
+from anabranch.frontends.unchanged_loop.past.copies import find_copies
+from anabranch.frontends.unchanged_loop.past.job_past import JobPast
 from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass, script_thread
 from anabranch.frontends.unchanged_loop.patches.eager import is_in_backward
 from anabranch.frontends.unchanged_loop.patches.loaders import LoaderPass
@@ -68,6 +70,7 @@ class LoopSetup(NamedTuple):
         is_known_tool: Whether that comes from `tools.py`, and not from the user.
         accumulated_passes: The independent backward passes of that step, or 0.
         is_first_job: Whether the script has had no other.
+        modules: Returns all modules of the script.
     """
 
     trained: Trained
@@ -77,6 +80,7 @@ class LoopSetup(NamedTuple):
     is_known_tool: bool
     accumulated_passes: int
     is_first_job: bool
+    modules: Callable[[], list[torch.nn.Module]]
 
 
 class LoopWorker:
@@ -176,6 +180,10 @@ class LoopWorker:
         )
         self._rehearsal = Rehearsal(admitted, self._pauses)
         self._course = Course(admitted.link, admitted.facts, loop.batches, is_first_job=loop.is_first_job)
+        copies = find_copies(loop.modules, loop.trained.holders, self._store.tensors)
+        self._past = JobPast(
+            admitted, copies, self._pauses, loop.catch_up, self._course, self._follow_host, self._stack
+        )
         self._arrivals = Arrivals(admitted.link, loop.catch_up.expected_workers)
         self._trigger_filter = TriggerFilter()
         self._evaluation = EvaluationPass()
@@ -345,7 +353,7 @@ class LoopWorker:
             return LoopEvent.REHEARSE
         if not has_gradients or not self._link.has_weights:
             return LoopEvent.SUPPRESS
-        if not status.part:
+        if not status.part or self._past.is_retracing(self._batches.position):
             return LoopEvent.SUPPRESS if self._evidence.obstacle is None else LoopEvent.REHEARSE
         is_done_by_others = bool(status.others) and self._batches.position < status.position
         return LoopEvent.SUPPRESS if is_done_by_others else LoopEvent.TRAIN
@@ -403,7 +411,7 @@ class LoopWorker:
         return self._batches.has_batch_boundaries or not is_between_batches
 
     def _count_step(self, trained: list[TrackedBatch]) -> None:
-        self._catch_up.end_gap()
+        self._catch_up.rejoin()
         self._link.set_idle(is_idle=False)
         self._admitted.session.step(max(1, sum(batch.size for batch in trained)), self._passes.last_loss)
         self._guards.schedule_check.observe(trained, self.optimizers.rates())
@@ -423,7 +431,7 @@ class LoopWorker:
             self._advice.after_passing(self._position, status)
 
     def _exchange_updates(self) -> None:
-        if not self._rehearsal.has_own_copy:
+        if not (self._rehearsal.has_own_copy or self._past.retracing.is_active):
             self._admitted.session.skip()
 
     def _report(self) -> None:
@@ -449,6 +457,7 @@ class LoopWorker:
         if self._follow_host():
             self._await_others(position)
         self._rehearsal.after_step()
+        self._past.after_step(position)
         self._arrivals.note_workers()
         status = self._link.status
         reason = self.ending.reason_to_leave(position)
@@ -460,7 +469,7 @@ class LoopWorker:
         self._guards.after_step(status)
         # After skipped batches, the predicted position may lie beyond the end of another worker's script.
         expects_pause = self._sync_predictor.expects_pause(position) and not self._course.has_skipped_batches
-        if expects_pause and not self.ending.signal_name:
+        if expects_pause and not (self.ending.signal_name or self._past.retracing.is_active):
             # The script may still update its moving average before it pauses, and then evaluates and saves that.
             self._await_spares(position)
             self._pauses.begin(position, exact=False)
@@ -485,8 +494,7 @@ class LoopWorker:
         self._has_paused = False
         difference = self._rate_check.difference()
         if difference and not is_lead:
-            self.ending.start_again_if_last(difference)
-            self._leave(difference)
+            self.ending.leave_other_course(difference, contribute=self._may_contribute)
 
     # --- pauses -------------------------------------------------------------------------------------------
 
@@ -509,13 +517,14 @@ class LoopWorker:
         if self._trigger_filter.counts(trigger, self.steps) and not self.ending.signal_name:
             if not self._pauses.is_paused:
                 self._await_spares(self._batches.position)
-            if self._evaluation.is_continued_by(trigger) and self._pauses.is_merged:
+            if self._evaluation.is_continued_by(trigger) and (self._pauses.is_merged or self._pauses.is_retraced):
                 self.mode.note_pause()
                 self._turns.pause()
             else:
                 self._pause(exact=True)
             if trigger is SyncTrigger.STATE_DICT:
                 self._saves.note_save()
+                self._past.note_save()
             elif trigger in EVALUATING:
                 self._catch_up.note_evaluation(self._batches.position, is_missed=self._pauses.is_missed)
 
@@ -526,6 +535,7 @@ class LoopWorker:
         self.on_trigger(SyncTrigger.SAVE)
         self._saves.note_save(file)
         self._course.note_save()
+        self._past.note_save()
         self._catch_up.before_save(file)
 
     def _pause(self, *, exact: bool, is_last: bool = False) -> None:
@@ -538,29 +548,25 @@ class LoopWorker:
         self._course.before_pause()
         self._report()
         if not self.must_restart:
-            self._pauses.begin(self._batches.position, exact=exact, is_last=is_last)
+            self._past.pause(self._batches.position, exact=exact, is_last=is_last)
             self._report()  # The host may decide by this wait that the worker should not train on.
-        if self._pauses.is_missed:
-            self._course.note_missed_pause()
-            self._catch_up.miss_pause(self._pauses.checksum())
-        elif self._catch_up.missed_pauses:
-            self._catch_up.end_gap()
+        if self._catch_up.has_gap and not (self._pauses.is_missed or self._pauses.is_retraced):
             self._check_loaded_weights()
         if self._link.status.part:
             self._advice.after_pause(self._pauses.waited_s)
-        if self._link.pauses_without_merge and not (self._pauses.is_merged or is_last):
+        if self._link.pauses_without_merge and not (self._pauses.is_merged or self._pauses.is_retraced or is_last):
             self._advice.after_pause_without_merge()
 
     def _check_loaded_weights(self) -> None:
         is_replaced = not self._pauses.is_merged or self._pauses.has_other_weights()
-        if is_replaced and self._catch_up.has_shown(self._pauses.checksum()):
+        if is_replaced and self._catch_up.is_doubtful(self._pauses.checksum()):
             self._leave(
                 "it has gone back to weights that it kept while this worker caught up, as for a best checkpoint. "
-                "Those are not the weights that it has at that point alone"
+                "Those may not be the weights that it has at that point alone"
             )
 
     def _resume(self) -> None:
-        self._pauses.end()
+        self._past.resume()
         self._pacing.discard_step_time()
 
     # --- a lost host --------------------------------------------------------------------------------------
@@ -572,6 +578,7 @@ class LoopWorker:
         with writing_weights(self._store.tensors):
             if self._rehearsal.has_own_copy:
                 self._rehearsal.drop_copy()
+            self._past.retracing.show_present()
             self._report()
             try:
                 has_moved = self._host_move.follow(self._batches.position)
@@ -637,4 +644,8 @@ class LoopWorker:
         self.ending.abandon(reason, self._turns.batch, is_repeating=self.replay.repeated_calls > 0)
 
     def _leave(self, reason: str) -> NoReturn:
-        self.ending.leave(reason, contribute=not self._pauses.is_paused and not self.must_restart)
+        self.ending.leave(reason, contribute=self._may_contribute)
+
+    @property
+    def _may_contribute(self) -> bool:
+        return not (self._pauses.is_paused or self.must_restart or self._past.retracing.is_active)

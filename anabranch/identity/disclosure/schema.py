@@ -83,8 +83,10 @@ FACTS: dict[str, Content] = {
     "skipped slices|schedule that counts examples|harm of repetitions": "numbers",
     "reason against repetitions": "numbers",  # `unchanged_loop/evidence/obstacles.py`
     # `unchanged_loop/membership/course.py`:
-    "reason to start again|early end at a repetition|skipped batches": "numbers",
+    "reason to start again|too late to start again|early end at a repetition|skipped batches": "numbers",
     r"(end|missed pauses) of worker \d+|position after \d+ trained batches \d+": "numbers",
+    r"(actions in )?pause at \d+": "numbers",  # `unchanged_loop/past/history.py`
+    r"name of worker \d+": "own",  # `unchanged_loop/past/exchange.py`
     "reason for whole batches|kind of loss is confirmed": "numbers",  # `unchanged_loop/slicing/slice_check.py`
     "checksum of the last weights": "numbers",  # `unchanged_loop/membership/ending.py`
     r"(rates|skipped steps) at batch \d+": "numbers",  # of the lead worker (`job/optimizer/rate_checks.py`)

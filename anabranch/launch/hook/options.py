@@ -136,7 +136,7 @@ def note_unfinished(*, is_unfinished: bool) -> None:
                 mark.unlink()
 
 
-def ask_to_start_again(obstacle: str = "") -> None:
+def ask_to_start_again(obstacle: str) -> None:
     """Let `anabranch launch` start the program from its beginning once it has ended, in a new job."""
     options = launched()
     if options is not None and options.started:

@@ -91,10 +91,10 @@ class FragmentBuffers:
         return out
 
     def show_base(self) -> None:
-        self._put(self._base)
+        self.show(self._base)
 
     @torch.no_grad()
-    def _put(self, values: torch.Tensor) -> None:
+    def show(self, values: torch.Tensor) -> None:
         """Do `Buffer.put` for all buffers."""
         if not self._parts:
             return
@@ -169,10 +169,10 @@ class FragmentBuffers:
         if self._copied_size and any(there.dtype in _HALF for there in self.tensors):
             self._unrounded = version[self._copied].clone()
         if values is None:
-            self._put(self._base)
+            self.show(self._base)
             self._carried = None
         else:
-            self._put(values)
+            self.show(values)
             self._carried = self.delta(torch.empty_like(version))
         self.pushed = False
         self.gives_way = False

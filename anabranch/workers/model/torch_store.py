@@ -247,10 +247,12 @@ class TorchStore:
         self._buffers[fragment].reset()
 
     @torch.no_grad()
-    def show(self, fragment: int, theta: Float32) -> None:
+    def show(self, fragment: int, theta: Float32, *, with_buffers: bool = False) -> None:
         """Write weights without making them the base. Call `reset` before the next Δ is taken."""
         new = self._staged(fragment, theta)
         self._put((name, p, new[start:stop]) for name, p, start, stop in self._parts[fragment])
+        if with_buffers:
+            self._buffers[fragment].show(new[self._fragments[fragment].weights :])
 
     @contextmanager
     def distrusted(self) -> Iterator[None]:

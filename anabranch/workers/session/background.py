@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future
 from contextlib import AsyncExitStack, suppress
 from types import TracebackType
-from typing import Any
+from typing import Any, TypeVar
 
 from anabranch._util import compat
 from anabranch._util.loops import run_async
@@ -19,6 +19,7 @@ from anabranch.workers.member.versions.adoption import ParameterStore
 
 EXTRA_S = 1.0  # for the thread to end after it has left
 
+T = TypeVar("T")
 Prepare = Callable[[RunRecord], tuple[ParameterStore, Layout]]
 
 
@@ -64,13 +65,13 @@ class Background:
 
     def wait_for(self, work: Coroutine[Any, Any, object], within_s: float) -> None:
         """Run `work` in the thread, and wait at most `within_s` for it."""
-        done = self._begin(work)
+        done = self.begin(work)
         if done is not None:
             with suppress(*compat.TIMEOUTS, CancelledError):  # the thread may have ended meanwhile
                 done.result(max(0.0, within_s))
 
-    def _begin(self, work: Coroutine[Any, Any, object]) -> Future[object] | None:
-        """None if the thread has ended."""
+    def begin(self, work: Coroutine[Any, Any, T]) -> Future[T] | None:
+        """Run `work` in the thread. Return None if the thread has ended."""
         assert self._loop is not None
         try:
             return asyncio.run_coroutine_threadsafe(work, self._loop)
@@ -85,7 +86,7 @@ class Background:
         if thread is None:
             return False
         if self._loop is not None and self._closing is not None and thread.is_alive():
-            self._begin(self._leave(reason, drain_s, self._closing))
+            self.begin(self._leave(reason, drain_s, self._closing))
         thread.join(timeout=drain_s + EXTRA_S)
         return True
 

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from anabranch.frontends.unchanged_loop.evidence.obstacles import Obstacle
 from anabranch.frontends.unchanged_loop.membership import course
 from anabranch.frontends.unchanged_loop.membership.course import Course
 from anabranch.frontends.unchanged_loop.membership.link import LoopStatus
@@ -24,3 +25,24 @@ def test_a_script_that_has_skipped_more_batches_may_pass_the_end_of_another(fact
     ends = Course(link, SimpleNamespace(known=facts.get), None, is_first_job=True)
     pacing.await_others(134, ends.awaits_our_end, rehearses=False)
     assert bool(awaited) == waits
+
+
+@pytest.mark.parametrize(
+    ("has_outage", "position", "waits"), [(False, 500, False), (True, 110, False), (True, 500, True)]
+)
+def test_a_single_worker_does_not_train_far_into_an_outage(has_outage, position, waits):
+    awaited = []
+    status = LoopStatus(part=32, position=100)
+    link = SimpleNamespace(status=status, wait=awaited.append, has_outage=has_outage, has_weights=True)
+    Pacing(link, SimpleNamespace(batch=32), None, None, None, []).await_others(position, None, rehearses=False)
+    assert bool(awaited) == waits
+
+
+def test_a_late_worker_does_not_start_an_old_job_again():
+    known = {}
+    facts = SimpleNamespace(known=known.get, propose=known.setdefault, agree=known.setdefault)
+    parts = (SimpleNamespace(status=LoopStatus()), facts, SimpleNamespace(skipped=0))
+    first = Course(*parts, is_first_job=True)
+    first.note_save()
+    first.after_step()
+    assert not Course(*parts, is_first_job=True).ask_to_start_again(Obstacle.OTHER_COURSE)

@@ -166,6 +166,29 @@ def epochs():
     evaluate(average)
 
 
+def early_stopping():
+    """It keeps its best model, or with `averages` its best moving average. It stops after two equal evaluations."""
+    model = network(nn.BatchNorm1d(32))
+    optimizer = torch.optim.Adam(model.parameters(), 1e-3)
+    loader = DataLoader(Rows(640), BATCH, shuffle=True)
+    judged = copy.deepcopy(model) if machine.quirks.get("averages") else model
+    errors = []
+    for epoch in range(8):
+        for batch in loader:
+            step(model, optimizer, batch)
+            if judged is not model:
+                for old, new in zip(judged.parameters(), model.parameters(), strict=True):
+                    old.data.lerp_(new.data, 0.1)
+        errors.append(evaluate(judged))
+        if epoch <= machine.quirks.get("best_epoch", 1):
+            save(judged)
+        if epoch and errors[-1] == errors[-2]:
+            break
+        if epoch == machine.quirks.get("waits_in_epoch"):
+            machine.note(pid=os.getpid())
+            machine.wait_for("wake")
+
+
 def summed():
     """The odometer has a gradient of -1 for each example, so it shows how many the merged model has counted."""
     model = network()

@@ -18,11 +18,13 @@ from anabranch.job.facts import JobFacts
 YOUNG_S = 300.0  # Starting again costs at most so much training.
 SKIPPING_S = 10.0  # A worker that has skipped more batches gets so long to make up for them.
 _AGAIN_FACT = "reason to start again"
+_OLD_FACT = "too late to start again"
 _MISLED_FACT = "early end at a repetition"
 _SKIPS_FACT = "skipped batches"
 _END_FACT = "end of worker"
 _MISSED_FACT = "missed pauses of worker"
-WORKER_FACTS = (_END_FACT, _MISSED_FACT)  # An incarnation's number follows these.
+NAME_FACT = "name of worker"
+WORKER_FACTS = (_END_FACT, _MISSED_FACT, NAME_FACT)  # An incarnation's number follows these.
 
 
 class Course:
@@ -44,6 +46,8 @@ class Course:
     def after_step(self) -> None:
         if self._has_saved:  # A second start might resume from that checkpoint.
             self._young_until = 0.0
+        if time.monotonic() >= self._young_until and self._facts.known(_OLD_FACT) is None:
+            self._facts.propose(_OLD_FACT, True)  # By its own clock, a late worker would take the job for young.
         if self._batches.skipped and self._facts.known(_SKIPS_FACT) is None:
             self._facts.propose(_SKIPS_FACT, True)
 
@@ -131,10 +135,11 @@ class Course:
 
     def ask_to_start_again(self, obstacle: Obstacle) -> bool:
         """Return False if it is too late for that."""
-        is_young = time.monotonic() < self._young_until and self._link.status.stage == "training"
-        if is_young:
-            self._facts.agree(_AGAIN_FACT, obstacle.number)
-        return is_young
+        is_young = time.monotonic() < self._young_until and not self._facts.known(_OLD_FACT)
+        if not is_young or self._link.status.stage != "training":
+            return False
+        self._facts.agree(_AGAIN_FACT, obstacle.number)
+        return True
 
     def reason_to_start_again(self) -> Obstacle | None:
         number = self._facts.known(_AGAIN_FACT)

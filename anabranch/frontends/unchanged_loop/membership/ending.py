@@ -87,16 +87,16 @@ class JobEnding:
         Raises:
             SystemExit: The job does not end here, or the script's files are not its result.
         """
-        if position < self._link.status.position:
-            self.start_again_if_last(f"it has ended after {position:,} batches, as by an early stop")
         checksum = self._pauses.checksum()
         workers = 1 + len(self._link.status.others)
         doubt = self._await_end(move_to, checksum, is_at_repetition=is_at_repetition)
         position = self._course.furthest_equal_position()
         problem = doubt or self._other_end(position, is_at_repetition=is_at_repetition)
         self.start_again_if_asked()
+        if problem and self._session.stopped:
+            self.leave(self._session.stopped, contribute=False)
         if problem:
-            self.leave(self._session.stopped or problem, contribute=False)
+            self.leave_other_course(problem, contribute=False)
         note_lead(is_lead=self._link.status.is_lead)
         if problem_of_files and not allowed(False):
             show(f"{problem_of_files}. To accept such a checkpoint, set {ALLOW_VARIABLE}=1")
@@ -159,7 +159,7 @@ class JobEnding:
     def _other_end(self, position: int, *, is_at_repetition: bool) -> str:
         """Say why the job has not ended at this position, or return ""."""
         if self._link.status.stage == "training":
-            had_other_weights = self._course.has_missed_earlier or self._link.is_resting
+            had_other_weights = self._course.has_missed_earlier or self._link.is_resting or self._pauses.is_retraced
             is_misled = is_at_repetition and self._course.is_outlasted() and not had_other_weights
             if is_misled and not self._course.ask_to_start_again(Obstacle.OTHER_COURSE):
                 self._course.note_misled_end()
@@ -177,37 +177,21 @@ class JobEnding:
             message += ". The script has neither evaluated nor saved its model since its last step"
         if self.has_other_weights_than_lead:
             message += ". This script has then loaded other weights than the lead worker's, which count"
-        if self._catch_up.missed_pauses:
-            message += (
-                ". This worker has missed evaluations or saves while it caught up. Its logs of that time are not "
-                "the job's, and any best checkpoint is only the best of the later ones"
-            )
+        if self._catch_up.has_gap:
+            message += f". {self._catch_up.describe_gap()}"
             note_about_files(message)
         show(message)
 
-    def start_again_if_last(self, decision: str) -> None:
-        """Call this when the script departs from the job. If its missed pauses may explain that, and no other worker
-        can finish the job, only training from the beginning gives the script's own result.
-
-        Raises:
-            SystemExit: The launcher will start the script again.
-        """
-        if not self._catch_up.missed_pauses:
-            return
-        link = self._link
-        before = link.status.position
-
-        def is_clear() -> bool:
-            status = link.status
-            return status.stage != "training" or not status.others or status.position > before
-
-        if link.wait_without_training(is_clear) and link.status.stage == "training" and not link.status.others:
-            ask_to_start_again()
-            self.leave(
-                f"{decision}. It has seen later weights than alone while it caught up, and no other worker is left, "
-                "so the job is trained again. To use the script's own option for resuming instead, press Ctrl-C",
-                contribute=False,
+    def leave_other_course(self, reason: str, *, contribute: bool) -> NoReturn:
+        """The script has departed from the job. Only the user may decide to train that again."""
+        if self._catch_up.has_passed_pauses and not self._link.status.others:
+            message = (
+                "the script has decided otherwise than the job after this worker came late, and no other worker "
+                "trains. Launch it again with its own option for resuming. `anabranch export` has the latest weights"
             )
+            show(message)
+            note_about_files(message)
+        self.leave(reason, contribute=contribute)
 
     def start_again_if_asked(self) -> None:
         """Raises `SystemExit` if a worker has found that repetitions have misled the script."""

@@ -114,6 +114,11 @@ class RunLink:
         return self._client.is_host_lost
 
     @property
+    def has_outage(self) -> bool:
+        """Whether the server is out of reach, as while the laptop that runs it sleeps."""
+        return bool(self._client.connection.outages)
+
+    @property
     def status(self) -> LoopStatus:
         client = self._client
         job = client.job

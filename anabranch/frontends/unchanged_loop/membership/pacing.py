@@ -118,8 +118,11 @@ class Pacing:
 
         def may_continue() -> bool:
             status = link.status
-            if status.stage != "training" or (status.part and not status.others):
+            if status.stage != "training":
                 return True
+            if status.part and not status.others:  # If the run loses this worker, it discards the unmerged steps.
+                is_cut_off = link.has_outage or not link.has_weights
+                return not is_cut_off or position - status.position <= MAX_REPORT_BATCHES
             lead = self._allowed_lead(status, rehearses=rehearses)
             if not status.others:
                 return status.position >= position - lead

@@ -27,7 +27,7 @@ from anabranch.workers.session.controls import Controls
 
 log = logging.getLogger("anabranch.worker")
 
-SILENCE_S = 300.0  # After so long without an announcement, the script continues with its own weights.
+SILENCE_S = 300.0  # If a server that answers has no news for so long, the script continues with its own weights.
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by their bytes
 
 
@@ -44,13 +44,27 @@ def writing_weights(tensors: Iterable[torch.Tensor]) -> Iterator[None]:
         yield
 
 
+@torch.no_grad()
+def checksum_of(tensors: Iterable[torch.Tensor]) -> int:
+    """Sum the bits as integers, which gives the same result after the script has moved its model to the CPU."""
+    sums = []
+    for tensor in tensors:
+        integers = _INTEGERS[min(8, tensor.element_size())]
+        sums.append(tensor.view(integers).sum(dtype=integers).long())
+    if not sums:
+        return 0
+    return hash(tuple(torch.stack([one.to(sums[0].device) for one in sums]).tolist()))
+
+
 class Pauses:
     """Call `begin` at each trigger, and `end` before the next optimizer step.
 
     Attributes:
         is_paused: Whether a pause has begun, and not ended.
         is_merged: Whether the model has got the merged weights in this pause.
-        is_missed: Whether the job had passed this pause already, or a spare lacks its versions.
+        is_retraced: Whether it has got earlier weights instead, because the job has passed this pause (`past/`).
+        is_missed: Whether the model lacks the weights that the job had here.
+        has_swapped: Whether the script has put other weights into the model in this pause.
         waited_s: The time that all pauses have taken from the script.
     """
 
@@ -71,7 +85,9 @@ class Pauses:
         assert controls.layout is not None
         self.is_paused = False
         self.is_merged = False
+        self.is_retraced = False
         self.is_missed = False
+        self.has_swapped = False
         self.waited_s = 0.0
         self._controls = controls
         self._link = link
@@ -95,7 +111,10 @@ class Pauses:
         # A worker that keeps its own weights comes here for each evaluated batch, and writes no tensor.
         written = () if keeps_own and not self.is_merged else self._store.tensors
         with writing_weights(written):
-            if not (self.is_merged or keeps_own or self._controls.weight_checks.script_has_replaced_weights()):
+            checks = self._controls.weight_checks
+            is_replaced = not (self.is_merged or keeps_own) and checks.script_has_replaced_weights()
+            self.has_swapped |= is_replaced
+            if not (self.is_merged or keeps_own or is_replaced):
                 self._link.set_evaluating(is_evaluating=False)
                 self._unmerged = self.checksum()
                 self._merge(position, may_keep_own=may_keep_own)
@@ -110,12 +129,22 @@ class Pauses:
         self.waited_s += waited_s
         self._account.end_wait(position, waited_s, is_training=self._link.status.part > 0 and not keeps_own)
 
+    def begin_retraced(self, position: int, *, is_missed: bool) -> None:
+        """Call this instead of `begin`, or after it, once the model has the earlier weights."""
+        self.is_paused = True
+        self.is_retraced = True
+        self.is_merged = False
+        self.is_missed = is_missed
+        self._account.end_wait(position, 0.0, is_training=False)
+        self._link.set_evaluating(is_evaluating=True)
+
     def _show_merged(self, *, exact: bool) -> None:
         checksum = self.checksum()
         if checksum == self._unmerged and checksum not in self._written:  # The script has restored a backup.
             self._is_exact = False
             self.show_base()
         elif checksum not in self._written:
+            self.has_swapped = True
             return
         if exact and not self._is_exact:
             self._is_exact = True
@@ -133,8 +162,12 @@ class Pauses:
         if self.is_merged:
             with writing_weights(self._store.tensors):
                 self.show_base()
+        elif self.is_retraced:  # The job has gone on from here, so no write of the script was a load.
+            self._controls.weight_checks.after_adoption()
         self.is_paused = False
         self.is_merged = False
+        self.is_retraced = False
+        self.has_swapped = False
         self.is_missed = False
         self._is_exact = False
         self._written.clear()
@@ -153,7 +186,7 @@ class Pauses:
 
         def is_silent() -> bool:
             nonlocal heard_at
-            if link.is_resting:  # It gets no version, however long the others evaluate.
+            if link.is_resting or link.has_outage:  # A spare that rests gets no version while the others evaluate.
                 heard_at = time.monotonic()
             return time.monotonic() - heard_at > SILENCE_S
 
@@ -198,11 +231,5 @@ class Pauses:
         self._controls.weight_checks.after_adoption()
         self._written.append(self.checksum())
 
-    @torch.no_grad()
     def checksum(self) -> int:
-        """Sum the bits as integers, which gives the same result after the script has moved its model to the CPU."""
-        sums = []
-        for parameter in self._store.parameters:
-            integers = _INTEGERS[min(8, parameter.element_size())]
-            sums.append(parameter.view(integers).sum(dtype=integers).long())
-        return hash(tuple(torch.stack([one.to(sums[0].device) for one in sums]).tolist()))
+        return checksum_of(self._store.parameters)

@@ -57,6 +57,9 @@ class Registry:
         if not torch.compiler.is_compiling():
             self._modules[id(module)] = module
 
+    def modules(self) -> list[torch.nn.Module]:
+        return list(self._modules.values())
+
     @property
     def has_optimizers(self) -> bool:
         return len(self._optimizers) > 0
@@ -75,7 +78,7 @@ class Registry:
         groups = [set(map(id, parameters_of(optimizer))) for optimizer in optimizers]
         optimized = set().union(*groups)
         owners = []
-        for module in list(self._modules.values()):
+        for module in self.modules():
             held = optimized.intersection(map(id, module.parameters()))
             if held:
                 owners.append((module, held))

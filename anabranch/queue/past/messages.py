@@ -1,0 +1,58 @@
+"""What holders and late workers tell each other.
+
+A late worker puts a `Request` into a key of its own, and a holder answers in one of its own. Both are among the
+payloads' keys, which is all that an invitation may write.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TypeVar
+
+from pydantic import BaseModel, Field, ValidationError
+
+from anabranch.errors import MalformedMessage
+from anabranch.queue.protocol.messages import Claim, unpack
+
+TTL_S = 60
+MAX_PIECE_BYTES = 1 << 24
+
+_PAUSE_FACT = re.compile(r"pause at (\d{1,18})")
+M = TypeVar("M", bound=BaseModel)
+
+
+def pause_fact(position: int) -> str:
+    """Return the key of the fact by which a worker says that its script has the weights of a pause."""
+    return f"pause at {position}"
+
+
+def position_of(fact: str) -> int | None:
+    """The inverse of `pause_fact`."""
+    found = _PAUSE_FACT.fullmatch(fact)
+    return int(found[1]) if found else None
+
+
+class Request(BaseModel):
+    """Asks one holder for a piece of a snapshot. Without a `holder`, it asks all of them what they have."""
+
+    id: str
+    holder: str = ""
+    position: int = 0
+    start: int = Field(default=0, ge=0)
+    count: int = Field(default=0, ge=0, le=MAX_PIECE_BYTES)
+
+
+class Reply(BaseModel):
+    id: str
+    sizes: list[tuple[int, int]] = []  # the position and the bytes of each snapshot
+    piece: Claim | None = None
+
+
+def parse(kind: type[M], data: object) -> M | None:
+    """Return None for a missing or damaged value."""
+    if not isinstance(data, bytes):
+        return None
+    try:
+        return kind.model_validate(unpack(data))
+    except (MalformedMessage, ValidationError):
+        return None
