@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 
+from anabranch._util.loops import run_beside
 from anabranch.merge.codecs import decode
 from anabranch.merge.version_parts import codec_of
 from anabranch.orchestrator.context import Context
@@ -14,6 +16,8 @@ from anabranch.queue.past.messages import position_of
 from anabranch.queue.past.server import SnapshotServer
 from anabranch.queue.protocol.keys import SYNCHRONIZER
 from anabranch.queue.protocol.messages import Proposal
+
+END_POLL_S = 5.0
 
 
 class PauseSnapshots:
@@ -42,7 +46,12 @@ class PauseSnapshots:
         server = SnapshotServer(
             redis, context.keys, SYNCHRONIZER, context.snapshots, self._late_workers, self._is_merge_awaited
         )
-        await server.serve()
+        await run_beside(self._await_end(), server.serve(), "answer late workers")
+        context.snapshots.close()
+
+    async def _await_end(self) -> None:
+        while self._state.job is None or self._state.job.stage != "trained":  # noqa: ASYNC110
+            await asyncio.sleep(END_POLL_S)
 
     def _late_workers(self) -> Iterator[str]:
         job = self._state.job
