@@ -13,11 +13,12 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from anabranch._util import compat
+from anabranch.errors import MachineFailed
 from anabranch.launch.hook import marks
 from anabranch.launch.hook.options import LaunchOptions
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.display.activity import MachineActivity
-from anabranch.launch.ssh.inputs import check, proposal, remedy, transfers
+from anabranch.launch.ssh.inputs import check, link_check, proposal, remedy, transfers
 from anabranch.launch.ssh.inputs.supply import Supply
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.plan import file_choice
@@ -39,6 +40,7 @@ class Worker:
         self.machine = SimpleNamespace(
             name="gpu1",
             address="gpu1",
+            store=self.store,
             connection_count=1,
             activity=MachineActivity(),
             notify=self.said.append,
@@ -68,6 +70,14 @@ class Worker:
         store.receive(self.store, io.BytesIO(data), lambda _: None)
         self.placing = folder.receive(self.place, self.store, {}, is_complete=True)
         return self.found["needed"]
+
+    def refusal(self) -> str:
+        """Return why the worker would not be started without a mount namespace, or ""."""
+        try:
+            compat.run(link_check.run(self.launch, self.machine, self.place, self.placing["links"]))
+        except MachineFailed as error:
+            return str(error)
+        return ""
 
     def join(self) -> None:
         marks.note_join(self.place)

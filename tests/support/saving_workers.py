@@ -85,6 +85,7 @@ class SavingWorker:
     is_connected = True
     is_local = False
     restarts = 0
+    store = ""
 
     def __init__(self, job: Job, name: str) -> None:
         self.name = self.address = name

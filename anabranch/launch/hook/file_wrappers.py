@@ -23,9 +23,10 @@ from contextlib import AbstractContextManager, nullcontext
 from types import ModuleType
 from typing import Any
 
-from anabranch.launch.hook import saves
-from anabranch.launch.hook.file_layout import FileLayout
+from anabranch.launch.hook import marks, saves
+from anabranch.launch.hook.file_layout import TREE, FileLayout, is_within
 from anabranch.launch.hook.lookups import LISTED, MADE, MISSED, OF_IMPORTS, READ, UNSET, WROTE, Notes, path_of
+from anabranch.launch.hook.machine_paths import is_weights
 from anabranch.launch.hook.save_tracker import SaveTracker
 from anabranch.launch.hook.wrapping import FunctionWrapper, wrap_function
 
@@ -50,6 +51,7 @@ class _Context(threading.local):
 
     pattern = ""
     is_quiet = False
+    only_maps = False
 
 
 class FileWrappers:
@@ -58,6 +60,7 @@ class FileWrappers:
     def __init__(self, own_folder: str) -> None:
         layout = FileLayout.read(own_folder)
         self.tracker = SaveTracker(own_folder)
+        self._own_folder = own_folder
         self._layout = layout
         self._notes = Notes(own_folder, layout)
         self._context = _Context()
@@ -76,6 +79,9 @@ class FileWrappers:
             "rename": self._move,
             "replace": self._move,
         }
+        if self._layout.shown and not self._layout.has_view:
+            calls |= {"unlink": self._remove, "remove": self._remove, "rmdir": self._remove}
+            wrap_function(shutil, "rmtree", self._remove)
         accessor = getattr(pathlib, "_NormalAccessor", None)  # Python 3.10 keeps the functions there.
         for name, call in calls.items():
             setattr(os, name, FunctionWrapper(os, name, call))
@@ -147,7 +153,7 @@ class FileWrappers:
         opening = functools.partial(open_file, file, mode, *args, **named)
         name = "" if "r" in mode else self._own_name(file)
         if name and "a" not in mode:
-            with self.tracker.writing(name, path_of(file)):
+            with self._writing(path_of(file)):
                 opened = self._opening(file, writes, opening)
             self.tracker.note_opened(name, opened)
             return opened
@@ -184,13 +190,54 @@ class FileWrappers:
 
     def _writing(self, path: str, *, is_by_saver: bool = False) -> AbstractContextManager[None]:
         name = self._own_name(path)
+        if name and (is_by_saver or is_weights(name)):
+            self._check_link(path)
         return self.tracker.writing(name, path, is_by_saver=is_by_saver) if name else nullcontext()
 
     def before_write(self, file: Any) -> None:
         """Give this worker its own copy of a file that it shares with the machine's store."""
         path = path_of(file)
-        if self._notes.is_own(path):
-            saves.unshare(path)
+        if self._notes.is_own(path) and not self._context.only_maps:
+            saves.unshare(os.path.realpath(path) if os.path.islink(path) else path)
+
+    def _check_link(self, path: str) -> None:
+        """Two scripts must not save to one file, as they would through a borrowed link (`ssh/remote/links.py`)."""
+        link = next((link for link in self._layout.shown if is_within(path, [link])), "")
+        if not link or self._layout.has_view or not os.path.islink(link):
+            return
+        owner = os.readlink(link).removesuffix(f"/{TREE}{self._layout.shown[link]}")
+        if (
+            owner != self._own_folder
+            and marks.RUNNING in marks.read(owner)
+            and marks.JOINED in marks.read(self._own_folder)
+        ):
+            raise SystemExit(
+                f"anabranch: this worker ends, because {os.path.basename(owner)} saves {path} too, and their machine "
+                "allows no mount namespace. Name that folder in the command or a settings file instead of the code"
+            )
+
+    def _behind_link(self, file: Any) -> Any:
+        """The script takes a link of ours for the file or folder itself, when it makes, replaces or deletes that."""
+        path = path_of(file)
+        return os.readlink(path) if path in self._layout.shown and os.path.islink(path) else file
+
+    def _remove(self, remove: Any, path: Any, *args: Any, **named: Any) -> Any:
+        return remove(path if named.get("dir_fd") is not None else self._behind_link(path), *args, **named)
+
+    def watch_numpy(self, numpy: ModuleType) -> None:
+        """`memmap` opens a file for writing by default, but few scripts that leave its mode out write to it.
+
+        A copy of such a dataset for each worker could fill the disk. `ssh/remote/shared_data.py` notices a write.
+        """
+
+        def make_map(make: Any, kind: Any, *args: Any, **named: Any) -> Any:
+            self._context.only_maps = len(args) < 3 and "mode" not in named
+            try:
+                return make(kind, *args, **named)
+            finally:
+                self._context.only_maps = False
+
+        wrap_function(numpy.memmap, "__new__", make_map)
 
     def _read_compiled(self, read: Any, *args: Any, **named: Any) -> Any:
         path = path_of(args[0] if args else named.get("filename"))
@@ -209,9 +256,7 @@ class FileWrappers:
 
     def _make(self, make: Any, path: Any, *args: Any, **named: Any) -> Any:
         self._notes.add(MADE, path)
-        if path_of(path) in self._layout.shown and os.path.islink(path_of(path)):  # It stands for `~/NAME`.
-            path = os.readlink(path_of(path))
-        return make(path, *args, **named)
+        return make(self._behind_link(path), *args, **named)
 
     def _quietly(self, function: Any, *args: Any, **named: Any) -> Any:
         """Such a function looks for its target, but the script does not care whether that exists."""
@@ -224,10 +269,13 @@ class FileWrappers:
 
     def _move(self, move: Any, src: Any, dst: Any, **named: Any) -> None:
         with self._writing(path_of(dst)):
+            if not named:
+                src = self._behind_link(src)
+                dst = self._behind_link(dst)
             try:
                 move(src, dst, **named)
             except OSError as error:
-                if not self._layout.has_view or named or error.errno not in (errno.EXDEV, errno.EBUSY):
+                if not self._layout.shown or named or error.errno not in (errno.EXDEV, errno.EBUSY):
                     raise
                 _move_between_mounts(move, path_of(src), path_of(dst))
         self._notes.add(MADE if os.path.isdir(dst) else WROTE, dst)

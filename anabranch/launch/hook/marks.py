@@ -141,6 +141,13 @@ def first_joined_at(own_folder: str) -> float:
     return math.inf
 
 
+def changed_ns(own_folder: str) -> int:
+    """Return when a mark last came or went, as `RUNNING` does at the script's end, or 0."""
+    with suppress(FileNotFoundError):
+        return Path(own_folder, _FOLDER).stat().st_mtime_ns
+    return 0
+
+
 def stamps_at_first_join(own_folder: str) -> dict[str, list[int]] | None:
     """Return the stamps that `note_first_join` has stored.
 

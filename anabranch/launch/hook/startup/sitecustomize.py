@@ -256,7 +256,7 @@ class _Loader:
 
     def exec_module(self, module: Any) -> None:
         self._loader.exec_module(module)
-        if module.__name__ in GENERATORS:
+        if module.__name__ in (*GENERATORS, "numpy"):
             module.__loader__ = self._loader
             module.__spec__.loader = self._loader
         self._after_import(module)
@@ -305,6 +305,7 @@ def _watch_files(launch: dict[str, Any], finder: Finder) -> None:
     for name in saves.SAVERS:
         finder.add(name, functools.partial(saves.watch, launch["own_folder"], wrappers.saving))
     finder.add(OPTIMIZERS, wrappers.tracker.watch_steps)
+    finder.add("numpy", wrappers.watch_numpy)
 
 
 def _keep_files_apart(launch: dict[str, Any], finder: Finder) -> None:

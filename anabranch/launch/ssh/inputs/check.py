@@ -71,16 +71,25 @@ class Findings:
     differing: list[str] = field(default_factory=list)
     variables: list[str] = field(default_factory=list)
     placeholders: list[str] = field(default_factory=list)  # the names of those that the script has read
+    overwritten: list[str] = field(default_factory=list)  # data files that have changed for several workers at once
 
     @property
     def is_as_alone(self) -> bool:
-        return not (self.lacking or self.differing or self.variables or self.placeholders)
+        return not (self.lacking or self.differing or self.variables or self.placeholders or self.overwritten)
 
 
-async def look(launch: LaunchContext, machine: Machine, worker: str, offset: int = 0) -> Findings:
+async def look(
+    launch: LaunchContext, machine: Machine, worker: str, offset: int = 0, *, checks_data: bool = True
+) -> Findings:
     """Check a worker's notes from `offset` on."""
-    report = await machine.call_remote("look", sought.__name__, place=machine.worker_path(worker), offset=offset)
-    findings = Findings(report["offset"], report["has_joined"], report["marks"])
+    report = await machine.call_remote(
+        "look",
+        sought.__name__,
+        place=machine.worker_path(worker),
+        offset=offset,
+        store=machine.store if checks_data else "",
+    )
+    findings = Findings(report["offset"], report["has_joined"], report["marks"], overwritten=report["overwritten"])
     findings.variables = sorted(set(report["variables"]) & set(launch.plan.unsent_variables))
     findings.placeholders = sorted(set(report["placeholders"]) & set(launch.project.placeholders))
     if report["paths"]:

@@ -21,7 +21,6 @@ from anabranch.launch.hook.file_layout import is_within
 from anabranch.launch.hook.file_stamps import stamp
 from anabranch.launch.ssh import user_state
 from anabranch.launch.ssh.context import LaunchContext
-from anabranch.launch.ssh.inputs.named_paths import NamedPath
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.phrases import counted, list_some, option
 from anabranch.launch.ssh.remote import sought
@@ -105,12 +104,12 @@ async def find(launch: LaunchContext, machine: Machine) -> OwnCopies:
                     f"those, add `{option('--ignore', [named.path])}`"
                 )
             continue
-        difference = await _difference(machine, named, copy["actual"], copy["files"], inputs.accepted)
+        difference = await _difference(machine, named.path, copy["actual"], copy["files"], inputs.accepted)
         if not difference:
             own.paths.append(named.path)
             own.paths_there.append(copy["actual"])
         elif named.is_approved:
-            machine.notify(f"its own {text} {difference}, so the script gets yours. That copy stays as it is")
+            machine.notify(f"its own {text} {difference}, so yours is sent. That copy stays as it is")
         else:
             problems[named.path] = f"its own {text} {difference}"
     if problems:
@@ -121,13 +120,19 @@ async def find(launch: LaunchContext, machine: Machine) -> OwnCopies:
     return own
 
 
+async def difference_at(machine: Machine, path: str, actual: str, accepted: Collection[str]) -> str:
+    """Say how the machine's files at the path `actual` differ from the user's, or return ""."""
+    found = await machine.call_remote("copies", sought.__name__, paths=[actual])
+    return await _difference(machine, path, actual, found[actual]["files"] if found else {}, accepted)
+
+
 async def _difference(
-    machine: Machine, named: NamedPath, actual: str, theirs: Mapping[str, list[int]], accepted: Collection[str]
+    machine: Machine, top: str, actual: str, theirs: Mapping[str, list[int]], accepted: Collection[str]
 ) -> str:
     def counts(name: str) -> bool:
-        return not name.endswith(".cache") and not is_within(named.path + name, accepted)
+        return not name.endswith(".cache") and not is_within(top + name, accepted)
 
-    ours = await in_daemon_thread(lambda: {name for name, _ in sought.files_below(named.path) if counts(name)})
+    ours = await in_daemon_thread(lambda: {name for name, _ in sought.files_below(top) if counts(name)})
     problem = "lacks"
     names = sorted(ours - theirs.keys())
     if not names:
@@ -135,8 +140,8 @@ async def _difference(
         names = sorted(filter(counts, surplus(theirs, ours)))
     if not names:
         problem = "differs in"
-        pairs = {named.path + name: Counterpart(actual + name, *theirs[name]) for name in ours}
-        names = sorted(path.removeprefix(named.path) for path in await differing(machine, pairs))
+        pairs = {top + name: Counterpart(actual + name, *theirs[name]) for name in ours}
+        names = sorted(path.removeprefix(top) for path in await differing(machine, pairs))
     if not names:
         return ""
     return f"{problem} {list_some([name[1:] or 'its content' for name in names], 2)}"

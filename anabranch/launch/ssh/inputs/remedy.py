@@ -20,6 +20,14 @@ def describe(launch: LaunchContext, worker: str, findings: Findings) -> str:
     """Say what a worker's script has lacked, and how to send it or to do without it."""
     root = launch.folder.root
     project = launch.project
+    if findings.overwritten:
+        again = " with --again" if launch.plan.url else ""
+        names = list_some([project.as_typed(name) for name in findings.overwritten], 3)
+        return (
+            f"on {worker}, a shell or compiled code has written to {names}, which several workers share, so the "
+            f"script does not have the same inputs as here. Launch again{again}: "
+            "each worker there now gets its own copy"
+        )
     unread = [str(root / name) for name in findings.placeholders]
     kinds = {
         "has not found {}": _typed(launch, findings.lacking),

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
+import re
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from anabranch.launch.hook.file_layout import is_within
 from anabranch.launch.ssh.context import LaunchContext
-from anabranch.launch.ssh.inputs import copies
+from anabranch.launch.ssh.inputs import copies, link_check
 from anabranch.launch.ssh.inputs.distribution import DataDistribution
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.remote import manifest
@@ -17,6 +20,8 @@ SMALL_DATA_BYTES = 1 << 16  # Such a list is sent without asking whether the mac
 
 #: Compiled code changes these in place, which would change them for all workers that share one copy.
 _DATABASES = (".db", ".sqlite", ".sqlite3", ".duckdb", "lock.mdb", ".log")
+_SHELL = re.compile(r"(.*\.)?(ba|z|da)?sh|make")
+_SHELL_TARGET = re.compile(r"""(?:>|\btee\s+(?:-a\s)?|\bof=)\s*["']?([^\s"';|&<>)]+)""")
 
 
 @dataclass(frozen=True)
@@ -69,6 +74,7 @@ class Supply:
             "placeholders": sorted(placeholders),
             "outside": outside,
             "by_home": [path for path in outside if is_within(path, [home]) and path not in by_full_path],
+            "may_stay_links": self._plain_inputs(outside),
             "compared": own.paths_there,
             "expected": [*project.required, *project.linked],
             "outside_outputs": project.outside_outputs_from_top(),
@@ -88,17 +94,36 @@ class Supply:
         }
         return Manifest(fields, data, names.difference(placeholders, project.links))
 
+    @cached_property
+    def _shell_code(self) -> str:
+        """The commands that may use the files without Python's wrappers."""
+        plan = self._launch.plan
+        programs = {os.path.basename(word) for word in plan.command}
+        if not plan.setup and not any(_SHELL.fullmatch(program) for program in programs):
+            return ""
+        wrappers = self._launch.project.texts(self._launch.folder.snapshot, ".sh", ".bash", "Makefile")
+        return "\n".join([plan.setup, *plan.command, *(text for _, text in wrappers)])
+
+    def _plain_inputs(self, outside: list[str]) -> list[str]:
+        """Return the paths for which a link will do. `find` follows none, and a script may replace an output."""
+        outputs = link_check.outputs_of(self._launch.project)
+        inputs = [
+            path for path in outside if os.path.exists(path) and not any(is_within(one, [path]) for one in outputs)
+        ]
+        return [] if self._shell_code else inputs
+
     def _split(self, left_out: tuple[str, ...]) -> tuple[set[str], dict[str, list[int]], str]:
         """Return all names, the files of which each worker gets its own copy, and the packed rest."""
         project = self._launch.project
         if left_out not in self._parts:
             outputs = tuple(f"{name}/" for name in project.outputs)
             own = {*project.copied, *project.placeholders}
+            targets = tuple(f"/{os.path.basename(path)}" for path in _SHELL_TARGET.findall(self._shell_code))
             unshared: dict[str, list[int]] = {}
             data: dict[str, list[int]] = {}
             for name, stamp in project.files.items():
                 if not f"{name}/".startswith(left_out):
-                    is_unshared = name in own or name.startswith(outputs) or name.endswith(_DATABASES)
+                    is_unshared = name in own or name.startswith(outputs) or f"/{name}".endswith(_DATABASES + targets)
                     (unshared if is_unshared else data)[name] = stamp
             self._parts[left_out] = ({*unshared, *data}, unshared, manifest.pack(data))
         return self._parts[left_out]

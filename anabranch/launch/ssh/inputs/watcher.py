@@ -25,6 +25,7 @@ from anabranch.launch.ssh.plan.project import MAX_COPIED_FILE_BYTES
 
 MIN_INTERVAL_S = 2.0
 MAX_INTERVAL_S = 15.0
+DATA_INTERVAL_S = 120.0  # between two looks at all data files
 MAX_PARTIAL_UPLOADS = 2  # A script that asks for earlier outputs once more gets all of them.
 SAME_SAVE_NS = 60 * 10**9  # Large files of one folder that are so close in time belong to one checkpoint.
 
@@ -52,6 +53,7 @@ class InputWatcher:
     async def watch(self) -> None:
         """Run until cancelled. Most scripts seek their files early, so the looks become rarer."""
         joined_at = time.monotonic()
+        data_due_at = 0.0
         while True:
             await asyncio.sleep(min(max(MIN_INTERVAL_S, (time.monotonic() - joined_at) / 4), MAX_INTERVAL_S))
             if not self.has_joined:
@@ -59,7 +61,12 @@ class InputWatcher:
             if self._launch.plan.state == "starting" and not self._launch.plan.url:  # No script trains yet.
                 continue
             with suppress(MachineFailed):  # `check_exit` must succeed in any case.
-                findings = await check.look(self._launch, self._machine, self._worker, self._offset)
+                checks_data = time.monotonic() >= data_due_at
+                findings = await check.look(
+                    self._launch, self._machine, self._worker, self._offset, checks_data=checks_data
+                )
+                if checks_data and findings.has_joined:
+                    data_due_at = time.monotonic() + DATA_INTERVAL_S
                 if findings.has_joined and marks.NEEDS_OUTPUTS not in findings.marks:
                     self._judge(findings)
 

@@ -33,6 +33,7 @@ class Inventory:
 
     files: Mapping[str, Version]
     outside: list[str]  # the absolute paths of the files outside the project
+    borrowed: Mapping[str, list[str]]  # by another worker, the paths whose links lead into that one's tree
     has_joined: bool  # in any start of this launch
     has_succeeded: bool  # It has exited with 0, without being stopped.
     has_filled_disk: bool

@@ -12,11 +12,12 @@ from pathlib import Path, PurePosixPath
 from anabranch.launch.hook.catch_up_files import STALE_SUFFIX
 from anabranch.launch.hook.file_layout import is_within
 from anabranch.launch.hook.file_stamps import is_unchanged, stamp
+from anabranch.launch.hook.machine_paths import is_generated_code
 from anabranch.launch.ssh.plan.file_choice import is_ignored
 from anabranch.launch.ssh.plan.project import MAX_COPIED_FILE_BYTES, OURS, Project
 from anabranch.launch.ssh.plan.secret_files import has_keys_name
+from anabranch.launch.ssh.remote import links
 from anabranch.launch.ssh.remote.folder import LARGE_DOWNLOAD_BYTES, by_top, overlaps
-from anabranch.launch.ssh.remote.placing import leads_into_a_tree
 
 REPLACED = "replaced"  # in the launch's folder
 
@@ -53,6 +54,7 @@ def select(written: Mapping[str, tuple[int, bool]], root: Path, project: Project
     # A tool may refresh a cache or repair a picture before its training. The user's inputs stay as they are.
     wanted = [name for name in wanted if not (written[name][1] and _is_outside_input(name, project))]
     wanted = [name for name in wanted if not any(overlaps(name, folder) for folder in project.environments)]
+    wanted = [name for name in wanted if not is_generated_code(name)]
     for top, group in by_top(wanted, project.files).items():
         size = sum(written[name][0] for name in group)
         is_early = all(written[name][1] and name not in project.files for name in group)
@@ -110,12 +112,12 @@ def free_name(path: Path) -> Path:
 def are_equal(source: Path, target: Path) -> bool:
     """On a shared disk, a link may show the worker's own file, which the next launch would delete."""
     are_files = all(path.is_file() and not path.is_symlink() for path in (source, target))
-    return are_files and not leads_into_a_tree(target) and filecmp.cmp(source, target, shallow=False)
+    return are_files and not links.owner_of(target) and filecmp.cmp(source, target, shallow=False)
 
 
 def has_changed(target: Path, sent: list[int] | None, began_ns: int) -> bool:
     """Whether the user has written the local file since the launch began. `sent` is its stamp, if it was sent."""
-    if leads_into_a_tree(target):
+    if links.owner_of(target):
         return True
     if not os.path.lexists(target):
         return any(os.path.lexists(above) and not above.is_dir() for above in target.parents)

@@ -244,7 +244,11 @@ class Retrieval:
         held_back = await self._deliver(
             holding, {name: offered[name] for name in choice.due}, "final", choice.present
         )
-        if not offered:
+        lent = await self._fetch_lent(found)
+        if lent is None:
+            return False
+        held_back += lent
+        if not offered and not found.borrowed:
             self._notify("the script has written no file in the project folder")
         if not any(map(is_weights, held_back)):
             for name in delivery.deleted_by(self._launch, found.files).keys() - found.missing:
@@ -266,6 +270,31 @@ class Retrieval:
         self._launch.settle(replaced, self._outside_of(holding, found))
         Staging(self._launch.folder, _INCOMING).clear()
         return True
+
+    async def _fetch_lent(self, results_found: Inventory) -> list[str] | None:
+        """Deliver what the script may have written through other workers' links (`remote/links.py`).
+
+        Return the files whose places the user has taken, or None after a failure.
+        """
+        root = self._launch.folder.root
+        held_back = []
+        for holding in self._launch.held("files"):
+            paths = results_found.borrowed.get(holding.folder, [])
+            paths = [path for path in paths if path != str(root) or self._launch.project.names_its_root]
+            if not paths:
+                continue
+            found = await self._take_inventory(holding, waits=True)
+            if found is None:
+                return None
+            offered = self._select(holding, found, is_final=False)
+            names = [
+                name for name in offered.keys() - results_found.files.keys() if is_within(str(root / name), paths)
+            ]
+            choice = await self._fetch_absent(holding, {name: offered[name] for name in names}, is_final=True)
+            if choice is None:
+                return None
+            held_back += await self._deliver(holding, {name: offered[name] for name in choice.due}, "final")
+        return held_back
 
     async def _fetch_originals(self, late: MachineHolding, results_offered: Mapping[str, Version]) -> None:
         """A replayed checkpoint lacks the optimizer's true state, so take its original from a worker that has it."""

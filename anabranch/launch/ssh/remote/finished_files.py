@@ -25,7 +25,7 @@ from typing import IO, Any, NamedTuple
 from anabranch.launch.hook import marks, timeline
 from anabranch.launch.hook.file_layout import FileLayout
 from anabranch.launch.hook.file_stamps import is_unchanged
-from anabranch.launch.ssh.remote import folder, written_files
+from anabranch.launch.ssh.remote import folder, manifest, written_files
 from anabranch.launch.ssh.remote.store import digest_of, pieces, report
 from anabranch.launch.ssh.remote.written_files import History, WrittenFile
 
@@ -39,6 +39,9 @@ ROOM_FACTOR = 3  # The copy must leave room for the script's next checkpoints.
 def _list(place: str, history: History) -> dict[str, WrittenFile]:
     changed = folder.changed_files(FileLayout.read(place), folder.read_state(Path(place)))
     regular = {name: status for name, status in changed.items() if stat.S_ISREG(status.st_mode)}
+    linked = {name for name, status in regular.items() if status.st_nlink > 1}
+    for name in linked & manifest.read_data(place).keys() if linked else ():
+        del regular[name]  # Several workers may have changed it, which `shared_data.py` has yet to check.
     return written_files.describe(place, regular, history)
 
 

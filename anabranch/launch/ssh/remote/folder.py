@@ -39,6 +39,8 @@ from anabranch.launch.hook.file_layout import TREE, FileLayout, is_within
 from anabranch.launch.hook.file_stamps import PROJECT, is_unchanged, stamp
 from anabranch.launch.ssh.remote import manifest, overlay, placing
 from anabranch.launch.ssh.remote.keeper import end_previous
+from anabranch.launch.ssh.remote.links import withdraw
+from anabranch.launch.ssh.remote.placing import remove_links
 from anabranch.launch.ssh.remote.store import UNUSED_S, Store, digest_of, key_of
 
 SENT = "sent.json"
@@ -114,7 +116,7 @@ def prepare(place: str, store: str, project: dict[str, Any], data: str) -> dict[
     keys = {name: key_of(layout.root, name, project["files"][name]) for name in sorted(absent)}
     needed = [name for name, key in keys.items() if not entries.has(key, project["files"][name])]
     parts = entries.parts()
-    size = sum(project["files"][name][0] for name in (*needed, *(absent & project["unshared"].keys())))
+    size = sum(project["files"][name][0] for name in (*needed, *(absent & _unshared(project, entries))))
     with suppress(FileNotFoundError):  # Another launch has just completed a part.
         size -= sum(os.path.getsize(parts[keys[name]]) for name in needed if keys[name] in parts)
     if size > shutil.disk_usage(store).free or not project["keeps_downloads"]:
@@ -133,6 +135,11 @@ def prepare(place: str, store: str, project: dict[str, Any], data: str) -> dict[
         "size": size,
         "free": shutil.disk_usage(store).free,
     }
+
+
+def _unshared(project: dict[str, Any], entries: Store) -> set[str]:
+    """Return the files of which the worker gets its own copy."""
+    return {*project["unshared"], *(path.removeprefix(f"{project['root']}/") for path in entries.written())}
 
 
 def _list_data(state: dict[str, Any], data: Mapping[str, list[int]]) -> None:
@@ -155,7 +162,7 @@ def _end_earlier_launch(place: str) -> None:
     end_previous(place)
     marks.clear(place)
     timeline.clear(place)
-    placing.remove_links(place)
+    remove_links(place)
     for name in (overlay.ENVIRONMENT, marks.PAST):
         shutil.rmtree(Path(place, name), ignore_errors=True)
 
@@ -164,6 +171,7 @@ def _lay_out(place: str, project: dict[str, Any]) -> FileLayout:
     """Make the project's folder in the tree. The files of an earlier release or of a renamed project move there."""
     fields = {name: project[name] for name in ("root", "home", "outside", "needed", "compared", "variables")}
     layout = FileLayout(f"{place}/{TREE}", **fields)
+    layout.shown = FileLayout.read(place).shown  # The links of an earlier start must not be forgotten.
     for name, target in project["links"].items():
         if target.startswith("/") and not is_within(target, layout.outside):
             layout.outward_links.append(name)
@@ -302,10 +310,11 @@ def _is_writable(layout: FileLayout, path: str) -> bool:
     return os.access(existing[0], os.W_OK)
 
 
-def receive(place: str, store: str, environment: dict[str, Any], *, is_complete: bool) -> dict[str, Any]:
+def receive(place: str, store: str, environment: dict[str, Any], *, is_complete: bool) -> dict[str, Any] | None:
     """Fill the tree from the store, and add the script's environment. Return how the script reaches its files.
 
-    Unless the folder `is_complete` with that, `seal` must follow.
+    Unless the folder `is_complete` with that, `seal` must follow. Returns None if the store has lost a file since
+    `prepare`, as to another launch.
     """
     folder = Path(place)
     state = read_state(folder)
@@ -315,6 +324,7 @@ def receive(place: str, store: str, environment: dict[str, Any], *, is_complete:
     absent = _absent(layout, state, project)
     placeholders = absent.intersection(project["placeholders"])
     name_only = set(project["name_only"])
+    unshared = _unshared(project, entries)
     for parent in {name.rpartition("/")[0] for name in absent}:
         os.makedirs(layout.path_of(parent), exist_ok=True)
     for name in sorted(absent, key=lambda name: project["files"][name][1]):  # A tool may resume from the newest.
@@ -324,22 +334,22 @@ def receive(place: str, store: str, environment: dict[str, Any], *, is_complete:
             _make_link(path, project["links"][name], layout)
         elif name in placeholders:
             _make_placeholder(path, marks.NAME_ONLY if name in name_only else marks.PLACEHOLDER, sent[1])
-        else:
-            entries.provide(key_of(layout.root, name, sent), path, is_shared=name not in project["unshared"])
+        elif not entries.provide(key_of(layout.root, name, sent), sent, path, is_shared=name not in unshared):
+            return None
         state["files"][name] = [None if name in placeholders else sent, stamp(os.lstat(path))[:2]]
         state["baseline"].pop(name, None)
-    replacements = placing.arrange(place, layout, project)
+    arranged = placing.arrange(place, layout, project)
     layout.store(place)
     if state["launch"] != project["launch"]:
         for name in set(project["settings"]) - placeholders:
-            if placing.rewrite(layout.path_of(name), replacements):
+            if placing.rewrite(layout.path_of(name), arranged["replaced"]):
                 state["baseline"][name] = stamp(os.lstat(layout.path_of(name)))
         if is_complete:
             state |= {"launch": project["launch"], "sealed_ns": time.time_ns()}
     _sum_up_data(state, project)
     overlay.create(place, layout.tree + layout.root, environment, layout.project)
     _store_state(folder, state)
-    return {"project": layout.project, "has_view": layout.has_view, "shown": layout.shown, "replaced": replacements}
+    return {"project": layout.project, "has_view": layout.has_view, "shown": layout.shown} | arranged
 
 
 def _make_link(path: str, target: str, layout: FileLayout) -> None:
@@ -396,7 +406,7 @@ def main() -> None:
     """Run the action that the first argument names, with the request as its keyword arguments."""
     gc.disable()  # It would take longer than the work, since there are several lists for each file.
     actions: dict[str, Any] = {
-        action.__name__: action for action in (prepare, receive, seal, reach, placing.remove_links)
+        action.__name__: action for action in (prepare, receive, seal, reach, remove_links, withdraw)
     }
     answer = actions[sys.argv[1]](**json.load(sys.stdin))
     sys.stdout.write(f"\n{json.dumps(answer)}\n")

@@ -20,7 +20,7 @@ from anabranch.launch.hook import lookups, marks
 from anabranch.launch.hook.file_layout import FileLayout, is_within
 from anabranch.launch.hook.file_stamps import files_in
 from anabranch.launch.hook.machine_paths import is_librarys_name, is_machines_path
-from anabranch.launch.ssh.remote import folder, keeper, written_files
+from anabranch.launch.ssh.remote import folder, keeper, links, written_files
 from anabranch.launch.ssh.remote.sought import on_disk
 
 CLOCK_SLACK_NS = 60 * 10**9  # A file server's clock may be behind the machine's.
@@ -51,6 +51,7 @@ def take(place: str, launch: str, subfolder: str, named_paths: list[str]) -> dic
     return {
         "files": {name: vars(file) for name, file in files.items()},
         "outside": _without_downloads(outside, marks.first_joined_at(place)),
+        "borrowed": links.borrowed(place),
         "has_joined": marks.stamps_at_first_join(place) is not None,
         "has_succeeded": has_succeeded,
         "has_filled_disk": end.get("is_full", False),
@@ -84,7 +85,8 @@ def _outside_candidates(place: str, layout: FileLayout, named_paths: list[str]) 
 
 def _changed(paths: Iterable[str], since_ns: int, layout: FileLayout) -> dict[str, os.stat_result]:
     """Return the regular files beyond the worker's folder that this user has written since the script began."""
-    own_folder = os.path.dirname(layout.tree or layout.root)
+    place = os.path.dirname(layout.tree or layout.root)
+    own_folders = [place, *(os.path.join(os.path.dirname(place), owner) for owner in links.borrowed(place))]
     found = {}
     for path in paths:
         with suppress(OSError, ValueError):
@@ -92,7 +94,7 @@ def _changed(paths: Iterable[str], since_ns: int, layout: FileLayout) -> dict[st
             is_new = stat.S_ISREG(status.st_mode) and status.st_mtime_ns >= since_ns
             # A network file system may give root's files to another user.
             is_users = os.getuid() in (0, status.st_uid)
-            if is_new and is_users and not is_within(os.path.realpath(path), [own_folder]):
+            if is_new and is_users and not is_within(os.path.realpath(path), own_folders):
                 found[os.path.realpath(path)] = status
     return found
 

@@ -3,9 +3,11 @@
 The first choice is the view of `view.py`, which serves every path and every reader. Without it, both of these apply:
 
 - A link is made at each path that is free and writable, as all are for root in a rented container.
-- The paths are replaced in the command, in the variables, and in the worker's copies of the settings files.
+- The paths are replaced in the command, in the variables, and in the worker's copies of the settings files. An
+  input with a link of its own keeps its path, since the script may store that in its results.
 
-A path that the script reaches in neither way shows in its notes, and stops the launch (`inputs/check.py`).
+`inputs/link_check.py` refuses a worker if it can tell that neither serves a path. Any other such path shows in the
+script's notes, and stops the launch (`inputs/check.py`).
 """
 
 from __future__ import annotations
@@ -19,46 +21,50 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from anabranch.launch.hook.file_layout import TREE, FileLayout, is_within
-from anabranch.launch.ssh.remote import view
+from anabranch.launch.hook.file_layout import FileLayout, is_within
+from anabranch.launch.ssh.remote import links, view
 
 MAX_REWRITTEN_BYTES = 1 << 28
-_OUR_LINK = re.compile(rf"/projects/[^/]+/\d+/[^/]+/{TREE}/")
 
 
-def arrange(place: str, layout: FileLayout, project: dict[str, Any]) -> dict[str, str]:
-    """Complete the layout, and return the texts that must still be replaced, each with its replacement."""
+def arrange(place: str, layout: FileLayout, project: dict[str, Any]) -> dict[str, Any]:
+    """Complete the layout. Return the states of the user's `links`, and the texts that must be `replaced`."""
     layout.shown = {path: path for path in layout.outside} | _in_this_home(layout, project)
+    users_paths = dict(layout.shown)
     for tree in set(project["former_trees"]) - {layout.tree}:  # A checkpoint may name its folder on that machine.
         layout.shown |= {_add_alias(layout, tree + path, path): path for path in (layout.root, *layout.outside)}
     is_project_wanted = bool(layout.shown) or project["names_its_root"]
     if is_project_wanted and not has_own(layout.root):  # A clone here may hold an environment or data.
         layout.shown[layout.root] = layout.root
+        users_paths[layout.root] = layout.root
     layout.has_view = bool(layout.shown) and view.works(place, layout)
+    states = {}
     if not layout.has_view:
-        layout.shown = {
-            path: there for path, there in layout.shown.items() if _link(place, path, layout.tree + there)
-        }
+        states = {path: links.make(place, path, there) for path, there in layout.shown.items()}
+        layout.shown = {path: layout.shown[path] for path in states if states[path] in ("own", "borrowed")}
+    unlinked = {there for path, there in users_paths.items() if states.get(path) != "own"}
+    return {
+        "links": {path: [there, states[path]] for path, there in users_paths.items() if path in states},
+        "replaced": _replacements(layout, project, set(project["may_stay_links"]) - unlinked),
+    }
+
+
+def _replacements(layout: FileLayout, project: dict[str, Any], linked: set[str]) -> dict[str, str]:
     unseen = [path for path in (layout.root, *layout.outside) if not (layout.has_view and path in layout.shown)]
-    replacements = {f"{path}/": f"{layout.tree}{path}/" for path in unseen if path != layout.root}
+    replacements = {f"{path}/": f"{layout.tree}{path}/" for path in unseen if path not in (layout.root, *linked)}
     for text, path in project["spellings"].items():
         is_base = path in project["bases"] and any(is_within(other, [path]) for other in unseen)
         is_other_name = is_within(path, [layout.root]) and not text.startswith(layout.root)  # as by `~` or a link
-        if is_other_name or is_within(path, unseen) or (is_base and not layout.has_view):
+        if is_other_name or is_within(path, set(unseen) - linked) or (is_base and not layout.has_view):
             replacements[text] = layout.tree + (
                 text if text.startswith("/") and "\\" in text else path
             )  # with escapes
     return replacements
 
 
-def leads_into_a_tree(path: str | Path) -> bool:
-    """Whether a path is, or lies behind, a link to a worker's files."""
-    return _OUR_LINK.search(os.path.realpath(path)) is not None
-
-
 def has_own(path: str) -> bool:
     """Whether the machine has files of its own at this path."""
-    if leads_into_a_tree(path):
+    if links.owner_of(path):
         return False
     with suppress(OSError):
         return os.path.isfile(path) or any(has_own(f"{path}/{name}") for name in os.listdir(path))
@@ -90,26 +96,9 @@ def _add_alias(layout: FileLayout, alias: str, path: str) -> str:
     return alias
 
 
-def _link(place: str, path: str, target: str) -> bool:
-    """Return whether the path now leads to this launch's copy. A machine's workers share the first one's link."""
-    with suppress(OSError):
-        if os.path.islink(path) and _OUR_LINK.search(os.readlink(path)):
-            if is_within(os.readlink(path), [os.path.dirname(place)]):
-                return True
-            os.unlink(path)
-        os.makedirs(os.path.dirname(path), exist_ok=True)
-        os.symlink(target, path)
-        return True
-    return False
-
-
 def remove_links(place: str) -> None:
     """Delete the links that lead into this worker's tree. Nobody should put files there by mistake."""
-    layout = FileLayout.read(place)
-    for path in layout.shown:
-        with suppress(OSError):
-            if is_within(os.readlink(path), [layout.tree]):
-                os.unlink(path)
+    links.withdraw(place, list(FileLayout.read(place).shown))
 
 
 def replaced(text: str, replacements: Mapping[str, str]) -> str:

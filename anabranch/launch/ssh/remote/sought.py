@@ -1,6 +1,6 @@
 """Says what this machine has at the paths that a script has sought. `inputs/check.py` compares that with the user's.
 
-It only reports, and reads the notes of `hook/lookups.py`. In a request, `place` is the worker's own folder.
+It reads the notes of `hook/lookups.py`. In a request, `place` is the worker's own folder.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Any
 from anabranch.launch.hook import lookups, marks
 from anabranch.launch.hook.file_layout import FileLayout, is_within
 from anabranch.launch.hook.machine_paths import is_librarys_name
-from anabranch.launch.ssh.remote import manifest, placing
+from anabranch.launch.ssh.remote import manifest, placing, shared_data
 from anabranch.launch.ssh.remote.store import digest_of
 
 FOLDER = [-1, 0]  # in place of a file's size and modification time
@@ -50,10 +50,11 @@ def _counterpart(layout: FileLayout, path: str) -> str:
     return path
 
 
-def look(place: str, offset: int) -> dict[str, Any]:
+def look(place: str, offset: int, store: str = "") -> dict[str, Any]:
     """Describe the paths of the notes from `offset` on. `inputs/check.py` has the fields.
 
-    While a script prepares its training, it may still be making what it has missed, so its notes wait.
+    While a script prepares its training, it may still be making what it has missed, so its notes wait. With the
+    machine's `store`, all data files are checked too.
     """
     layout = FileLayout.read(place)
     project = manifest.read(place, with_data=False) if layout.tree else {"whole_folders": [], "placeholders": []}
@@ -83,6 +84,7 @@ def look(place: str, offset: int) -> dict[str, Any]:
         "paths": paths,
         "variables": [name for kind, name, _ in notes if kind == lookups.UNSET],
         "placeholders": _read_placeholders(layout, project["placeholders"]),
+        "overwritten": shared_data.changed_for_others(place, store) if store else [],
         "has_joined": joined_at < math.inf,
         "marks": sorted(left),
     }

@@ -29,6 +29,7 @@ REPORT_INTERVAL_S = 0.25
 
 _KEY = re.compile(r"[0-9a-f]{24}")
 _PARTS = "parts"
+_WRITTEN = "written"
 _PRUNED = "pruned"
 _PRUNE_INTERVAL_S = 24 * 3600.0
 
@@ -80,6 +81,14 @@ def digest_of(path: str | os.PathLike[str], length: int) -> str:
     return digest.hexdigest()[:32]
 
 
+def _is_intact(path: str, stamp: list[int]) -> bool:
+    try:
+        status = os.stat(path)
+    except FileNotFoundError:
+        return False
+    return status.st_size == stamp[0] and is_same_time(status.st_mtime_ns, stamp[1])
+
+
 def _lock(file: IO[bytes]) -> bool:
     """Return False if another transfer has the file, or the file system has no locks."""
     import fcntl  # Windows lacks it, and imports this module for the command line.
@@ -104,11 +113,7 @@ class Store:
 
     def has(self, key: str, stamp: list[int]) -> bool:
         """Whether the entry is intact. Compiled code may have written to it through a worker's link."""
-        try:
-            status = os.stat(self.path_of(key))
-        except FileNotFoundError:
-            return False
-        return status.st_size == stamp[0] and is_same_time(status.st_mtime_ns, stamp[1])
+        return _is_intact(self.path_of(key), stamp)
 
     def parts(self) -> dict[str, str]:
         """Return the files that interrupted transfers have left, by their keys."""
@@ -159,15 +164,27 @@ class Store:
             file.flush()
         return part
 
-    def provide(self, key: str, target: str, *, is_shared: bool) -> None:
-        """Put an entry into a worker's tree, as a hard link if it `is_shared`."""
+    def provide(self, key: str, stamp: list[int], target: str, *, is_shared: bool) -> bool:
+        """Put an entry into a worker's tree, as a hard link if it `is_shared`. Return whether it was intact."""
         with suppress(FileNotFoundError):
             os.unlink(target)
         if is_shared:
             with suppress(OSError):  # The file system has no hard links.
                 os.link(self.path_of(key), target)
-                return
-        copy_with_time(self.path_of(key), target)
+                return _is_intact(target, stamp)
+        with suppress(FileNotFoundError):
+            copy_with_time(self.path_of(key), target)
+        return _is_intact(target, stamp)
+
+    def note_written(self, paths: Collection[str]) -> None:
+        """Remember that a script writes to these files of the user in a way that no wrapper sees."""
+        with suppress(OSError), open(f"{self._folder}/{_WRITTEN}", "ab") as file:
+            file.write(b"".join(os.fsencode(f"{path}\0") for path in paths))
+
+    def written(self) -> list[str]:
+        with suppress(FileNotFoundError), open(f"{self._folder}/{_WRITTEN}", "rb") as file:
+            return os.fsdecode(file.read()).split("\0")[:-1]
+        return []
 
     def discard(self, key: str) -> None:
         """Delete an entry. The workers that have it keep their links."""

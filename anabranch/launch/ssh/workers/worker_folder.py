@@ -10,6 +10,7 @@ from anabranch._util.values import size_text
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.launch.hook.file_layout import TREE
 from anabranch.launch.ssh.context import LaunchContext
+from anabranch.launch.ssh.inputs import link_check
 from anabranch.launch.ssh.inputs.supply import Manifest, Supply
 from anabranch.launch.ssh.machines import probe
 from anabranch.launch.ssh.machines.machine import Machine
@@ -17,6 +18,8 @@ from anabranch.launch.ssh.phrases import counted, list_some, option
 from anabranch.launch.ssh.plan import command, variables
 from anabranch.launch.ssh.remote import placing, view
 from anabranch.launch.ssh.remote.overlay import ENVIRONMENT
+
+MAX_FILLS = 3  # Another launch or its script may delete or change a file of the store while it is being used.
 
 
 class WorkerFolder:
@@ -85,7 +88,21 @@ class WorkerFolder:
         async with machine.folders_lock:
             manifest = await self._supply.manifest_for(machine)
             self.has_placeholders = bool(manifest.fields["placeholders"])
-            request: dict[str, Any] = {"place": self.path, "store": machine.store}
+            is_new = await self._fill(manifest)
+            self._note_tree()
+            await link_check.run(self._launch, machine, self.path, self._placing["links"])
+            if not is_new:
+                return
+            self._note_placing(manifest)
+            if plan.setup:
+                await self._run_setup(plan.setup)
+                await machine.call_remote("seal", place=self.path, launch=plan.id)
+
+    async def _fill(self, manifest: Manifest) -> bool:
+        """Fill the store and from it the tree, and return whether the folder is new to this launch."""
+        machine = self._machine
+        request: dict[str, Any] = {"place": self.path, "store": machine.store}
+        for _ in range(MAX_FILLS):
             answer = await machine.call_remote(
                 "prepare", **request, project=manifest.fields, data=manifest.small_data
             )
@@ -101,15 +118,15 @@ class WorkerFolder:
                 kept = list_some([f"{name} ({size_text(size)})" for name, size in sorted(answer["kept"].items())])
                 self._notify(f"it still has {kept} from an earlier launch. --fresh deletes such files")
             await self._fill_store(manifest, answer)
-            self._placing = await machine.call_remote(
-                "receive", **request, environment=self._environment(), is_complete=not plan.setup
+            placed = await machine.call_remote(
+                "receive", **request, environment=self._environment(), is_complete=not self._launch.plan.setup
             )
-            if not answer["is_new"]:
-                return
-            self._note_placing(manifest)
-            if plan.setup:
-                await self._run_setup(plan.setup)
-                await machine.call_remote("seal", place=self.path, launch=plan.id)
+            if placed is not None:
+                self._placing = placed
+                return bool(answer["is_new"])
+        raise MachineFailed(
+            f"the files in {machine.store} do not keep their sizes and times. Choose another folder with --remote-dir"
+        )
 
     def _notify(self, text: str) -> None:
         self._launch.screen.notify(f"{self._worker}: {text}")
@@ -159,12 +176,14 @@ class WorkerFolder:
             self._machine, self.path, manifest.sendable, names, answer["bases"], subject
         )
 
-    def _note_placing(self, manifest: Manifest) -> None:
-        """Record and say what differs on a machine without a view."""
+    def _note_tree(self) -> None:
+        """Without a view, the script sees its tree's own paths, and may store them in its results."""
         plan = self._launch.plan
         if self.project.startswith(self.tree) and self.tree not in plan.trees:
             plan.trees.append(self.tree)
             self._launch.store_plan()
+
+    def _note_placing(self, manifest: Manifest) -> None:
         if self._placing["has_view"] or not manifest.fields["outside"]:
             return
         self._notify(
@@ -174,7 +193,9 @@ class WorkerFolder:
 
     async def remove_links(self) -> None:
         """Call this once no script of the machine runs any more."""
-        if self._placing["shown"] and not self._placing["has_view"] and self._machine.shell.is_connected:
+        was_placed_by_another = not self.project and bool(self._launch.project.outside)  # before `attach`
+        has_links = was_placed_by_another or (self._placing["shown"] and not self._placing["has_view"])
+        if has_links and self._machine.shell.is_connected and self.tree in self._launch.plan.trees:
             with suppress(MachineFailed):  # The project's next launch there removes them otherwise.
                 await self._machine.call_remote("remove_links", place=self.path)
 

@@ -10,7 +10,10 @@ from pathlib import Path
 import pytest
 
 from anabranch.launch.ssh.machines import probe
+from anabranch.launch.ssh.remote import folder
 from anabranch.launch.ssh.remote.store import PIECE_BYTES, Header, Store
+from tests.support.placed_worker import Worker
+from tests.support.planned_launch import write
 
 KEY = "a" * 24
 CONTENT = bytes(range(256)) * (PIECE_BYTES // 100)
@@ -51,5 +54,51 @@ def test_a_volume_may_refuse_modes(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "chmod", refuse)
     store = Store(str(tmp_path))
     store.add(HEADER, io.BytesIO(CONTENT), lambda _: None)
-    store.provide(KEY, f"{tmp_path}/copy", is_shared=False)
+    store.provide(KEY, list(HEADER[1:3]), f"{tmp_path}/copy", is_shared=False)
     assert (tmp_path / "copy").stat().st_mtime_ns == HEADER.mtime_ns
+
+
+@pytest.fixture
+def pair(worker):
+    write(worker.root, "rows", text="x" * 2_000_000)
+    return worker, Worker(worker.root, Path(worker.place).with_name("gpu2"))
+
+
+def append_on_both(pair, *arguments):
+    for worker in pair:
+        worker.start(*arguments)
+    for worker in pair:
+        with (worker.project / "rows").open("a") as file:
+            file.write("y")
+    return (pair[0].project / "rows").read_text().count("y")
+
+
+def test_a_file_to_which_a_wrapper_redirects_is_not_shared(pair):
+    write(pair[0].root, "run.sh", text='cat new >> "$DATA/rows"')
+    assert (append_on_both(pair, "1", "run.sh"), pair[0].problem()) == (1, "")
+
+
+def test_any_other_write_to_shared_data_stops_one_launch(pair):
+    append_on_both(pair, "1")
+    assert "has written to rows" in pair[0].problem()
+    assert not pair[0].written()
+    assert (append_on_both(pair, "2"), pair[0].problem()) == (1, "")
+
+
+def test_an_entry_that_changes_before_the_tree_gets_it_is_sent_again(pair, monkeypatch):
+    first, second = pair
+    first.start("1")
+    receive = folder.receive
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            folder, "receive", lambda *args, **named: write(first.project, "rows") or receive(*args, **named)
+        )
+        assert (second.start("1"), second.placing) == ([], None)
+    assert second.start("1") == ["rows"]
+
+
+@pytest.mark.processes
+def test_mapping_a_dataset_copies_it_only_with_a_mode_for_writing(pair):
+    pair[0].start("1")
+    code = "import numpy\nfor named in ({}, {'mode': 'r+'}): numpy.memmap('rows', **named); print(os.stat('rows')[3])"
+    assert pair[0].run(code).split() == ["2", "1"]
