@@ -40,8 +40,6 @@ FIRST_JOIN = "first-join"
 SAVE_FOLDERS = "save-folders.jsonl"
 #: This file outlasts restarts too. It has the notes of `lookups.py`.
 LOOKUPS = "lookups.jsonl"
-#: This folder outlasts restarts too. It has the weights of the job's earlier pauses.
-PAST = "past"
 #: The content of a file that stands in for an earlier output. No format accepts it.
 PLACEHOLDER = b"\0\xffAnabranch has not uploaded this output of an earlier launch. --send PATH does.\n"
 #: This placeholder has the same length, and stands for an output that the user has not allowed to travel.

@@ -163,8 +163,7 @@ def _end_earlier_launch(place: str) -> None:
     marks.clear(place)
     timeline.clear(place)
     remove_links(place)
-    for name in (overlay.ENVIRONMENT, marks.PAST):
-        shutil.rmtree(Path(place, name), ignore_errors=True)
+    shutil.rmtree(Path(place, overlay.ENVIRONMENT), ignore_errors=True)
 
 
 def _lay_out(place: str, project: dict[str, Any]) -> FileLayout:
