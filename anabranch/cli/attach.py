@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -16,8 +15,9 @@ from anabranch.errors import UsageError
 
 if TYPE_CHECKING:
     from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
+    from anabranch.launch.ssh.requests import Request
 
-ANSWER_S = 10.0  # for a running launcher to take a request
+_FORMAT_WITH_REMOVAL = 5
 
 
 @app.command()
@@ -26,6 +26,17 @@ def attach(
         int | None, typer.Argument(help="The launch's folder in .anabranch. Default: the newest that is not over.")
     ] = None,
     add: Annotated[str, typer.Option(help="Add these machines to the job.", metavar="A,B,…")] = "",
+    remove: Annotated[
+        str,
+        typer.Option(help="Take these machines out of the job, so that they can be switched off.", metavar="A,B,…"),
+    ] = "",
+    delete_data: Annotated[
+        bool,
+        typer.Option(
+            "--delete-data",
+            help="Delete the project and its data from the machines of --remove, or after the job from all.",
+        ),
+    ] = False,
     stop: Annotated[bool, typer.Option("--stop", help="Stop the job. The same launch command continues it.")] = False,
     trust: Annotated[
         bool,
@@ -36,49 +47,110 @@ def attach(
 
     If the launch was interrupted, fetch the checkpoints that its machines still have.
     """
-    from anabranch.launch.ssh import controller, recovery, release
+    from anabranch.launch.ssh import recovery, requests
     from anabranch.launch.ssh.display.screen import Screen
     from anabranch.launch.ssh.plan import planning
 
-    if add and stop:
-        raise UsageError("--add and --stop cannot be combined: choose one")
-    if add:
-        planning.machines_in([add])  # A bad address is refused here, and not by the running launcher.
-    launch_folder = _active_launch(number)
+    options = {"--add": add, "--stop": stop, "--remove": remove, "--delete-data": delete_data and not remove}
+    given = [name for name, value in options.items() if value]
+    if len(given) > 1:
+        raise UsageError(f"{' and '.join(given)} cannot be combined: choose one")
+    added = tuple(planning.machines_in([add]).values()) if add else ()
+    launch_folder = _active_launch(number, accepts_ended=delete_data)
     plan = launch_folder.plan()
     _check_owner(launch_folder, plan, is_trusted=trust)
-    if not launch_folder.is_running(plan) and not add and launch_folder.lock():
-        raise typer.Exit(compat.run(recovery.attach(launch_folder, Screen(), stops=stop)))
-    if not launch_folder.is_running(plan) and add:
-        raise UsageError(f"{launch_folder} is not running: repeat its command, with {add} among the machines")
-    if add:
-        Approval(is_trusted=trust).settle_added(launch_folder, planning.machines_in([add]).values())
-    if plan.release != release.digest() and launch_folder.archive.exists():
-        options = ["--stop"] if stop else [f"--add={add}"]
-        release.hand_over(launch_folder.archive, plan.release, ["attach", launch_folder.path.name, *options])
+    removed = _names_in(plan, remove)
+    if not launch_folder.is_running(plan):
+        if add:
+            raise UsageError(f"{launch_folder} is not running: repeat its command, with {add} among the machines")
+        if remove and not delete_data:
+            raise UsageError(f"{launch_folder} is not running: `anabranch attach` fetches what its machines have")
+        if launch_folder.lock():
+            if delete_data:
+                names = removed or [name for name in plan.machines if name not in plan.removed]
+                raise typer.Exit(compat.run(recovery.delete_data(launch_folder, Screen(), names)))
+            raise typer.Exit(compat.run(recovery.attach(launch_folder, Screen(), stops=stop)))
+    request = None
     if stop:
-        request = controller.STOP
+        request = requests.Request(requests.STOP)
     elif add:
-        request = f"{controller.ADD} {add}"
-    else:
-        request = ""
+        Approval(is_trusted=trust).settle_added(launch_folder, added)
+        request = requests.Request(requests.ADD, added)
+    elif remove:
+        request = requests.Request(requests.REMOVE_WITH_DATA if delete_data else requests.REMOVE, removed)
+    elif delete_data:
+        raise UsageError(f"{launch_folder} is running and needs its data: add --remove MACHINE, or wait for its end")
+    raise typer.Exit(_attach_to_running(launch_folder, plan, request))
+
+
+def _attach_to_running(launch_folder: LaunchFolder, plan: LaunchPlan, request: Request | None) -> int:
+    """Become the launcher, or pass the request to the one that runs. Return the exit status."""
+    from anabranch.launch.ssh import controller, release, requests
+    from anabranch.launch.ssh.display.screen import Screen
+
+    if request is not None and request.is_removal and plan.format < _FORMAT_WITH_REMOVAL:
+        raise UsageError(
+            f"an earlier release has started {launch_folder}, and has no --remove. `anabranch drain NAME` ends a "
+            "worker, but the host's machine must stay"
+        )
+    if plan.release != release.digest() and launch_folder.archive.exists():
+        options = [] if request is None else request.as_options()
+        release.hand_over(launch_folder.archive, plan.release, ["attach", launch_folder.path.name, *options])
     if launch_folder.lock():
         hide_outages()
-        raise typer.Exit(compat.run(controller.run(launch_folder, Screen(), attaches=True, request=request)))
-    if not request:
+        status = compat.run(controller.run(launch_folder, Screen(), attaches=True, request=request))
+        if status == 0 and request is not None and request.is_removal and launch_folder.plan().state == "finished":
+            return _remove_after_end(launch_folder, request)
+        return status
+    if request is None:
         raise UsageError(
-            f"another terminal shows {launch_folder}. `anabranch attach --add` and --stop work from here too"
+            f"another terminal shows {launch_folder}. `anabranch attach --add`, --remove and --stop work here too"
         )
-    _send_request(launch_folder, request)
-    if stop:
-        while launch_folder.has_launcher():
-            time.sleep(0.1)
-        typer.echo(f"the launcher of {launch_folder} has ended")
-    else:
-        typer.echo(f"the launcher of {launch_folder} now checks {add}")
+    answers = requests.send(launch_folder, request)
+    listed = ",".join(request.machines)
+    if request.action == requests.ADD:
+        typer.echo(f"the launcher of {launch_folder} now checks {listed}")
+        return 0
+    for answer in requests.read_answers(launch_folder, answers):
+        if answer.status is not None:
+            return answer.status
+        typer.echo(answer.text)
+    typer.echo(f"the launcher of {launch_folder} has ended")
+    if request.is_removal:
+        return _remove_after_end(launch_folder, request)
+    return 0
 
 
-def _active_launch(number: int | None) -> LaunchFolder:
+def _remove_after_end(launch_folder: LaunchFolder, request: Request) -> int:
+    """Complete a removal during which the launch has ended."""
+    from anabranch.launch.ssh import recovery, requests
+    from anabranch.launch.ssh.display.screen import Screen
+
+    plan = launch_folder.plan()
+    listed = ", ".join(request.machines)
+    if launch_folder.is_running(plan):
+        raise UsageError(f"the removal of {listed} is not complete: repeat this command")
+    if any(holding.machine in request.machines for holding in plan.holdings):
+        raise UsageError(f"{listed} still has files that are not here: `anabranch attach` fetches them")
+    status = 0
+    if request.action == requests.REMOVE_WITH_DATA:
+        status = compat.run(recovery.delete_data(launch_folder, Screen(), request.machines))
+    if not status:
+        typer.echo(f"the job is over, and the files of {listed} are here. It may be switched off now")
+    return status
+
+
+def _names_in(plan: LaunchPlan, listed: str) -> tuple[str, ...]:
+    """Return the machines that the user means by their names or addresses."""
+    known = {name: name for name in plan.machines} | {address: name for name, address in plan.machines.items()}
+    words = [word.strip() for word in listed.split(",")] if listed else []
+    for word in words:
+        if word not in known:
+            raise UsageError(f"--remove {word}: expected one of the launch's machines, {', '.join(plan.machines)}")
+    return tuple(dict.fromkeys(known[word] for word in words))
+
+
+def _active_launch(number: int | None, *, accepts_ended: bool) -> LaunchFolder:
     """Return the launch with this number, or else the newest that is running, or else that has files to fetch."""
     from anabranch.launch.ssh.launch_folder import LaunchFolder
 
@@ -88,7 +160,7 @@ def _active_launch(number: int | None) -> LaunchFolder:
             plan = launch_folder.plan()
             if launch_folder.is_running(plan):
                 return launch_folder
-            if plan.holdings:
+            if plan.holdings or accepts_ended:
                 with_files.append(launch_folder)
     if with_files:
         return with_files[0]
@@ -109,14 +181,3 @@ def _check_owner(launch_folder: LaunchFolder, plan: LaunchPlan, *, is_trusted: b
             f"machines {addresses!r}. If it came with a clone or a download, delete it. If it is a copy of your own "
             "launch, add --trust"
         )
-
-
-def _send_request(launch_folder: LaunchFolder, request: str) -> None:
-    """Leave a request for the running launcher, and wait until it has taken it."""
-    file = launch_folder.ask(request)
-    give_up_at = time.monotonic() + ANSWER_S
-    while file.exists():
-        if time.monotonic() > give_up_at:
-            file.unlink(missing_ok=True)
-            raise UsageError(f"the launcher of {launch_folder} does not answer: look at its terminal")
-        time.sleep(0.05)

@@ -180,10 +180,12 @@ def launch(
     consent: Approval,
     *,
     again: bool,
+    limits_waiting: bool,
 ) -> int:
     """Plan a launch on several machines, run it, and return its exit status.
 
     `for_one_worker` has the options that suit only a single worker, and `for_each_worker` those that are passed on.
+    A user who gives --wait-s `limits_waiting` for a lost machine too.
     """
     _check(options, where, for_one_worker, for_each_worker)
     passed_on = _as_arguments(for_each_worker) + [f"--ignore={name}" for name in ignore]
@@ -201,13 +203,14 @@ def launch(
     plan = _plan_from(options, command, has_run=bool(where))
     plan.options = passed_on
     plan.again = again
-    plan.wait_s = wait_s
+    if limits_waiting:
+        plan.wait_s = wait_s
     folders = planning.locate(Path.cwd(), is_only_this_folder=options.this_folder_only)
     plan.subfolder = folders.subfolder
     screen = Screen()
     if not consent.is_dry_run:
         if where:
-            plan.url = _checked_url(where, plan.wait_s, several=len(plan.machines) > 1 or plan.per_gpu)
+            plan.url = _checked_url(where, wait_s, several=len(plan.machines) > 1 or plan.per_gpu)
         hide_outages()
         compat.run(recovery.before_next_launch(Path.cwd(), screen))
     machines = list(plan.machines.values())

@@ -73,7 +73,10 @@ DryRun = Annotated[
 WaitS = Annotated[
     float,
     typer.Option(
-        "--wait-s", help="Seconds to wait for the host, before the program starts and before it trains.", min=0.0
+        "--wait-s",
+        help="Seconds to wait for the host, before the program starts and before it trains. With --on, also for a "
+        "lost machine, which gets 12 hours by default.",
+        min=0.0,
     ),
 ]
 OwnFolder = Annotated[
@@ -144,6 +147,7 @@ class _WorkerOptions:
     dry_run: DryRun
     warm_start: WarmStart
     wait_s: WaitS
+    is_wait_given: bool
     offload_base: OffloadBase
     max_upload: MaxUpload
     max_download: MaxDownload
@@ -228,6 +232,7 @@ def launch(
         dry_run=dry_run,
         warm_start=warm_start,
         wait_s=wait_s,
+        is_wait_given=_is_given(context, "wait_s"),
         offload_base=offload_base,
         max_upload=max_upload,
         max_download=max_download,
@@ -253,6 +258,11 @@ def launch(
         _launch_one_worker(where, command, worker)
     else:
         raise typer.Exit(_launch_on_machines(where, command, worker, machines, consent))
+
+
+def _is_given(context: typer.Context, parameter: str) -> bool:
+    source = context.get_parameter_source(parameter)
+    return source is not None and source.name != "DEFAULT"
 
 
 def _split_run_and_command(words: list[str]) -> tuple[str, list[str]]:
@@ -310,7 +320,15 @@ def _launch_on_machines(
         "--max-download": worker.max_download,
     }
     return fleet.launch(
-        machines, where, command, for_one_worker, for_each_worker, worker.ignore, consent, again=worker.again
+        machines,
+        where,
+        command,
+        for_one_worker,
+        for_each_worker,
+        worker.ignore,
+        consent,
+        again=worker.again,
+        limits_waiting=worker.is_wait_given,
     )
 
 

@@ -6,6 +6,7 @@ import json
 import sys
 import time
 from contextlib import nullcontext
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -204,6 +205,16 @@ def _command_to_member(action: Action) -> None:
     def send(words: UrlAndName, wait: Wait = True) -> None:
         url, name = where_and_what(words, "a member's name")
         _command(url, action, wait=wait, key=name)
+        if action in ("drain", "drop"):
+            _warn_of_launch(name)
+
+
+def _warn_of_launch(worker: str) -> None:
+    from anabranch.launch.ssh.host.host_lookup import why_machine_must_stay
+
+    warning = why_machine_must_stay(Path.cwd(), worker)
+    if warning:
+        typer.echo(f"anabranch: {warning}", err=True)
 
 
 def checkpoint(

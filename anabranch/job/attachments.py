@@ -9,6 +9,7 @@ from typing import Any
 
 from anabranch._util import compat
 from anabranch.errors import ServerError
+from anabranch.launch.hook.options import launched
 from anabranch.queue.protocol.keys import CORE_FIELD
 from anabranch.queue.protocol.messages import STATE_LIMIT, Claim, pack, read_claims, unpack
 from anabranch.queue.protocol.record_changes import NEW_PREFIX, latest
@@ -18,13 +19,19 @@ from anabranch.workers.member.versions.final_model import in_thread
 TRANSFER_S = 1800.0
 
 
+def outlasting_outages(limit_s: float) -> float:
+    """Extend a time limit to the launch's --wait-s, since the way to the host may lead through a sleeping laptop."""
+    options = launched()
+    return limit_s if options is None else max(limit_s, options.wait_s)
+
+
 class Attachments:
     """All transfers use connections of their own, may run in any thread, and raise an `AnabranchError`."""
 
     def __init__(self, member: RunConnection) -> None:
         self._member = member
 
-    def upload(self, data: bytes, ttl_s: float, within_s: float = TRANSFER_S) -> Any:
+    def upload(self, data: bytes, ttl_s: float, within_s: float | None = None) -> Any:
         """Return a reference for `download`."""
 
         async def work(connection: RunConnection) -> Any:
@@ -46,7 +53,7 @@ class Attachments:
             claims = read_claims(bytes(listing), "the parts of an attachment")
             return b"".join([await connection.blobs.get(claim, STATE_LIMIT) for claim in claims])
 
-        data: bytes = self._transfer(work, "download an attachment", TRANSFER_S)
+        data: bytes = self._transfer(work, "download an attachment")
         return data
 
     def stored_facts(self) -> dict[str, bytes]:
@@ -64,10 +71,15 @@ class Attachments:
                 facts.update(page)
             return facts
 
-        facts: dict[str, bytes] = self._transfer(work, "read the facts of the stopped job", TRANSFER_S)
+        facts: dict[str, bytes] = self._transfer(work, "read the facts of the stopped job")
         return facts
 
-    def _transfer(self, work: Callable[[RunConnection], Awaitable[Any]], what: str, within_s: float) -> Any:
+    def _transfer(
+        self, work: Callable[[RunConnection], Awaitable[Any]], what: str, within_s: float | None = None
+    ) -> Any:
+        if within_s is None:
+            within_s = outlasting_outages(TRANSFER_S)
+
         async def connected() -> Any:
             try:
                 async with AsyncExitStack() as stack, compat.timeout(within_s):

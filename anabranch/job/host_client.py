@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from anabranch.errors import AnabranchError, ServerError, UsageError
+from anabranch.job.attachments import outlasting_outages
 from anabranch.job.evaluation.merge_wait import MergeWait, ResultUse
 from anabranch.job.optimizer.scaling import Factors, Scaling, exchange_tuned_rates, noise_of
 from anabranch.job.optimizer.stride_evidence import StrideEvidence
@@ -240,7 +241,7 @@ class HostClient:
     def load(self, published: Any = None) -> None:
         """Load the final model, or the one of a `published` reference. Waits for a host that is restarting."""
         claim = messages.Claim.model_validate(published) if published else None
-        deadline = time.monotonic() + RESULT_TIMEOUT_S
+        deadline = time.monotonic() + outlasting_outages(RESULT_TIMEOUT_S)
         while True:
             try:
                 return self._controls.load_final(deadline - time.monotonic(), claim)
@@ -265,7 +266,7 @@ class HostClient:
 
     def load_best(self) -> str:
         """Load the run's best checkpoint. Returns "", or why that is not possible."""
-        deadline = time.monotonic() + RESULT_TIMEOUT_S
+        deadline = time.monotonic() + outlasting_outages(RESULT_TIMEOUT_S)
         ask_at = 0.0
         while (status := self.planner.status) is None or not (status.best or status.no_best):
             stopped = self._controls.stopped()

@@ -9,7 +9,7 @@ import queue
 import socket
 import threading
 import time
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
@@ -85,7 +85,7 @@ class _Assignment(NamedTuple):
     name: str
 
 
-class _HostMoved(Exception):
+class _HostMoved(ServerUnreachable):
     """The host has moved while a script was asking it."""
 
 
@@ -129,10 +129,9 @@ def join_job(
 
 
 def _ask(url: str | RunUrl | None, name: str | None, choice: JobChoice, *, again: bool) -> _Assignment:
-    try:
-        return _HostInquiry(url, name, choice, again=again).ask()
-    except _HostMoved:
-        return _HostInquiry(url, name, choice, again=again).ask()
+    while True:
+        with suppress(_HostMoved):
+            return _HostInquiry(url, name, choice, again=again).ask()
 
 
 def ask_moved_host(choice: JobChoice, name: str) -> RunUrl:
@@ -306,7 +305,7 @@ class _HostInquiry:
         began = answered_at
         while not self._cancelled.is_set():
             if host_move.destination(own_folder()) != self._destination:
-                raise _HostMoved
+                raise _HostMoved("the host has moved")
             problem = "the host does not answer"
             try:
                 async with compat.timeout(REPLY_S):

@@ -180,7 +180,7 @@ def _obstacle(
     ):  # A scheduler may start a task very late.
         return ""
     if job.number not in related and request.again:
-        return "it is trained again, as --again asks"
+        return f"this launch trains anew, and does not continue job {job.number}"
     if state == "finished" and job.number not in related:
         return named(differing)
     if job is jobs[-1] and state == "interrupted" and not situation.has_trained:  # Nothing is lost by starting anew.

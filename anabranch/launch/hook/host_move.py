@@ -3,7 +3,7 @@
 1. The launcher calls `ask`. The script gives up its host, and `answer`s how far its weights have come.
 2. The launcher calls `direct`, and the script joins the host of that `destination`.
 
-A host moves at most once. This module needs only the standard library.
+Each further host has a higher number. This module needs only the standard library.
 """
 
 from __future__ import annotations
@@ -20,6 +20,13 @@ _ANSWER = "answer"
 _DESTINATION = "destination"
 
 
+class Question(NamedTuple):
+    """Announces a move. It changes nothing for a script that has arrived at that host."""
+
+    host_number: int
+    is_planned: bool = False  # The former host still runs, and can merge the last work.
+
+
 class WeightsReport(NamedTuple):
     """A script's answer. The job continues from the weights with the greatest one."""
 
@@ -33,6 +40,7 @@ class Destination(NamedTuple):
     url: str
     supplies_model: bool  # Otherwise the host has the job already.
     workers: int  # that move, with this one
+    host_number: int
 
 
 def clear(own_folder: str) -> None:
@@ -40,14 +48,15 @@ def clear(own_folder: str) -> None:
     shutil.rmtree(Path(own_folder, _FOLDER), ignore_errors=True)
 
 
-def ask(own_folder: str) -> None:
+def ask(own_folder: str, question: Question) -> None:
     """The launcher repeats the question to learn whether the script is still in its job."""
     Path(own_folder, _FOLDER, _ANSWER).unlink(missing_ok=True)
-    _write(own_folder, _QUESTION, ())
+    _write(own_folder, _QUESTION, question)
 
 
-def is_asked(own_folder: str) -> bool:
-    return Path(own_folder, _FOLDER, _QUESTION).exists()
+def read_question(own_folder: str) -> Question | None:
+    fields = _read(own_folder, _QUESTION)
+    return Question(*fields) if fields else None
 
 
 def answer(own_folder: str, report: WeightsReport) -> None:

@@ -1,6 +1,6 @@
 """Gives a worker of `launch --on` its run's URL after its start, so that it loads Anabranch while the host starts.
 
-The URL has a password, so its file is private, and exists only until the worker has read it.
+The URL has a password, so its file is private.
 """
 
 from __future__ import annotations

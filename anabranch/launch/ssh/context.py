@@ -15,6 +15,7 @@ from anabranch.launch.ssh.background_transfers import MergeWaits
 from anabranch.launch.ssh.display.screen import Screen
 from anabranch.launch.ssh.holdings import HoldingKind, MachineHolding
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan, LaunchStage
+from anabranch.launch.ssh.machines.shell import MachineShell
 from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.plan import variables
 from anabranch.launch.ssh.plan.project import Project
@@ -34,7 +35,13 @@ class LaunchContext:
     screen: Screen
     sockets: Path  # a private folder with a short path
     merge_waits: MergeWaits = field(default_factory=MergeWaits)
+    shells: list[MachineShell] = field(default_factory=list)  # of all machines
     _has_warned: bool = False  # that the plan cannot be stored
+
+    @property
+    def is_online(self) -> bool:
+        """Whether any other machine is connected. Otherwise, the trouble is probably the launching machine's own."""
+        return any(shell.is_connected and not shell.is_local for shell in self.shells)
 
     def store_plan(self) -> None:
         """Write the plan, so that `anabranch attach` or the same command can continue from here.

@@ -1,7 +1,7 @@
 """Sees a launch through, from the first connection until its files are back.
 
 No machine waits for another, and a failure concerns only its own machine. When this process ends, all workers do,
-unless the launch is detached.
+unless the launch is detached. A lost connection ends none.
 
 The controller only decides what comes next. These parts do the work, in tasks of their own:
 
@@ -11,6 +11,7 @@ The controller only decides what comes next. These parts do the work, in tasks o
 | `WorkerPool` | checks the machines, and runs their workers |
 | `JobWatcher` | reads the job's progress from the host |
 | `Mirror` | brings one worker's finished files home during the job |
+| `Removal` | takes a machine out of the running job |
 | `Retrieval` | fetches whatever the record of `holdings.py` lists |
 | `ending.py` | names what is left, and runs the command of `--at-end` |
 """
@@ -26,7 +27,7 @@ from anabranch._util.loops import end_tasks, run_beside
 from anabranch._util.system import processes
 from anabranch._util.system.signals import calling_in_loop
 from anabranch.errors import AnabranchError, ServerError, UsageError
-from anabranch.launch.ssh import ending
+from anabranch.launch.ssh import data_deletion, ending, requests
 from anabranch.launch.ssh.context import LaunchContext, opened
 from anabranch.launch.ssh.display import time_report
 from anabranch.launch.ssh.display.machine_states import MachineStates, keep_showing
@@ -42,20 +43,20 @@ from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.outputs.mirror import Mirror
 from anabranch.launch.ssh.outputs.retrieval import Retrieval
 from anabranch.launch.ssh.phrases import list_some
+from anabranch.launch.ssh.removal import Removal
+from anabranch.launch.ssh.requests import Request
 from anabranch.launch.ssh.workers.pool import WorkerPool
 from anabranch.launch.ssh.workers.worker import WorkerState
 from anabranch.queue.protocol.host import MachineState
-
-# The requests of `anabranch attach` are `stop` and `add A,B`.
-STOP = "stop"
-ADD = "add"
 
 LATE_WORKERS_S = 60.0  # for the other workers that have trained, once one has finished
 UNNEEDED_HOST_S = 10.0  # for the host to exit, once the results have replaced its model
 POLL_INTERVAL_S = 0.05
 
 
-async def run(launch_folder: LaunchFolder, screen: Screen, *, attaches: bool = False, request: str = "") -> int:
+async def run(
+    launch_folder: LaunchFolder, screen: Screen, *, attaches: bool = False, request: Request | None = None
+) -> int:
     """Run a planned launch, or with `attaches` return to one that has begun, and return the exit status.
 
     The caller holds the folder's lock. `request` is what `anabranch attach` asks for.
@@ -90,7 +91,7 @@ class Controller:
     The owner calls `run` once, and `interrupt` for a signal.
     """
 
-    def __init__(self, launch: LaunchContext, attaches: bool, request: str) -> None:
+    def __init__(self, launch: LaunchContext, attaches: bool, request: Request | None) -> None:
         self._launch = launch
         self._plan = launch.plan
         self._notify = launch.screen.notify
@@ -107,6 +108,8 @@ class Controller:
         self._pool = WorkerPool(launch, self._machines, self._hosting, self._job, self._output, self._states)
         self._mirror = Mirror(launch)
         self._background: list[asyncio.Task[Any]] = []
+        self._removals: list[asyncio.Task[int]] = []
+        self._removal_lock = asyncio.Lock()
         self._display: asyncio.Task[None] | None = None  # runs until the end, and so shows the fetching too
         self._signal = ""  # the name of one that has come, until it is handled
         self._was_stopped = False  # by the user
@@ -133,6 +136,7 @@ class Controller:
                 machines = self._machines.values()
                 was_stopped = self._was_stopped or bool(self._signal)
                 status = await ending.finish(self._launch, machines, status, was_stopped=was_stopped)
+                data_deletion.mention(self._launch)
         finally:
             await asyncio.gather(*(machine.close() for machine in self._machines.values()))
         if self._error is not None:
@@ -169,6 +173,7 @@ class Controller:
         return outcome
 
     async def _end_tasks(self) -> None:
+        await self._end_changes()
         if self._display is not None:
             await end_tasks(self._display)
         self._launch.screen.end_progress()
@@ -205,38 +210,55 @@ class Controller:
                 return _Stage.CONCLUDING
             if first_finished_at is not None and not self._should_wait_for_others(first_finished_at):
                 return _Stage.CONCLUDING
-            for request in self._launch.folder.requests():
+            for request in requests.take(self._launch.folder):
                 self._serve(request)
             if self._signal or self._pool.is_stop_requested:
                 return _Stage.STOPPING
             if self._should_detach():
                 self._announce_detaching()
-                return 0
+                return self._removals[0].result() if self._attaches else 0
             if first_finished_at is None and self._pool.in_state(WorkerState.FINISHED):
                 first_finished_at = time.monotonic()
                 self._launch.enter("collecting")
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _serve(self, request: str) -> None:
-        if request == STOP:
+    def _serve(self, request: Request) -> None:
+        if request.action == requests.STOP:
             self._pool.is_stop_requested = True
-            return
-        for address in request.removeprefix(ADD).split(","):
-            self._pool.add_machine(address.strip())
+            self._hosting.may_move = False
+        elif request.action == requests.ADD:
+            for address in request.machines:
+                self._pool.add_machine(address)
+        else:
+            self._removals.append(asyncio.create_task(self._remove(request), name="remove machines"))
+
+    async def _remove(self, request: Request) -> int:
+        async with self._removal_lock:
+            return await Removal(self._launch, self._machines, self._pool, self._hosting, request).run()
+
+    async def _end_changes(self) -> None:
+        """Neither the machines nor the host change once the workers are being stopped."""
+        self._hosting.may_move = False
+        await end_tasks(*self._removals)
 
     def _check_tasks(self) -> None:
         """Raise any unexpected error, and note the host's, which no longer matters once the job is trained."""
-        for task in (*self._pool.running_tasks(), *self._background):
-            if task.done():
+        for task in (*self._pool.running_tasks(), *self._background, *self._removals):
+            if task.done() and not task.cancelled():
                 task.result()
         if self._plan.missing_inputs:
             self._error = UsageError(self._plan.missing_inputs)
             return
         error = self._hosting.failure()
-        if error is None or self._job.is_trained:
+        if error is None or self._job.is_trained or self._plan.state == "collecting":
             return
-        if self._attaches or not isinstance(error, ServerError):  # A detached job may go on without this launcher.
+        if not isinstance(error, ServerError):
             raise error
+        if self._attaches and not self._hosting.is_lost:  # A detached job may go on without this launcher.
+            raise ServerError(
+                f"{error}. `anabranch attach` tries again, and `anabranch attach --remove {self._plan.host_on}` "
+                "continues the job without that machine"
+            )
         self._error = error
 
     def _should_wait_for_others(self, first_finished_at: float) -> bool:
@@ -246,33 +268,40 @@ class Controller:
         for worker in self._pool.workers:
             has_joined = worker.name in self._job.merged_tokens
             may_have_joined_unseen = self._attaches and not worker.restarts
-            # Without its connection, only a detached script goes on.
+            # A launcher that has just attached may not have reached its machine yet.
             may_finish = worker.may_be_running and (self._plan.is_detached or worker.machine.shell.is_connected)
             if may_finish and (has_joined or may_have_joined_unseen) and not self._pool.is_left_behind(worker):
                 return True
         return False
 
     def _should_detach(self) -> bool:
-        if self._attaches or not self._plan.is_detached:
+        if not self._plan.is_detached or not all(task.done() for task in self._removals):
             return False
+        if self._attaches:  # `attach --remove` leaves the job as it has found it.
+            is_removal = self._first_request is not None and self._first_request.is_removal
+            return is_removal and self._plan.state != "collecting" and self._pool.has_started_everything()
         is_checked = any(worker.inputs.has_joined for worker in self._pool.workers)
         return self._plan.state == "training" and is_checked and self._pool.has_started_everything()
 
     def _announce_detaching(self) -> None:
+        if self._plan.is_host_moving or any(one.route.is_outdated for one in self._pool.workers if one.is_active):
+            self._notify("the host's move is not complete, so some workers wait until `anabranch attach` runs again")
         self._notify("the job continues. `anabranch attach` shows it and fetches its files, and --stop there ends it")
 
     def _describe_machines(self) -> list[MachineState]:
         return self._states.describe(
-            self._machines.values(),
+            [machine for name, machine in self._machines.items() if name not in self._plan.removed],
             self._pool.workers,
             self._job.live_workers,
             is_trained=self._job.is_trained,
             awaits_model=self._job.awaits_model,
+            host_on=self._plan.host_on,
         )
 
     # --- the end ------------------------------------------------------------------------------------------
 
     async def _stop(self) -> _Stage | int:
+        await self._end_changes()
         is_requested = self._pool.is_stop_requested  # Otherwise a signal has come.
         if self._attaches and self._plan.is_detached and not is_requested:
             self._announce_detaching()
@@ -295,20 +324,23 @@ class Controller:
         return _Stage.FETCHING
 
     def _left_running(self) -> list[str]:
-        """Name the machines and workers that may still train. Only a detached script outlives its connection."""
+        """Name the machines and workers for which a detached launch must go on, because they may still train."""
         return self._pool.unreached() if self._plan.is_detached else []
 
     async def _conclude(self) -> _Stage | int:
+        await self._end_changes()
         self._launch.screen.progress(None)
         running = self._pool.in_state(WorkerState.RUNNING)
-        late = [worker.name for worker in running if worker.name in self._job.merged_tokens]
+        late = [
+            worker.name
+            for worker in running
+            if worker.name in self._job.merged_tokens and not worker.machine.is_absent
+        ]
         if late and self._error is None:
             self._notify(f"no longer waiting for {list_some(late)}, since another worker has finished")
         await self._pool.stop_workers()
         unreached = self._left_running()
         if self._pool.workers_with_results():
-            if unreached:
-                self._notify(f"a worker may still run on {list_some(unreached)}, which cannot be reached")
             self._error = None
         elif unreached and self._error is None:
             raise UsageError(f"{list_some(unreached)} may still be training: `anabranch attach` tries again")
@@ -332,6 +364,8 @@ class Controller:
 
     async def _fetch(self) -> _Stage | int:
         self._fetching_at = time.monotonic()
+        if self._pool.unreached():
+            self._notify(f"a worker may still run on {list_some(self._pool.unreached())}, which cannot be reached")
         await end_tasks(*self._background)
         finished = self._pool.workers_with_results(self._mirror.worker)
         if finished:

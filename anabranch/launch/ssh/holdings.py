@@ -27,6 +27,11 @@ HOST_FOLDER = "the-host"
 HoldingKind = Literal["files", "host", "outside"]
 
 
+def host_folder(number: int) -> str:
+    """Each host of a launch has its own folder, because it may move between machines that share a disk."""
+    return f"{HOST_FOLDER}-{number}" if number else HOST_FOLDER
+
+
 class MachineHolding(BaseModel):
     """One thing on one machine. It is stored, so its fields keep their names.
 

@@ -13,12 +13,11 @@ from __future__ import annotations
 
 import json
 import os
-import secrets
 import shutil
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Any, Literal, TypeVar
 
 from pydantic import BaseModel, Field, ValidationError
 
@@ -26,7 +25,7 @@ from anabranch._util.system import locks
 from anabranch.errors import UsageError
 from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.hook.file_stamps import stamp
-from anabranch.launch.ssh.holdings import HOST_FOLDER, MachineHolding
+from anabranch.launch.ssh.holdings import HOST_FOLDER, MachineHolding, host_folder
 from anabranch.launch.ssh.plan.packages import Packages
 from anabranch.launch.ssh.plan.project import OURS, Project
 
@@ -34,7 +33,8 @@ M = TypeVar("M", bound=BaseModel)
 #: A launch is `collecting` from its first finished worker until the files are here.
 LaunchStage = Literal["starting", "training", "collecting", "finished"]
 DEFAULT_REMOTE_DIR = "~/.anabranch"
-MOVED_HOST = "moved"  # This file exists in `host/` once the host has moved to the launching machine.
+MOVED_HOST = "moved"  # This file exists in `host/` once the host has moved.
+AWAY_S = 12 * 3600.0  # for which the machines wait for a launcher that they need. It covers a night.
 
 _DELIVERED = "delivered.json"
 
@@ -67,7 +67,7 @@ class LaunchPlan(BaseModel):
     links_measured_at: float = 0.0  # the Unix time of the measurement behind that choice
     is_detached: bool = False
     again: bool = False
-    wait_s: float = 300.0
+    wait_s: float = AWAY_S  # for which the launcher tries to reach a lost machine
     packages: Packages = Packages()
 
     id: str = ""
@@ -83,6 +83,13 @@ class LaunchPlan(BaseModel):
     trees: list[str] = []  # the workers' trees whose own paths the script has seen, and may have saved
     began_ns: int = 0  # by the clock of the project's file system
     state: LaunchStage = "starting"
+
+    removed: list[str] = []  # the machines that `attach --remove` has taken out
+    host_number: int = 0  # of the host that has the job. Each attempt to move it takes the next one.
+    last_host_number: int = 0
+    is_host_moving: bool = False
+    host_address: dict[str, Any] = {}  # at which another machine has reached it, for `remote/folder.py`'s `reach`
+    worker_hosts: dict[str, int] = {}  # by worker, the number of the host whose URL its script has
 
     holdings: list[MachineHolding] = []
     #: Such a script continues only from its own checkpoints. The alias is the name in `launch.json`.
@@ -100,6 +107,16 @@ class LaunchPlan(BaseModel):
     def place_on_machines(self) -> str:
         """The launch's folder on each machine, as the user would write it."""
         return f"{self.remote_dir.rstrip('/')}/projects/{self.place}"
+
+    @property
+    def host_folder(self) -> str:
+        """The name of the host's own folder on its machine."""
+        return host_folder(self.host_number)
+
+    @property
+    def away_s(self) -> float:
+        """The time for which a script that needs the launcher waits for it."""
+        return max(self.wait_s, AWAY_S)
 
     @property
     def holds_its_place(self) -> bool:
@@ -200,7 +217,7 @@ class LaunchFolder:
         return plan.state != "finished" and (plan.is_detached or self.has_launcher())
 
     def has_moved_host(self) -> bool:
-        """Whether its host has moved to the launching machine, where it then stays."""
+        """Whether its host has left the machine on which the launch began."""
         return (self.path / "host" / MOVED_HOST).exists()
 
     def plan(self) -> LaunchPlan:
@@ -266,20 +283,6 @@ class LaunchFolder:
         """Return the path of a worker's or the host's log."""
         (self.path / "logs").mkdir(exist_ok=True)
         return self.path / "logs" / f"{name}.log"
-
-    def ask(self, request: str) -> Path:
-        """Leave a request for the launcher, which deletes the returned file once it has acted."""
-        requests = RunDirectory(self.path / "requests")
-        name = f"{secrets.token_hex(8)}.txt"
-        requests.write(name, request)
-        return requests.path / name
-
-    def requests(self) -> Iterator[str]:
-        """Yield the waiting requests. Each is deleted once the caller asks for the next."""
-        for file in sorted((self.path / "requests").glob("*.txt")):
-            with suppress(FileNotFoundError):
-                yield file.read_text().strip()
-                file.unlink()
 
     def remove(self, *folders: str) -> None:
         """Delete some of the launch's subfolders."""

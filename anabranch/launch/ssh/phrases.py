@@ -12,6 +12,13 @@ def counted(number: int, noun: str) -> str:
     return f"{number:,} {noun}{ending}"
 
 
+def time_limit(seconds: float) -> str:
+    """Return a text such as "40 s" or "12 h"."""
+    if seconds >= 3600:
+        return f"{seconds / 3600:.3g} h"
+    return f"{seconds:g} s"
+
+
 def list_some(names: Sequence[str], limit: int = 5) -> str:
     """Return a text such as "a, b and 3 more"."""
     text = ", ".join(names[:limit])

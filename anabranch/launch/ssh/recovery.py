@@ -6,13 +6,13 @@ That happens when a launcher is killed, gets a second Ctrl-C, cannot reach a mac
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
 from pathlib import Path
 
 from anabranch._util.loops import end_tasks
 from anabranch.errors import UsageError
-from anabranch.launch.ssh import ending, ownership, release
+from anabranch.launch.ssh import data_deletion, ending, ownership, release
 from anabranch.launch.ssh.context import LaunchContext, opened
 from anabranch.launch.ssh.display.machine_states import MachineStates, keep_showing
 from anabranch.launch.ssh.display.screen import Screen
@@ -36,6 +36,16 @@ async def attach(launch_folder: LaunchFolder, screen: Screen, *, stops: bool) ->
         elif status is None:
             status = 0 if stops else ending.EXIT_INTERRUPTED
         return await ending.finish(launch, machines.values(), status, was_stopped=False)
+
+
+async def delete_data(launch_folder: LaunchFolder, screen: Screen, names: Collection[str]) -> int:
+    """Delete the project's data from some machines of an ended launch, and return the exit status."""
+    async with _reopened(launch_folder, screen) as (launch, machines):
+        deletions = [data_deletion.delete(launch, machines[name], screen.notify) for name in names]
+        are_clean = await asyncio.gather(*deletions)
+        if launch.plan.state == "finished":
+            launch_folder.remove("snapshot")
+    return 0 if all(are_clean) else ending.EXIT_ERROR
 
 
 async def before_next_launch(folder: Path, screen: Screen) -> None:

@@ -16,6 +16,8 @@ from anabranch.spec import ID_ALLOWED, ID_PATTERN
 
 _FORM = "redis[s]://[user:password@]host[:port]/DB?run=NAME or unix:///path/to.sock?db=0&run=NAME"
 _PORT = 6379
+#: A script of `launch --on` finds its relay at this loopback address, although the host is on another machine.
+RELAY_ADDRESS = "127.0.0.77"
 URL_VARIABLE = "ANABRANCH_URL"  # the default run URL
 _LIMITS = ("max_upload", "max_download")
 _OWN_CERTIFICATE = ("ssl_certfile", "ssl_keyfile")  # the client certificate, for mutual TLS

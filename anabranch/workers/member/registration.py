@@ -16,7 +16,7 @@ from typing import Literal
 from anabranch._version import VERSION
 from anabranch.errors import LayoutMismatch, MalformedMessage, MemberRefused, UsageError
 from anabranch.merge.fragments import Layout
-from anabranch.queue.client.url import RunUrl
+from anabranch.queue.client.url import RELAY_ADDRESS, RunUrl
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.keys import SYNCHRONIZER
 from anabranch.queue.protocol.records import RunRecord
@@ -48,7 +48,7 @@ async def is_beside(url: RunUrl) -> bool:
     """Whether the server is on this machine: only then can a socket be bound to its address."""
     if not url.hosts:
         return True
-    if url.gateway:
+    if url.gateway or url.hosts[0][0] == RELAY_ADDRESS:
         return False
     with suppress(OSError):
         family, kind, _, _, address = (

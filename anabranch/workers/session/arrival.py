@@ -45,7 +45,7 @@ class Arrival:
         background.start()
         waiting = client.waiting
         is_silent = launched() is not None and not log.isEnabledFor(logging.INFO)
-        while not self._has_every_fragment() and not self.stopped():
+        while not self._has_every_fragment() and not self.stopped() and not client.is_host_lost:
             self.poll(POLL_S)
             if is_silent and waiting.what and waiting.waited_s > SILENT_S and not client.joined.is_set():
                 log.warning("anabranch: waiting: %s", waiting.what)

@@ -33,12 +33,12 @@ def lose_host(machines, *workers):
         os.kill(machines.notes(name, "pid")[0], signal.SIGKILL)
 
 
-def move(machines, survivors):
+def move(machines, survivors, number=1):
     machines.start_other_host()
-    reports = moving_scripts.survey(str(machines.folder), list(survivors))
+    reports = moving_scripts.survey(str(machines.folder), list(survivors), [number])
     (machines.folder / "wake").touch()
     for rank, name in enumerate(sorted(survivors, key=reports.get, reverse=True)):
-        destination = host_move.Destination(machines.host.url, rank == 0, len(survivors))
+        destination = host_move.Destination(machines.host.url, rank == 0, len(survivors), number)
         host_move.direct(str(machines.folder / name), destination)
         machines.until(lambda: machines.host.status().get("job"), "the new host has the job")
 

@@ -27,6 +27,8 @@ GPUS = """\
 @gpu 3, 580.1, [N/A], [N/A], [N/A], GPU-dd-3
 """
 
+UNCHECKED = SimpleNamespace(marks=[], has_joined=False)
+
 
 def machine_with(visible="all", chosen=None, name="m"):
     found = probe.read(SAID.format(visible, GPUS), chosen)
@@ -68,7 +70,8 @@ def test_hidden_gpus_do_not_count(visible, gpus):
 )
 def test_a_machine_starts_again_as_one_worker_only_if_none_has_trained(states, work, retries):
     group = [
-        SimpleNamespace(name=name, state=state, has_trained=False) for name, state in zip("ab", states, strict=True)
+        SimpleNamespace(name=name, state=state, inputs=UNCHECKED, has_trained=False)
+        for name, state in zip("ab", states, strict=True)
     ]
     assert layout.needs_all_gpus(group, work) == retries
 
@@ -98,7 +101,7 @@ def test_under_per_gpu_a_script_may_not_take_the_gpu_of_another_worker(tmp_path,
     machine.worker_path = str
     _, slot = layout.choose(plan, machine)
     folder = SimpleNamespace(path="", has_placeholders=False)
-    words = WorkerCommand(SimpleNamespace(plan=plan), machine, slot, folder)._options(None, False)
+    words = WorkerCommand(SimpleNamespace(plan=plan), machine, slot, folder)._options(False)
     assert [word for word in words if "-gpu=" in word] == ["--only-gpu=3"]
     launch = LaunchOptions(str(tmp_path / "started"), own_folder=str(tmp_path), only_gpu="3")
     monkeypatch.setattr("anabranch.launch.hook.options.launched", lambda: launch)
@@ -137,7 +140,7 @@ def test_a_machine_that_installs_is_shown_while_another_trains(monkeypatch, caps
         screen, "plain_console", lambda **_: Console(stderr=True, force_terminal=is_terminal, width=100)
     )
     machines = [machine_with(name=name) for name in ("fast", "slow", "gone")]
-    workers = [SimpleNamespace(name="fast", machine=machines[0], state="running")]
+    workers = [SimpleNamespace(name="fast", machine=machines[0], state="running", inputs=UNCHECKED)]
     board = machine_states.MachineStates()
     board.set_idle("gone", "failed", "it is unreachable")
     shown = screen.Screen()
@@ -155,7 +158,7 @@ def test_a_machine_that_installs_is_shown_while_another_trains(monkeypatch, caps
 @pytest.mark.parametrize(("is_trained", "stage"), [(False, "starting"), (True, "finished")])
 def test_a_script_that_runs_on_after_the_job_is_not_shown_as_starting(is_trained, stage):
     machine = machine_with(name="gpu1")
-    workers = [SimpleNamespace(name="gpu1", machine=machine, state="running")]
+    workers = [SimpleNamespace(name="gpu1", machine=machine, state="running", inputs=UNCHECKED)]
     [shown] = machine_states.MachineStates().describe([machine], workers, set(), is_trained=is_trained)
     assert shown.state == stage
 
@@ -169,7 +172,7 @@ def test_a_worker_is_shown_as_waiting_until_the_host_has_a_model_or_a_head_start
     status = {"members": [{"name": "gpu1", "gone": ""}], "parameters": parameters, "job": {"step": step}}
     watcher._update(status, {"gpu1"})
     machine = machine_with(name="gpu1")
-    workers = [SimpleNamespace(name="gpu1", machine=machine, state="running")]
+    workers = [SimpleNamespace(name="gpu1", machine=machine, state="running", inputs=UNCHECKED)]
     board = machine_states.MachineStates()
     [shown] = board.describe([machine], workers, watcher.live_workers, awaits_model=watcher.awaits_model)
     assert shown.state == stage

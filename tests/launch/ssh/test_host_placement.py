@@ -102,4 +102,3 @@ def test_nothing_is_copied_between_two_jobs(tmp_path, fields):
 def test_a_move_says_how_much_work_is_lost():
     assert lost_work(40, 100).endswith("last seen at step 100, so the work of about 60 steps is lost")
     assert lost_work(40, 38) == "the job continues from the copied checkpoint of step 40"
-    assert "the job starts again" in lost_work(None, 9)

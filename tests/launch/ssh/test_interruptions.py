@@ -183,7 +183,7 @@ def test_a_host_gets_its_time_to_save_if_the_results_may_lack_the_model(tmp_path
     assert newest_epoch(fleet.project, HOST) == EPOCHS
 
 
-def test_a_script_that_starts_just_after_its_connection_has_ended_is_started_again(tmp_path, monkeypatch):
+def test_a_script_that_starts_just_after_its_connection_has_ended_gets_its_url_later(tmp_path, monkeypatch):
     fleet = Fleet(tmp_path, monkeypatch, ["gpu1"])
 
     def end_first_connection(stage):
@@ -192,4 +192,4 @@ def test_a_script_that_starts_just_after_its_connection_has_ended_is_started_aga
 
     fleet.on_stage = end_first_connection
     assert fleet.launch() == 0
-    assert fleet.stages["start"] == 2
+    assert fleet.stages["start"] == 1

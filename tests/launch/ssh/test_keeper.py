@@ -47,7 +47,7 @@ async def run(folder, code, variables, *, stop_s=1.0, fatal_line=None, **stop):
     """Return the program's exit, and the lines that the launcher would show. With `stop`, its first line ends it."""
     launch = SimpleNamespace(
         folder=SimpleNamespace(log=lambda _: folder / "log"),
-        plan=SimpleNamespace(id="1"),
+        plan=SimpleNamespace(id="1", is_detached=False),
         secrets=lambda: "secret",
         screen=Screen(),
     )
@@ -56,7 +56,7 @@ async def run(folder, code, variables, *, stop_s=1.0, fatal_line=None, **stop):
         installation=SimpleNamespace(command=lambda module: f"exec {PYTHON} -m {module}"),
     )
     shown = []
-    start = StartRequest(f"exec {PYTHON} -c {shlex.quote(code)}", variables, is_detached=False, stop_s=stop_s)
+    start = StartRequest(f"exec {PYTHON} -c {shlex.quote(code)}", variables, away_s=60.0, stop_s=stop_s)
 
     def show(line):
         shown.append(line)

@@ -59,7 +59,7 @@ def test_a_machine_gets_the_host_and_the_job_survives_its_loss(slow_laptop):
     [other] = WAYS.keys() - {host}
     await_copy(laptop, launch)
     lose(laptop.machines, host)
-    launch.says("The host moves to this machine")
+    launch.says(f"The host moves to {other}")
     laptop.pace.touch()
     assert RESTORED in launch.ends()
     assert laptop.result()["machine"] == other

@@ -9,6 +9,7 @@ import sys
 import psutil
 import pytest
 
+from anabranch.queue.client.url import RunUrl
 from tests.support.documents import lines_of
 from tests.support.network.machines import ROOT
 from tests.support.wait import wait_until_sync
@@ -54,8 +55,9 @@ def test_one_command_trains_on_two_machines_and_a_second_sends_only_the_edit(lap
     lines = [one.info["line"] for one in laptop.machines.leftovers()]
     assert not [line for line in lines if TOKEN in line or "rediss://" in line]
     urls = {name: laptop.scripts(name)[0].environ()["ANABRANCH_URL"] for name in ("gpu1", "gpu2")}
-    assert "@198.51.100.1:" in urls["gpu1"]
-    assert "@127.0.0.1:" in urls["gpu2"]
+    host_port = RunUrl.parse((project / ".anabranch/1/host-url").read_text().strip()).hosts[0][1]
+    assert f"198.51.100.1:{host_port}" in laptop.machines.connections("gpu1"), "it needs no tunnel"
+    assert "the workers keep their state and wait for up to 12 h" in first.said
     laptop.pace.touch()
     said, result = first.ends(), laptop.result()
     assert result["arguments"] == [*ARGUMENTS, "--data=data"]
@@ -110,16 +112,17 @@ def test_a_killed_worker_is_restarted_and_an_added_machine_joins_both_without_an
 
 
 @pytest.mark.release
-def test_a_worker_comes_back_after_its_connection_was_cut(laptop):
+def test_a_script_goes_on_after_its_tunnel_was_cut_in_silence(laptop):
     launch = laptop.launch("gpu2", *HOST_HERE)
     launch.says("anabranch: step ")
+    scripts = laptop.scripts("gpu2")
     laptop.machines.net.set_link("jump", "gpu2", "down")  # Neither side is told.
     try:
         launch.says("gpu2: the connection is lost")
     finally:
         laptop.machines.net.set_link("jump", "gpu2", "up")
-    laptop.joined("gpu2", times=2)
-    assert len(laptop.scripts("gpu2")) == 1
+    launch.says("host: worker gpu2 joined", times=2)
+    assert laptop.scripts("gpu2") == scripts
     laptop.pace.touch()
     launch.ends()
     laptop.result()

@@ -97,12 +97,12 @@ def test_ctrl_c_ends_the_workers_that_wait_for_the_host(fleet):
 
 
 def test_a_waiting_worker_without_a_route_costs_only_its_machine(fleet, monkeypatch):
-    async def direct_url(hosting, machine, url):
+    async def direct_url(hosting, host, machine, url):
         if machine.name == "gpu2":
             raise MachineFailed("no route")
         return url
 
-    monkeypatch.setattr(own_hosting.OwnHosting, "_direct_url", direct_url)
+    monkeypatch.setattr(own_hosting.OwnHosting, "_direct_url_to", direct_url)
     fleet.may_host_listen = lambda: fleet.stages["start"] == 2
     assert fleet.launch() == 0, fleet.said
     assert "no route" in fleet.said

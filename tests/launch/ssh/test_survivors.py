@@ -1,23 +1,23 @@
 """Which script's weights a moved host gets, and which scripts are started again."""
 
-from types import SimpleNamespace
-
 from anabranch.launch.hook import host_move, late_url, marks
 from anabranch.launch.ssh.host import survivors
+from anabranch.launch.ssh.host.hosting import Route
 from anabranch.launch.ssh.remote import moving_scripts
+from anabranch.queue.client.url import RunUrl
 
 
 class StandInMachine:
     """Its script `dying` ends when it is asked for its weights. It also stands in for the new host."""
 
     name = "gpu2"
-    shell = SimpleNamespace(is_connected=True)
+    connection_count = 1
+    number = 1
 
     def __init__(self, **reports):
         self.reports = reports
         self.supplies_model = {}
         self.job = None
-        self.spared = None
 
     def worker_path(self, name):
         return name
@@ -25,37 +25,39 @@ class StandInMachine:
     async def ensure_ready(self):
         pass
 
+    async def persist(self, work):
+        return await work()
+
     async def status(self):
         return {"job": self.job}
 
-    async def call_remote(self, action, module, *, places, workers=(), destination=None, spared=None):
-        if action == "stop":
-            self.spared = spared
-        for name in workers if action == "direct" else ():
-            self.supplies_model[name] = destination.supplies_model
-            if name == "dying":
-                del self.reports[name]
+    async def call_remote(self, action, module, *, workers=(), worker="", destination=None, **_):
+        if action == "point":
+            return None
+        if action == "direct":
+            self.supplies_model[worker] = destination.supplies_model
+            if worker == "dying":
+                del self.reports[worker]
             elif destination.supplies_model:
-                self.job = {"step": self.reports[name][0]}
+                self.job = {"step": self.reports[worker][0]}
         return {name: self.reports[name] for name in workers if name in self.reports}
 
 
 async def test_the_furthest_weights_that_arrive_become_the_model(monkeypatch):
-    async def url_for(_):
-        return "redis://new"
+    route = Route(RunUrl.parse("redis://new/0?run=launch"), needs_launcher=False, host_number=1)
+
+    async def route_of(_):
+        return route
 
     monkeypatch.setattr(survivors, "SETTLE_S", 0)
     machine = StandInMachine(spare=[90, False], training=[90, True], dying=[95, True], finished=None)
-    launch = SimpleNamespace(plan=SimpleNamespace(workers={"gpu2": [*machine.reports, "loading"]}))
-    found = survivors.Survivors(launch, url_for)
-    await found.find([machine])
-    first, second, _ = found.donors()
-    assert await found.hand_over(first, machine) is None
-    assert await found.hand_over(second, machine) == 90
+    first, second, *_ = await survivors.find({machine: [*machine.reports, "loading"]}, host_move.Question(1))
+    assert await survivors.hand_over(first, machine, route_of) is None
+    assert await survivors.hand_over(second, machine, route_of) == 90
     assert machine.supplies_model == {"dying": True, "training": True}
-    await found.redirect(machine)
+    follow = [await survivors.redirect(machine, name, route) for name in ("spare", "finished", "loading")]
     assert machine.supplies_model == {"dying": True, "training": True, "spare": False, "finished": False}
-    assert machine.spared == ["spare", "training", "finished"]
+    assert follow == [True, True, False]
 
 
 def test_neither_a_trainer_nor_a_silent_loop_survives(tmp_path, monkeypatch):
@@ -70,11 +72,13 @@ def test_neither_a_trainer_nor_a_silent_loop_survives(tmp_path, monkeypatch):
         for mark in (marks.RUNNING, *left):
             marks.add(str(tmp_path / name), mark)
     host_move.answer(str(tmp_path / "silent"), host_move.WeightsReport(5, is_training=True))  # to an earlier question
-    assert moving_scripts.survey(str(tmp_path), list(workers)) == {"finished": None}
+    assert moving_scripts.survey(str(tmp_path), list(workers), [1]) == {"finished": None}
 
 
 def test_the_new_url_is_private_and_does_not_reach_the_next_start(tmp_path):
-    host_move.direct(str(tmp_path), host_move.Destination("redis://:secret@new", supplies_model=True, workers=1))
+    host_move.direct(
+        str(tmp_path), host_move.Destination("redis://:secret@new", supplies_model=True, workers=1, host_number=1)
+    )
     assert [path.stat().st_mode & 0o077 for path in tmp_path.iterdir()] == [0]
     late_url.clear(str(tmp_path))
     assert host_move.destination(str(tmp_path)) is None

@@ -215,6 +215,9 @@ class Machines:
         files = [f"/sys/class/net/to-{other}/statistics/{way}_bytes" for way in ("rx", "tx")]
         return sum(map(int, _run("ip", "netns", "exec", self.net.namespace(name), "cat", *files).split()))
 
+    def connections(self, name: str) -> str:
+        return _run("ip", "netns", "exec", self.net.namespace(name), "ss", "--tcp", "--numeric")
+
     def leftovers(self) -> list[psutil.Process]:
         """Return all processes but the machines' own."""
         everything = self.net.processes("laptop", *SERVERS)

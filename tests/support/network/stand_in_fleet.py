@@ -29,14 +29,14 @@ from anabranch._util import compat
 from anabranch.errors import AnabranchError, ConnectionLost, MachineFailed
 from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.hook import late_url, marks
-from anabranch.launch.ssh import controller, job_watcher, recovery, release
+from anabranch.launch.ssh import controller, job_watcher, recovery, release, removal
 from anabranch.launch.ssh.context import opened
 from anabranch.launch.ssh.display.activity import MachineActivity
-from anabranch.launch.ssh.host import host_backup, host_copy, host_process, own_hosting
+from anabranch.launch.ssh.host import host_backup, host_copy, host_process, own_hosting, relocation, routes, survivors
 from anabranch.launch.ssh.inputs import distribution, proposal, transfers, watcher
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.machines import machine as machine_module
-from anabranch.launch.ssh.machines import occupation, probe
+from anabranch.launch.ssh.machines import occupation, probe, remote_process
 from anabranch.launch.ssh.machines.address import LOCAL
 from anabranch.launch.ssh.machines.environment import Installation
 from anabranch.launch.ssh.machines.remote_process import ProcessExit, RemoteProcess
@@ -44,6 +44,7 @@ from anabranch.launch.ssh.outputs import collection, mirror, results, retrieval
 from anabranch.launch.ssh.plan import local_environment, planning
 from anabranch.launch.ssh.plan.project_folders import ProjectFolders
 from anabranch.launch.ssh.remote import (
+    deletion,
     finished_files,
     folder,
     host_files,
@@ -51,13 +52,14 @@ from anabranch.launch.ssh.remote import (
     keeper,
     moving_scripts,
     placing,
+    relay,
     sought,
     store,
     view,
     written_files,
 )
-from anabranch.launch.ssh.workers import pool, worker
-from anabranch.queue.client.url import URL_VARIABLE, RunUrl
+from anabranch.launch.ssh.workers import pool, worker, worker_route
+from anabranch.queue.client.url import RunUrl
 from tests.support.local_environments import environment
 
 STAGES = (
@@ -123,6 +125,7 @@ class Fleet:
         self.slow_spares = []  # These download until they are stopped.
         self.stopped_spares = []  # the sign that each has got
         self.outside = None  # a folder of the machines to which the script also saves
+        self.is_laptop_away = False
         self.is_laptop_full = False
         self.may_host_listen = lambda: True
         self.host_saves_s = 0.0  # once it was asked to end
@@ -144,6 +147,7 @@ class Fleet:
         self._is_dead = False
         self._controller = None
         self._host_run = None
+        self._programs = {}  # the task of each keeper, by its folder
         self._members = []
         self._awaited_urls = set()  # the scripts that would send them
         monkeypatch.chdir(self.project)
@@ -166,7 +170,7 @@ class Fleet:
             machines = {name: name for name in on or self.boxes}
             plan = LaunchPlan(command=["python", "train.py", *arguments], machines=machines, **options)
             plan.python = "python"
-            plan.wait_s = 0.0
+            plan.wait_s = options.get("wait_s", 0.0)
             plan.remote_dir = "~"
             inputs = proposal.propose(
                 ProjectFolders(self.project), plan.command, machines, sent=sent, ignored=ignored
@@ -177,7 +181,7 @@ class Fleet:
                 self.project, plan, screen.notify, sent=sent, ignored=ignored, inputs=inputs
             )
             with opened(launch_folder, screen) as launch:
-                self._controller = controller.Controller(launch, attaches=False, request="")
+                self._controller = controller.Controller(launch, attaches=False, request=None)
                 return compat.run(self._controller.run())
 
         return self._command(run)
@@ -218,6 +222,10 @@ class Fleet:
         if self._controller is not None:
             self._controller.interrupt("SIGINT")
 
+    def break_connections(self) -> None:
+        for machine in self._controller._machines.values():
+            machine.shell.has_connected = False
+
     def _reach(self, stage: str) -> None:
         self._check_alive()
         self.stages[stage] += 1
@@ -250,19 +258,26 @@ class Fleet:
             def is_connected(self):
                 return self.has_connected and (self.is_local or fleet.boxes[self.name].is_up)
 
+            def check(self):
+                if not self.is_connected:
+                    raise ConnectionLost("the connection has ended")
+
             async def run(self, script, data=None, on_error_line=None):
+                self.check()
                 return fleet._run_script(self.name, script, data)
 
             async def fetch(self, source, target, names, similar):
                 await fleet._fetch(self.name, Path(source), target, names)
 
-        async def connect(machine, patience_s):
+        async def connect(machine):
             self._reach("connect")
             await asyncio.sleep(math.inf if self.waits_for_machines and machine.connection_count else 0)
             try:
                 box = self._box(machine.address)
             finally:
                 machine.shell.has_connected = False
+            if self.is_laptop_away:
+                raise ConnectionLost("it is unreachable")
             said = f"@folder {box.path}\n@system L\n@connection \n@addresses \n@visible all\n@gpu 0, 580\n"
             needs_room = machine.needs_room and not machine.connection_count
             machine.facts = probe.read(f"{said}@free {0 if box.is_full else 10**9}\n", needs_room=needs_room)
@@ -287,10 +302,21 @@ class Fleet:
             return occupation.Occupation(existing, box.has_other_launch, busy_gpus=[])
 
         async def run_process(process, place, start):
-            run = self._run_host if Path(place).name in ("host", "the-host") else self._run_worker
-            process.running.set()
+            """A program outlives the connection by which it was started."""
+            process._machine.shell.check()
+            is_host = Path(place).name.startswith(("host", "the-host"))
+            if start is not None or place not in self._programs or self._programs[place].done():
+                run = self._run_host if is_host else self._run_worker
+                self._programs[place] = asyncio.create_task(run(process, Path(place), start))
+                self._programs[place].add_done_callback(lambda task: task.cancelled() or task.exception())
+                await asyncio.sleep(0)
+            program = self._programs[place]
             try:
-                return await run(process, Path(place), start)
+                while not program.done():
+                    process._machine.shell.check()
+                    process.running.set()
+                    await asyncio.wait([program], timeout=_TICK_S)
+                return program.result()
             finally:
                 process.running.clear()
 
@@ -301,7 +327,7 @@ class Fleet:
             host.own_url = host.local_url = _URL
             host._has_addresses = True
 
-        async def direct_url(hosting, machine, url):
+        async def direct_url(hosting, host, machine, url):
             return url
 
         async def statuses(url):
@@ -309,10 +335,17 @@ class Fleet:
                 yield await self._status(url)
 
         async def import_operate():
-            return SimpleNamespace(status=self._status, statuses=statuses, obeyed=nothing, STALL=(OSError,))
+            return SimpleNamespace(status=self._status, statuses=statuses, obeyed=self._obey, STALL=(OSError,))
 
         async def nothing(*_, **__):
             pass
+
+        async def upload_copy(copy, machine, run):
+            self._box(machine.address)
+            shutil.copytree(copy._link, run, dirs_exist_ok=True)
+
+        async def first(machines):
+            return machines[0]
 
         def pack(archive):
             archive.touch()
@@ -328,8 +361,10 @@ class Fleet:
         monkeypatch.setattr(occupation, "read", read_occupation)
         monkeypatch.setattr(RemoteProcess, "run", run_process)
         monkeypatch.setattr(host_process.HostProcess, "_find_addresses", find_addresses)
-        monkeypatch.setattr(own_hosting.OwnHosting, "_direct_url", direct_url)
+        monkeypatch.setattr(own_hosting.OwnHosting, "_direct_url_to", direct_url)
         monkeypatch.setattr(host_copy.HostCopy, "_copy", lambda *arguments: self._copy_host(*arguments))
+        monkeypatch.setattr(host_copy.HostCopy, "upload", upload_copy)
+        monkeypatch.setattr(routes, "best_reached", first)
         monkeypatch.setattr(host_process, "import_operate", import_operate)
         monkeypatch.setattr(job_watcher, "import_operate", import_operate)
         monkeypatch.setattr(controller, "announce", nothing)
@@ -445,10 +480,21 @@ class Fleet:
 
     def _hurry(self, monkeypatch) -> None:
         self._set_intervals(math.inf)
-        for module in (controller, pool, job_watcher, distribution):
+        for module in (controller, pool, job_watcher, distribution, worker_route, removal):
             monkeypatch.setattr(module, "POLL_INTERVAL_S", _TICK_S / 2)
-        for module in (worker, retrieval, host_process, own_hosting, host_backup):
+        for module in (
+            worker,
+            worker_route,
+            retrieval,
+            remote_process,
+            own_hosting,
+            host_backup,
+            relocation,
+            survivors,
+        ):
             monkeypatch.setattr(module, "SETTLE_S", _TICK_S)
+        for name in ("FIRST_RETRY_S", "MAX_RETRY_S"):
+            monkeypatch.setattr(machine_module, name, _TICK_S)
         monkeypatch.setattr(own_hosting, "_POLL_INTERVAL_S", _TICK_S / 2)
         monkeypatch.setattr(own_hosting, "OTHER_MACHINE_S", 10 * _TICK_S)
         monkeypatch.setattr(host_backup, "_RESTORE_POLL_INTERVAL_S", _TICK_S)
@@ -457,7 +503,7 @@ class Fleet:
     def _run_script(self, address: str, script: str, data: bytes | None) -> str:
         box = self._box(address)
         module, _, action = script.partition(" ")
-        programs = {program.__name__: program for program in (folder, inventory, sought, finished_files)}
+        programs = {program.__name__: program for program in (folder, inventory, sought, finished_files, deletion)}
         if module in programs:
             stage = {"take": "inventory", "receive": "place", "look": "check", "survey": "survey"}.get(action)
             if stage:
@@ -468,8 +514,10 @@ class Fleet:
             if box.is_full and module == folder.__name__:
                 raise MachineFailed("its disk is full", is_disk_full=True)
             return json.dumps(getattr(programs[module], action)(**json.loads(data)))
-        if module == moving_scripts.__name__:  # No stand-in script survives its host.
-            return "{}"
+        if module == moving_scripts.__name__:
+            return json.dumps(self._serve_move(action, **json.loads(data)))
+        if module == relay.__name__:
+            return "null"
         if AT_END in script:
             self.before_deleting(box.path)
             self.ended.append(address)
@@ -481,6 +529,13 @@ class Fleet:
         elif "its folder there is gone" in script and not Path(script.partition(";")[0][4:]).exists():
             raise MachineFailed("its folder there is gone")
         return ""
+
+    def _serve_move(self, action: str, **arguments):
+        """These scripts do not survive their host. Those of `elastic_fleet.py` can."""
+        return {}
+
+    async def _obey(self, url, action, report, **details) -> None:
+        pass
 
     async def _fetch(self, address: str, source: Path, target: Path, names) -> None:
         for name in names:
@@ -522,7 +577,7 @@ class Fleet:
         self._box(process._machine.address)
         self._host_run = place / ("run" if place.name == "host" else host_files.run_name(plan.id))
         for other in place.glob("run-*"):
-            if other.name not in start.script:
+            if start is not None and other.name not in start.script:
                 self.before_deleting(other)
                 shutil.rmtree(other)
         self._host_run.mkdir(parents=True, exist_ok=True)
@@ -548,7 +603,7 @@ class Fleet:
             marks.clear(str(place))
             marks.add(str(place), marks.RUNNING)
             self._reach("start")
-            if start.variables[URL_VARIABLE] or await self._receive_url(process, place):
+            if await self._receive_url(process, place):
                 end = await self._train(process, place, box)
         finally:
             marks.remove(str(place), marks.RUNNING)

@@ -1,4 +1,4 @@
-"""Takes a running script to a new host, after `launch --on` has lost the machine of the former one.
+"""Takes a running script to a new host, whenever `launch --on` loses or gives back the machine of the former one.
 
 A script cannot go back, so no checkpoint of the former host is used. The new one begins empty. The worker whose
 weights have come furthest supplies the model, and declares the job at their position. The others then join it
@@ -12,7 +12,7 @@ import time
 from collections import deque
 from contextlib import ExitStack, suppress
 
-from anabranch.errors import MemberRefused
+from anabranch.errors import AnabranchError, MemberRefused
 from anabranch.frontends.unchanged_loop.membership.admission import Admitted
 from anabranch.frontends.unchanged_loop.membership.course import WORKER_FACTS
 from anabranch.frontends.unchanged_loop.membership.ending import LEAD_FACTS
@@ -20,11 +20,13 @@ from anabranch.frontends.unchanged_loop.membership.link import POLL_S, LoopStatu
 from anabranch.job.history import own_folder
 from anabranch.job.selection import ask_moved_host
 from anabranch.launch.hook import host_move
-from anabranch.launch.hook.host_move import Destination, WeightsReport
+from anabranch.launch.hook.host_move import Destination, Question, WeightsReport
 from anabranch.workers.common.notes import show
+from anabranch.workers.member.client import Client
 
 LISTEN_S = 0.25
 GATHER_S = 15.0  # for the other workers, in addition to twice the time of this one's transfer
+LAST_MERGE_S = 120.0  # for the former host of a planned move
 MAX_LOST_BATCHES = 64  # A script goes on without the training of so many batches, by which a worker may lead anyway,
 MAX_LOST_SHARE = 0.01  # or of this share of its batches so far.
 MAX_AWAITED_STATUSES = 1024
@@ -81,15 +83,25 @@ class HostMove:
         self._own_folder = own_folder()
         self._is_closed = threading.Event()
         stack.callback(self._is_closed.set)
-        if self._own_folder and host_move.destination(self._own_folder) is None:
+        destination = host_move.destination(self._own_folder)
+        self._host_number = 0 if destination is None else destination.host_number  # which it has joined, or joins
+        self._question = Question(self._host_number)  # the latest move
+        if self._own_folder:
             threading.Thread(target=self._answer_launcher, name="anabranch host move", daemon=True).start()
 
+    @property
+    def _must_move(self) -> bool:
+        return self._question.host_number > self._host_number
+
     def _answer_launcher(self) -> None:
-        former_client = self._admitted.controls.client
         while not self._is_closed.wait(LISTEN_S):
             with suppress(OSError):  # The launcher ends a script that does not answer.
-                if host_move.is_asked(self._own_folder):
-                    former_client.is_host_lost = True
+                question = host_move.read_question(self._own_folder)
+                self._question = max(self._question, question or self._question)
+                client = self._admitted.controls.client
+                if self._must_move:
+                    client.is_host_lost = True
+                if question is not None:
                     host_move.answer(self._own_folder, self.weights.report)
 
     def follow(self, position: int) -> bool:
@@ -98,25 +110,63 @@ class HostMove:
         Raises:
             AnabranchError: The worker has left the former host, and cannot continue on the new one.
         """
-        while (destination := host_move.destination(self._own_folder)) is None:
-            if self._admitted.session.stopped:
-                return False
-            time.sleep(10 * POLL_S)
-        began = time.monotonic()
-        facts = self._admitted.controls.client.facts.copy()
-        self._join(destination, position)
-        self._admitted.facts.carry_over({key: facts[key] for key in facts if not key.startswith(_LEFT_BEHIND)})
-        whose = "this worker's" if destination.supplies_model else "another worker's"
-        show(f"the script continues on the new host at batch {position:,}, with {whose} weights")
-        self._await_others(destination.workers, position, GATHER_S + 2 * (time.monotonic() - began))
+        client = self._admitted.controls.client
+        if self._question.is_planned:
+            self._merge_last_work(position)
+        facts = {key: value for key, value in client.facts.copy().items() if not key.startswith(_LEFT_BEHIND)}
+        while self._must_move:  # The new host may be lost in turn, before this worker has arrived.
+            destination = self._destination()
+            if destination is None:
+                if self._admitted.session.stopped:
+                    return False
+                time.sleep(10 * POLL_S)
+                continue
+            began = time.monotonic()
+            self._host_number = destination.host_number
+            try:
+                self._join(destination, position, client)
+            except AnabranchError:
+                if self._must_move:
+                    continue
+                raise
+            self._admitted.facts.carry_over(facts)
+            whose = "this worker's" if destination.supplies_model else "another worker's"
+            show(f"the script continues on the new host at batch {position:,}, with {whose} weights")
+            self._await_others(destination.workers, position, GATHER_S + 2 * (time.monotonic() - began))
         return True
 
-    def _join(self, destination: Destination, position: int) -> None:
+    def _destination(self) -> Destination | None:
+        """Return that of the latest move, once it is known."""
+        destination = host_move.destination(self._own_folder)
+        if destination is None or destination.host_number < self._question.host_number:
+            return None
+        return destination
+
+    def _merge_last_work(self, position: int) -> None:
+        """Only one worker's weights reach the new host, so they must first get the work of all."""
+        link = self._link
+        controls = self._admitted.controls
+        link.set_evaluating(is_evaluating=False)
+        deadline = time.monotonic() + LAST_MERGE_S
+        while not controls.stopped() and controls.await_data(True):
+            status = link.status
+            is_merged = not link.has_unmerged_work and status.merged >= min([position, *status.others.values()])
+            if link.has_versions(status.versions) and (is_merged or not status.others):
+                self.weights.update(position)
+                return
+            destination = self._destination()
+            if time.monotonic() > deadline or (destination is not None and not destination.supplies_model):
+                if link.has_unmerged_work:
+                    show("the host moves before this worker's last steps were merged")
+                return
+            time.sleep(10 * POLL_S)
+
+    def _join(self, destination: Destination, position: int, former: Client) -> None:
         admitted = self._admitted
         controls = admitted.controls
         link = self._link
-        job = link.job
-        capacity = controls.client.vitals.capacity
+        job = former.job
+        capacity = former.vitals.capacity
         assert job is not None
         assert capacity is not None
         assert capacity.pace is not None
@@ -128,6 +178,8 @@ class HostMove:
         controls.move(ask_moved_host(admitted.choice, admitted.session.name), destination.supplies_model)
         if not destination.supplies_model and link.wait(lambda: link.job is not None):
             check_lost_batches(position, link.status.position)
+        if self._must_move:
+            raise MemberRefused("the host has moved again")
         if not admitted.session.stopped:
             link.enter(job.recipe.model_copy(update={"start": max(position, trained)}), capacity, admitted.examples)
         if admitted.session.stopped or link.status.stage != "training":

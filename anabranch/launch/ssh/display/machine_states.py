@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable, Collection, Iterable
 
+from anabranch.launch.hook import marks
 from anabranch.launch.ssh.display.screen import Screen
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.phrases import counted
@@ -34,6 +35,7 @@ class MachineStates:
         *,
         is_trained: bool = False,
         awaits_model: bool = False,
+        host_on: str = "",
     ) -> list[MachineState]:
         """Return the state of each machine. `joined` names the workers that are in the run."""
         now = time.monotonic()
@@ -51,6 +53,9 @@ class MachineStates:
                     detail = "for the initial model to reach the host"
             else:
                 stage, detail = self._idle.get(machine.name, ("checking", "its links"))
+            if stage == "unused" and machine.name == host_on:
+                stage = "waiting"
+                detail = "without a worker, because it runs the host"
             if machine.name not in self._since or self._since[machine.name][0] != stage:
                 self._since[machine.name] = (stage, now)
             seconds = now - self._since[machine.name][1]
@@ -70,12 +75,16 @@ def _of_workers(
 ) -> tuple[MachineStage, str]:
     states = {worker.state for worker in workers}
     training = [worker for worker in workers if worker.state == WorkerState.RUNNING and worker.name in joined]
+    if training and all(marks.CATCHING_UP in worker.inputs.marks for worker in training):
+        return "starting", "the script, which catches up with the job"
     if training and len(workers) > 1:
         return "training", f"on {len(training)} of {counted(len(workers), 'GPU')}"
     if training:
         return "training", ""
     if is_trained and WorkerState.RUNNING in states:
         return "finished", "the training, but its script still runs"
+    if any(worker.state == WorkerState.RUNNING and worker.inputs.has_joined for worker in workers):
+        return "waiting", "for its script, which is out of the job"
     if states & {WorkerState.RUNNING, WorkerState.PREPARING}:
         return "starting", "the script"
     if states & {WorkerState.FINISHED, WorkerState.NOT_THE_WRITER}:

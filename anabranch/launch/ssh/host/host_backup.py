@@ -2,9 +2,8 @@
 
 Besides the copy of a checkpoint (`host_copy.py`), the launch's folder `host/` has these files:
 
-- `machine` names the machine of a remote host.
-- `reached` has its last known step.
-- `moved` exists once it has moved to the launching machine.
+- `reached` has a remote host's last known step.
+- `moved` exists once it has moved.
 """
 
 from __future__ import annotations
@@ -30,19 +29,17 @@ STATUS_INTERVAL_S = 3.0
 #: The host writes a checkpoint every five minutes. Until then, the launcher asks for one after each of these pauses.
 EARLY_PAUSES_S = (1.0, 15.0, 30.0, 60.0, 120.0)
 COPY_INTERVAL_S = 30.0  # between later checks for a new checkpoint
+LAST_MERGES_S = 60.0
 FORMER_WORKERS_S = 15.0  # for a restored host to notice that they are gone
 
 _RESTORE_POLL_INTERVAL_S = 0.2
-_MACHINE = "machine"
 _REACHED = "reached"
 
 
 class HostBackup:
     """The launching machine's record of a remote host.
 
-    While that host runs, `OwnHosting` has called `record_machine`, and runs `track_progress` and `keep_copy` in
-    tasks. To move the host, it calls `restore` or `clear_run`, then `record_move` and `remove_copy`, so that an
-    interrupted move can be repeated.
+    While that host runs, `OwnHosting` runs `track_progress` and `keep_copy` in tasks. `Relocation` calls the rest.
     """
 
     def __init__(self, launch: LaunchContext) -> None:
@@ -50,28 +47,42 @@ class HostBackup:
         self._launch = launch
         self._copy = HostCopy(self.folder, launch.merge_waits)
 
-    def record_machine(self, name: str) -> None:
-        RunDirectory(self.folder).write(_MACHINE, name)
-
-    def former_machine(self) -> str:
-        """Return the machine on which a remote host has last run, or ""."""
-        return self._read(_MACHINE)
-
     def last_seen_step(self) -> int:
         """Return the step that `track_progress` has last recorded, or 0."""
         return int(self._read(_REACHED) or 0)
 
-    async def restore(self) -> bool:
-        """Make the copy the run directory of a host on this machine, and return whether there is one."""
-        return await asyncio.to_thread(self._copy.restore, self.folder / "run")
+    def copy_age_s(self) -> float | None:
+        """Return the time since the last copy, or None if there is none."""
+        return self._copy.age_s()
+
+    async def copy_ended(self, host: HostProcess) -> None:
+        """Copy the last model of a host that was stopped. Raises `MachineFailed` if that is not possible."""
+        machine = host.machine
+        folder = machine.worker_path(host.folder_name)
+        try:
+            is_newest = await machine.persist(lambda: self._copy.finish(machine, folder, self._launch.plan.id))
+        except OSError as error:
+            raise MachineFailed(f"its checkpoint cannot be copied to this machine: {error}") from None
+        if not is_newest:
+            raise MachineFailed("it has not saved its model")
+
+    async def restore(self, host: HostProcess) -> bool:
+        """Make the copy the run directory of a new host, and return whether there is one."""
+        if not host.is_remote:
+            return await asyncio.to_thread(self._copy.restore, self.folder / "run")
+        if self.copy_age_s() is None:
+            return False
+        await host.machine.persist(lambda: self._copy.upload(host.machine, host.directory))
+        return True
 
     async def clear_run(self) -> None:
         """Let the next host on this machine begin empty."""
         await asyncio.to_thread(shutil.rmtree, self.folder / "run", ignore_errors=True)
 
     def record_move(self, reason: str) -> None:
-        """Record that the host stays on the launching machine for the rest of the launch."""
-        RunDirectory(self.folder).write(MOVED_HOST, reason)
+        """Let the same command continue the job, although its --host-on names another machine."""
+        with suppress(UsageError):  # The disk is full.
+            RunDirectory(self.folder).write(MOVED_HOST, reason)
 
     def remove_copy(self) -> None:
         self._copy.remove()
@@ -128,16 +139,25 @@ class HostBackup:
             last_copy_s = time.monotonic() - began
 
 
-def lost_work(restored: int | None, reached: int) -> str:
-    """Say what a move costs. `restored` is the step of the copied checkpoint, if there is one."""
-    if restored is None:
-        text = "no checkpoint had been copied here yet, so the job starts again"
-    else:
-        text = f"the job continues from the copied checkpoint of step {restored:,}"
-    lost = reached - (restored or 0)
+def lost_work(restored: int, reached: int) -> str:
+    """Say what a move costs. `restored` is the step of the copied checkpoint."""
+    text = f"the job continues from the copied checkpoint of step {restored:,}"
+    lost = reached - restored
     if lost > 0:
         text += f". It was last seen at step {reached:,}, so the work of about {lost:,} steps is lost"
     return text
+
+
+async def await_last_merges(host: HostProcess) -> None:
+    """Wait until a host has merged what its workers have sent as they left."""
+    give_up_at = time.monotonic() + LAST_MERGES_S
+    tokens = None
+    while host.is_up and time.monotonic() < give_up_at:
+        status = await host.status()
+        if status and not status.get("live") and status.get("tokens") == tokens:
+            return
+        tokens = status.get("tokens")
+        await asyncio.sleep(2 * SETTLE_S)
 
 
 async def restored_step(host: HostProcess) -> int:

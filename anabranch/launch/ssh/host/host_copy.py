@@ -11,10 +11,11 @@ import json
 import os
 import secrets
 import shutil
+import time
 import zlib
 from asyncio.subprocess import Process
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 from anabranch._util.values import size_text
@@ -32,7 +33,7 @@ _COPY = "copy"
 
 
 class HostCopy:
-    """One launch's copy. `HostBackup` calls `update` repeatedly, and `restore` if the host must move.
+    """One launch's copy. `HostBackup` calls `update` repeatedly, and `restore` or `upload` if the host must move.
 
     `Retrieval` calls `finish` when the launch has ended without results that replace the host's model.
     """
@@ -115,6 +116,27 @@ class HostCopy:
         shutil.copytree(self._link, run, copy_function=_duplicate)
         return True
 
+    async def upload(self, machine: Machine, run: str) -> None:
+        """Make the copy the run directory `run` on a machine."""
+        paths = sorted(path for path in self._link.rglob("*") if path.is_file())
+        files = [[str(path.relative_to(self._link)), path.stat().st_size, path.stat().st_mtime_ns] for path in paths]
+        size = size_text(sum(path.stat().st_size for path in paths))
+        with machine.activity.doing("sending", f"the host's checkpoint ({size})"):
+            async with machine.shell.start(f"{machine.installation.command(host_files.__name__)} receive") as process:
+                write(process, json.dumps({"run": run, "files": files}).encode() + b"\n")
+                with suppress(ConnectionError):  # The process has ended, and its status says why.
+                    for path in paths:
+                        await _write_pieces(process, path)
+                failure = await machine.shell.failure_of(process)
+                if process.returncode:
+                    raise failure
+
+    def age_s(self) -> float | None:
+        """Return the time since the last copy, or None if there is none."""
+        if not self._link.exists():
+            return None
+        return time.time() - self._link.lstat().st_mtime
+
     def newest_weights(self) -> Path | None:
         """Return the file with the current job's latest copied weights, if there is one."""
         return max(self._link.glob("checkpoints/*/theta.safetensors"), default=None)
@@ -164,6 +186,14 @@ def _duplicate(source: str | Path, target: str | Path) -> None:
         os.link(source, target)
     except OSError:  # Some file systems have no hard links.
         shutil.copy2(source, target)
+
+
+async def _write_pieces(process: Process, path: Path) -> None:
+    assert process.stdin is not None
+    with await asyncio.to_thread(path.open, "rb") as file:
+        while data := await asyncio.to_thread(file.read, host_files.PIECE_BYTES):
+            write(process, host_files.packed(data))
+            await process.stdin.drain()
 
 
 async def _read_piece(process: Process, number: int, offset: int, count: int) -> bytes:

@@ -54,6 +54,21 @@ def host_of(folder: Path, *, accepts_copy: bool = False) -> str:
     raise UsageError(f"the launch {folder} {_why_unreachable(plan, folder)}")
 
 
+def why_machine_must_stay(folder: Path, worker: str) -> str:
+    """Explain why ending a worker of one of the project's launches does not free its machine, or return ""."""
+    for launch_folder in LaunchFolder.all_around(folder):
+        with suppress(UsageError):  # A later release has written it.
+            plan = launch_folder.plan()
+            for machine, workers in plan.workers.items():
+                if worker in workers and launch_folder.is_running(plan):
+                    reason = "runs the job's host" if machine == plan.host_on else "has the script's files"
+                    return (
+                        f"{machine} still {reason}, so do not switch it off. "
+                        f"`anabranch attach --remove {machine}` frees it"
+                    )
+    return ""
+
+
 def _url_in(file: Path) -> RunUrl | None:
     with suppress(FileNotFoundError):
         return RunUrl.parse(file.read_text(encoding="utf-8").strip())

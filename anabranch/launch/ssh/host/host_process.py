@@ -14,18 +14,17 @@ from types import ModuleType
 from typing import Any
 
 from anabranch._util import compat
-from anabranch._util.loops import run_beside
+from anabranch._util.loops import end_tasks, run_beside
 from anabranch.errors import AnabranchError, ConnectionLost, MachineFailed, ServerError
 from anabranch.host.run_setup.run_directory import LOOPBACK
 from anabranch.host.services import local_socket
 from anabranch.launch.ssh.context import LaunchContext
-from anabranch.launch.ssh.holdings import HOST_FOLDER
+from anabranch.launch.ssh.holdings import HOST_FOLDER, host_folder
 from anabranch.launch.ssh.host.routes import free_port
 from anabranch.launch.ssh.machines.address import LOCAL
 from anabranch.launch.ssh.machines.environment import Installation
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.remote_process import (
-    SETTLE_S,
     FailureCounter,
     ProcessExit,
     RemoteProcess,
@@ -43,7 +42,7 @@ ANSWER_S = 10.0
 class _Life(Enum):
     """What the launcher knows about the host's process. NEW ──▶ MAY_BE_RUNNING ◀──▶ EXITED."""
 
-    NEW = auto()  # It has not been started, and no job has trained.
+    NEW = auto()  # It has never been started.
     MAY_BE_RUNNING = auto()  # It was started, perhaps by another launcher, and its end is not known.
     EXITED = auto()
 
@@ -51,40 +50,48 @@ class _Life(Enum):
 class HostProcess:
     """`anabranch up` on one machine. A host that moves gets a new instance.
 
-    `OwnHosting` runs `run` in a task, and ends it with `stop`. Each attempt within `run` starts the host through a
+    `OwnHosting` calls `start`, and later `stop` or `abandon`. Each attempt within its task starts the host through a
     keeper, or follows the one that may be running. It then reads the host's addresses from the run directory, and
     forwards its ports. From then on the host `is_up`, and `status` and `write_checkpoint` work.
     """
 
-    def __init__(self, launch: LaunchContext, machine: Machine | None, *, may_be_running: bool = False) -> None:
+    def __init__(
+        self,
+        launch: LaunchContext,
+        machine: Machine | None,
+        *,
+        number: int,
+        may_be_running: bool = False,
+        is_moved: bool = False,
+    ) -> None:
         """`machine` is None for the launching machine, where the host then runs in the launch's own folder."""
         self.machine = machine or Machine(launch, NAME, LOCAL)
         self.is_remote = not self.machine.shell.is_local
         self.is_quiet = False  # Its lines go only to the log.
-        self.stays = False  # It does not exit after a job.
+        self.number = number
+        self.folder_name = host_folder(number)
+        self.task: asyncio.Task[None] | None = None  # returns once the host has exited after its job
 
-        # These are valid while it `is_up`.
+        # These are known once it has been up.
         self.own_url: RunUrl | None = None  # as the host has written it
         self.local_url: RunUrl | None = None  # for the launching machine, if the ports can be forwarded
         self.page_port = 0  # on the launching machine
 
         self._launch = launch
+        self._is_moved = is_moved
         self._is_here = machine is None
         self._run_name = "run" if self._is_here else host_files.run_name(launch.plan.id)
         # A log holds one keeper's output, and the host may move here.
-        log_name = f"{NAME}.{self.machine.name}" if self.is_remote else NAME
+        log_name = f"{self.folder_name}.{self.machine.name}" if self.is_remote else NAME
         self._process = RemoteProcess(launch, self.machine, log_name, self._show_line)
         if may_be_running:
             self._life = _Life.MAY_BE_RUNNING
-        elif launch.plan.state == "starting":
+        elif is_moved or launch.plan.state == "starting":
             self._life = _Life.NEW
         else:
             self._life = _Life.EXITED
-        self._must_continue_detached = self._life is _Life.EXITED and launch.plan.is_detached
         self._has_addresses = False
         self._is_ending = False
-        self._has_returned = asyncio.Event()  # `run` is not running.
-        self._has_returned.set()
         self._ports: dict[int, int] = {}  # of this machine, by the host's ports to which they lead
         self._forwarded: set[tuple[int, int]] = set()  # the connection, and the host's port
 
@@ -101,48 +108,70 @@ class HostProcess:
     def _keeper_folder(self) -> str:
         if self._is_here:
             return str(self._launch.folder.path / "host")
-        return self.machine.worker_path(NAME)
+        return self.machine.worker_path(self.folder_name)
+
+    def start(self, *, is_ready: bool = False) -> asyncio.Task[None]:
+        """Start or follow the host, unless its task runs. That raises `ServerError` if the host keeps failing.
+
+        With `is_ready`, the first start does not wait for the machine, which may be busy receiving the project.
+        """
+        if self.task is None or self.task.done():
+            self._is_ending = False
+            self.task = asyncio.create_task(self._run(is_ready), name="run the host")
+        return self.task
+
+    def has_ended(self) -> bool:
+        """Whether the host has exited after its job. Raises the error of its task."""
+        if self.task is None or not self.task.done():
+            return False
+        self.task.result()
+        return True
 
     async def stop(self) -> None:
-        """End the host if it can be reached. Otherwise, the caller must still cancel `run`."""
+        """Let the host save its model and end, if it can be reached."""
         self._is_ending = True
-        if self._life is _Life.MAY_BE_RUNNING and (self._is_here or self.machine.shell.is_connected):
+        is_reached = self._is_here or self.machine.shell.is_connected
+        if self.task is not None and self._life is _Life.MAY_BE_RUNNING and is_reached:
             self._process.stop()
-            await self._has_returned.wait()
+            await asyncio.wait([self.task])
+        await self.unfollow()
+
+    async def abandon(self) -> None:
+        """Give up a host that has no job. One on another machine is left to `relocation.delete_host`."""
+        if self.is_remote:
+            await self.unfollow()
+        else:
+            await self.stop()
+
+    async def unfollow(self) -> None:
+        if self.task is not None:
+            await end_tasks(self.task)
 
     def kill(self) -> None:
         """Cut `stop` short, and lose whatever the host has not saved."""
         self._process.kill()
-
-    async def run(self, *, is_ready: bool = False) -> None:
-        """Return once the host has exited after its job. Raises `ServerError` if it keeps failing.
-
-        With `is_ready`, the first start does not wait for the machine, which may be busy receiving the project.
-        """
-        self._has_returned.clear()
-        try:
-            await self._run(is_ready)
-        finally:
-            self._has_returned.set()
 
     async def _run(self, is_ready: bool) -> None:
         failures = FailureCounter()
         problem = ""
         while not failures.is_exhausted:
             failures.begin_attempt()
+            connection = self.machine.connection_count
             try:
                 if self._is_here:
                     self.machine.installation = Installation(sys.executable)
-                elif failures.count or not is_ready:
+                elif not is_ready:
                     await self.machine.ensure_ready()
+                is_ready = False
                 problem = await self._attempt()
                 if not problem:
                     return
             except ConnectionLost as error:
-                if self._is_ending and not self._launch.plan.is_detached:  # Its keeper ends it.
+                if self._is_ending:  # `Retrieval` ends it, if its machine returns.
                     return
+                if await self._process.is_cut_off(connection):
+                    continue
                 problem = str(error)
-                await asyncio.sleep(SETTLE_S)
             except MachineFailed as error:
                 where = "this machine" if self._is_here else self.machine.name
                 raise ServerError(f"the host cannot run on {where}: {error}") from None
@@ -158,7 +187,7 @@ class HostProcess:
             await self._prepare_restart()
             start = self._start_request(is_restart=True)
         if not self._is_here:
-            self._launch.hold(self.machine.holding("host", NAME))
+            self._launch.hold(self.machine.holding("host", self.folder_name))
         self._life = _Life.MAY_BE_RUNNING
         end = await self._follow(start)
         self._life = _Life.EXITED
@@ -176,19 +205,13 @@ class HostProcess:
     def _holds_the_job(self) -> bool:
         """Whether the run directory holds a job of which the launcher may have a copy."""
         plan = self._launch.plan
-        return not self._is_here and plan.state == "training" and not (plan.is_detached or self._is_ending)
+        return not self._is_here and plan.state == "training" and not self._is_ending
 
     async def _prepare_restart(self) -> None:
         """Remove a killed host's sign of life. A machine that was replaced would begin the job anew in silence."""
         script = f'run={shlex.quote(self.directory)}; rm -f "$run/{local_socket.NAME}"'
-        problem = ""
         if self._holds_the_job():
-            problem = "its folder there is gone"
-        elif self._must_continue_detached:
-            problem = "its folder there is gone. Continue the job without --detach, or start anew with --again"
-        self._must_continue_detached = False
-        if problem:
-            script += f'; [ -e "$run/url" ] || {{ echo {shlex.quote(problem)} >&2; exit 1; }}'
+            script += '; [ -e "$run/url" ] || { echo "its folder there is gone" >&2; exit 1; }'
         await self.machine.shell.run(script)
 
     async def _follow(self, start: StartRequest | None) -> ProcessExit:
@@ -203,7 +226,8 @@ class HostProcess:
         # Workers may come through one forwarded port, so there is no second server.
         options = "--name launch --host 0.0.0.0 --tls --payloads none"
         # After a restart, its job may be finished, and it would then exit before a worker asks for the model.
-        if is_restart or self.stays:
+        # After a move, it does not hear of the running programs, which may train again.
+        if is_restart or self._is_moved:
             options += " --stay"
         # No launch gets this folder while another one's model is only here.
         kept = f"{self._run_name}|{host_files.run_name(self._launch.plan.spared_launch)}"
@@ -213,7 +237,7 @@ class HostProcess:
         for name, value in self._launch.plan.variables.items():
             if name.startswith("ANABRANCH_") and value is not None:  # Settings hold wherever the host runs.
                 variables[name] = value
-        return StartRequest(script, variables, self._launch.plan.is_detached, SAVE_S, SAVE_S)
+        return StartRequest(script, variables, self._launch.plan.away_s, SAVE_S, SAVE_S)
 
     def _show_line(self, line: str) -> None:
         if not (self._is_ending or self.is_quiet):
@@ -228,12 +252,13 @@ class HostProcess:
             echo; cat "$run/url" "$run/page-port" """
         )
         url, page_port = output.split()[-2:]
-        self.own_url = RunUrl.parse(url)
-        port = await self._forward(self.own_url.hosts[0][1])
+        own_url = RunUrl.parse(url)
+        port = await self._forward(own_url.hosts[0][1])
         self.page_port = await self._forward(int(page_port))
-        self.local_url = self.own_url.at((LOOPBACK, port))
+        self.local_url = own_url.at((LOOPBACK, port))
         if self.is_remote and await _is_refused(port):
             self.local_url = None
+        self.own_url = own_url
         self._has_addresses = True
 
     async def _forward(self, port: int) -> int:
@@ -249,25 +274,51 @@ class HostProcess:
 
     async def status(self) -> dict[str, Any]:
         """Return the run's status, which is empty if the host does not answer."""
-        operate = await import_operate()
-        with suppress(AnabranchError, ValueError, *operate.STALL):
-            async with compat.timeout(ANSWER_S):
-                if self.local_url is not None:
-                    return dict(await operate.status(self.local_url))
-                command = (
-                    f"{self.machine.installation.command('anabranch')} status --json {shlex.quote(self.directory)}"
-                )
-                output = await self.machine.shell.run(command)
-                return dict(json.loads(output[output.index("{") :]))
+        if self.local_url is not None:
+            return await status_at(self.local_url)
+        with suppress(MachineFailed, ValueError, TimeoutError):
+            output = await self._run_command("status", "--json")
+            return dict(json.loads(output[output.index("{") :]))
         return {}
+
+    async def drain(self, worker: str) -> bool:
+        """Ask a worker to send its last work and leave. Return False if it is not in the run."""
+        if self.local_url is not None:
+            return await command_at(self.local_url, "drain", worker)
+        with suppress(MachineFailed, TimeoutError):
+            await self._run_command("drain", worker)
+            return True
+        return False
+
+    async def _run_command(self, command: str, argument: str) -> str:
+        """Without a forwarded port, only a command on its own machine reaches the host."""
+        words = shlex.join([command, self.directory, argument])
+        async with compat.timeout(ANSWER_S):
+            return await self.machine.shell.run(f"{self.machine.installation.command('anabranch')} {words}")
 
     async def write_checkpoint(self) -> None:
         """Ask for a checkpoint, and wait for it. If that fails, the host still writes its regular ones."""
-        operate = await import_operate()
         if self.local_url is not None:
-            with suppress(AnabranchError, *operate.STALL):
-                async with compat.timeout(SAVE_S):
-                    await operate.obeyed(self.local_url, "checkpoint", lambda _: None, by="the launcher")
+            await command_at(self.local_url, "checkpoint")
+
+
+async def status_at(url: RunUrl) -> dict[str, Any]:
+    """Return a run's status, which is empty if its host does not answer."""
+    operate = await import_operate()
+    with suppress(AnabranchError, ValueError, *operate.STALL):
+        async with compat.timeout(ANSWER_S):
+            return dict(await operate.status(url))
+    return {}
+
+
+async def command_at(url: RunUrl, action: str, member: str = "") -> bool:
+    """Send a run an operator's command, and return whether it has been carried out."""
+    operate = await import_operate()
+    with suppress(AnabranchError, *operate.STALL):
+        async with compat.timeout(SAVE_S):
+            await operate.obeyed(url, action, lambda _: None, key=member, by="the launcher")
+            return True
+    return False
 
 
 async def import_operate() -> ModuleType:

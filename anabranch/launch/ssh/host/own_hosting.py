@@ -3,48 +3,46 @@
 The host starts on the launching machine at once, so that `routes.py` costs no time on a fast network. It gives way if
 another machine is clearly better, before any worker has its URL. The next launches then go straight to that machine.
 
-If that machine is lost, the host moves to the launching machine for good. Unchanged loops keep running, and bring
-their job along (`survivors.py`). Any other script is started again, and gets the checkpoint of `host_backup.py`.
+If that machine is lost or is given back, `relocation.py` moves the host.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
 import time
-from collections.abc import Coroutine, Mapping
+from collections.abc import Collection, Coroutine, Mapping
 from contextlib import suppress
 from enum import Enum, auto
+from functools import partial
 from typing import Any, TypeVar
 
 from anabranch._util.loops import end_tasks
-from anabranch.errors import MachineFailed, ServerError
+from anabranch.errors import MachineFailed, ServerError, UsageError
 from anabranch.host.run_setup.run_directory import LOOPBACK
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.host import routes
-from anabranch.launch.ssh.host.host_backup import HostBackup, lost_work, restored_step
+from anabranch.launch.ssh.host.host_backup import HostBackup
 from anabranch.launch.ssh.host.host_process import HostProcess
-from anabranch.launch.ssh.host.hosting import Hosting
-from anabranch.launch.ssh.host.survivors import Survivors
+from anabranch.launch.ssh.host.hosting import Hosting, Route
+from anabranch.launch.ssh.host.relocation import Relocation, delete_host
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.remote_process import SETTLE_S
 from anabranch.queue.client.url import RunUrl
 
 T = TypeVar("T")
 
-#: The time for the host's machine to come back while another is connected. It exceeds the pause between attempts.
-MAX_ABSENCE_S = 30.0
 OTHER_MACHINE_S = 20.0  # for another machine to connect, if the host's has failed
+ASK_OTHERS_S = 10.0  # between two questions whether they still reach a host that the launcher does not
 
 _POLL_INTERVAL_S = 0.02
 
 
 class _Stage(Enum):
-    """PLACING ──▶ SERVING, and from either of them at most once ──▶ MOVING ──▶ SERVING."""
+    """PLACING ──▶ SERVING, and from either of them ──▶ MOVING ──▶ SERVING."""
 
     PLACING = auto()  # The host may yet give way to another machine.
     SERVING = auto()  # Workers may be sent to it.
-    MOVING = auto()  # Its machine is lost, and it is being restored on the launching machine.
+    MOVING = auto()  # Its job is on the way to another machine.
 
 
 class OwnHosting(Hosting):
@@ -59,9 +57,9 @@ class OwnHosting(Hosting):
         self._plan = launch.plan
         self._machines = machines
         self._backup = HostBackup(launch)
-        if self._launch.folder.has_moved_host():  # The same command may name the lost machine with --host-on.
-            self._record_machine("")
-        self._host = HostProcess(launch, machines.get(self._plan.host_on), may_be_running=attaches)
+        machine = machines.get(self._plan.host_on)
+        self._host = HostProcess(launch, machine, number=self._plan.host_number, may_be_running=attaches)
+        self._attaches = attaches
         self._stage = _Stage.PLACING
         self._is_ending = False  # `end` may come in any stage.
         self._chooses_machine = self._plan.chooses_host and self._plan.state == "starting" and not attaches
@@ -70,11 +68,13 @@ class OwnHosting(Hosting):
         self._main_task: asyncio.Task[None] | None = None
         self._background: list[asyncio.Task[Any]] = []
         self._retiring: asyncio.Task[None] | None = None  # ends the host here, if that has given way to a machine
-        self._recalls: dict[str, asyncio.Task[None]] = {}  # Each takes a machine's workers from the former host.
-
-        self._routed: dict[str, Machine] = {}  # the machines that have the host's URL
         self._compiling: set[str] = set()  # the machines that were asked to compile the kernels
-        self._shown_messages: set[str] = set()
+
+        self._relocation: Relocation | None = None  # the latest
+        self._leaving: Collection[str] = ()  # the machines that a removal wants the host to leave
+        self._obstacle = ""  # to that
+        self._failed: set[str] = set()  # the machines on which it has kept failing
+        self._deletions: dict[HostProcess, asyncio.Task[None]] = {}
 
     def begin(self) -> None:
         self._main_task = asyncio.create_task(self._keep_host(), name="keep the host")
@@ -92,7 +92,7 @@ class OwnHosting(Hosting):
     async def url(self) -> RunUrl:
         while not self._is_up():
             assert self._main_task is not None
-            if self._main_task.done():
+            if self._main_task.done() and not self._is_ending:
                 self._main_task.result()
                 self.begin()
             await asyncio.sleep(_POLL_INTERVAL_S)
@@ -106,7 +106,7 @@ class OwnHosting(Hosting):
         self._show_page_address()
         return self._host.local_url
 
-    async def route(self, machine: Machine) -> tuple[RunUrl, bool]:
+    async def route(self, machine: Machine) -> Route:
         has_given_way = self._retiring is not None
         if has_given_way and machine.name not in self._compiling:
             self._compiling.add(machine.name)
@@ -114,22 +114,50 @@ class OwnHosting(Hosting):
         while True:
             await self.url()
             host = self._host
-            if machine.name in self._recalls:
-                await asyncio.wait([self._recalls[machine.name]])
-            route = await super().route(machine)
-            if host is self._host:  # It has not moved meanwhile.
-                self._routed[machine.name] = machine
+            route = await self._route_to(host, machine)
+            if host is self._host and self._stage is _Stage.SERVING:  # It has not moved meanwhile.
+                self._explain_absence(machine, route)
                 return route
+
+    async def status(self) -> dict[str, Any]:
+        return await self._host.status() if self._is_up() else {}
+
+    async def drain(self, worker: str) -> bool:
+        return self._is_up() and await self._host.drain(worker)
+
+    async def leave(self, machines: Collection[str]) -> None:
+        self._leaving = machines
+        self._obstacle = ""
+        try:
+            while self._must_leave() or self._stage is _Stage.MOVING:
+                await self.url()
+                await asyncio.sleep(_POLL_INTERVAL_S)
+        finally:
+            self._leaving = ()
+        if self._obstacle:
+            raise UsageError(
+                f"the host cannot leave {self._plan.host_on}, because {self._obstacle}. Keep that machine running, "
+                "and repeat this command once that is solved"
+            )
+        for host, deleting in list(self._deletions.items()):
+            while host.machine.shell.is_connected and not deleting.done():  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def end(self, *, stops: bool) -> None:
         self._is_ending = True
         if self._main_task is None:
             return
+        await end_tasks(self._main_task)
+        hosts = {self._host}
+        if self._relocation is not None:
+            hosts.add(self._relocation.host)
         try:
             if stops:
-                await self._host.stop()
+                await asyncio.gather(*(host.stop() for host in hosts))
+            if self._retiring is not None:
+                await asyncio.wait([self._retiring])
         finally:
-            await end_tasks(self._main_task, *self._background)
+            await end_tasks(*self._background, *(host.task for host in hosts if host.task is not None))
 
     def kill(self) -> None:
         self._host.kill()
@@ -146,14 +174,16 @@ class OwnHosting(Hosting):
         else:
             self._notify_once(f"the status page is http://{LOOPBACK}:{self._host.page_port}/")
 
-    def _notify_once(self, text: str) -> None:
-        if text not in self._shown_messages:
-            self._shown_messages.add(text)
-            self._launch.screen.notify(text)
+    async def _route_to(self, host: HostProcess, machine: Machine) -> Route:
+        while host.own_url is None:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_INTERVAL_S)
+        direct_url = await self._direct_url_to(host, machine, host.own_url)
+        url = direct_url or await self._tunnel_to(host.local_url or host.own_url, machine)
+        leads_here = not (host.is_remote or machine.shell.is_local or self._plan.is_detached)
+        moving_workers = 0 if self._relocation is None else self._relocation.moving_workers
+        return Route(url, direct_url is None or leads_here, host.number, moving_workers)
 
-    async def _direct_url(self, machine: Machine, url: RunUrl) -> RunUrl | None:
-        host = self._host
-        own_url = host.own_url or url
+    async def _direct_url_to(self, host: HostProcess, machine: Machine, own_url: RunUrl) -> RunUrl | None:
         _, port = own_url.hosts[0]
         if machine is host.machine or (machine.shell.is_local and not host.is_remote):
             return own_url.at((LOOPBACK, port))
@@ -162,8 +192,10 @@ class OwnHosting(Hosting):
         else:
             addresses = routes.our_addresses_for(machine)
         if addresses:
-            address = await machine.call_remote("reach", hosts=addresses, port=port, certificate=url.cert)
+            where: dict[str, Any] = {"hosts": addresses, "port": port, "certificate": own_url.cert}
+            address = await machine.call_remote("reach", **where)
             if address:
+                self._plan.host_address = where
                 return own_url.at((address, port))
         if host.local_url is None:
             raise MachineFailed(
@@ -171,11 +203,6 @@ class OwnHosting(Hosting):
                 "that with AllowTcpForwarding"
             )
         return None
-
-    def _record_machine(self, name: str) -> None:
-        """Store where the host runs. The name of the launching machine is ""."""
-        self._plan.host_on = name
-        self._launch.store_plan()
 
     def _spawn(self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
         task = asyncio.create_task(work, name=name)
@@ -191,17 +218,22 @@ class OwnHosting(Hosting):
             is_just_chosen = await self._take_preferred_machine() or await self._run_here_or_give_way()
             if not is_just_chosen:
                 return
-        former_machine = self._backup.former_machine()
-        if former_machine and not self._host.is_remote and not self._launch.folder.has_moved_host():
-            await self._move_here(f"this command does not put the host on {former_machine}, where it ran before")
-            return
+        if self._plan.host_on not in ("", *self._machines):
+            await self._wait_for_any_machine()
+            await self._move(f"this command does not name {self._plan.host_on}, where the host ran before")
+        elif self._plan.is_host_moving and self.may_move:
+            await asyncio.gather(*(_becomes_ready(self._machines[name]) for name in self._plan.workers))
+            is_reached = await _becomes_ready(self._host.machine)
+            await self._move("an earlier launcher has not completed its move", is_planned=is_reached)
+        while self._host.is_remote:
+            self._stage = _Stage.SERVING
+            reason = await self._run_remotely(is_ready=is_just_chosen)
+            if not reason:
+                return
+            is_just_chosen = False
+            await self._move(reason, is_planned=self._host.is_up)
         self._stage = _Stage.SERVING
-        if not self._host.is_remote:
-            await self._host.run()
-            return
-        problem = await self._run_remotely(is_ready=is_just_chosen)
-        if problem:
-            await self._move_here(problem)
+        await asyncio.shield(self._host.start())
 
     async def _take_preferred_machine(self) -> bool:
         """Choose the machine that a recent launch has chosen, and return whether that is possible."""
@@ -215,21 +247,22 @@ class OwnHosting(Hosting):
     async def _run_here_or_give_way(self) -> bool:
         """Run the host here until it ends, or until a machine is chosen for it. Return whether one is."""
         local_host = self._host
-        running = self._spawn(local_host.run(), "run the host here")
+        running = local_host.start()
         chosen = await routes.choose(self._machines, self._prepare_candidate, self._links_measured)
         if not chosen.machine or self._is_ending:
             self._stage = _Stage.SERVING
-            await running
+            await asyncio.shield(running)
             return False
-        self._retiring = self._spawn(_retire(local_host, running), "end the host here")
+        self._retiring = self._spawn(local_host.stop(), "end the host here")
         self._plan.links_measured_at = time.time()
         self._place_on(chosen.machine, chosen.reason)
         return True
 
     def _place_on(self, name: str, reason: str) -> None:
         self._launch.screen.notify(f"the host runs on {name}: {reason}. --host-on local keeps it on this machine")
-        self._record_machine(name)
-        self._host = HostProcess(self._launch, self._machines[name])
+        self._plan.host_on = name
+        self._launch.store_plan()
+        self._host = HostProcess(self._launch, self._machines[name], number=self._plan.host_number)
 
     def _prepare_candidate(self, machine: Machine) -> asyncio.Task[bool]:
         return self._spawn(_becomes_ready(machine), f"prepare {machine.name}")
@@ -237,49 +270,52 @@ class OwnHosting(Hosting):
     # --- serving on another machine -----------------------------------------------------------------------
 
     async def _run_remotely(self, *, is_ready: bool) -> str:
-        """Return "" once the host is no longer needed, or else the reason why it must move here."""
+        """Return "" once the host is no longer needed, or else the reason why it must move."""
         host = self._host
-        self._backup.record_machine(host.machine.name)
-        running = asyncio.create_task(host.run(is_ready=is_ready), name="run the host")
-        watchers = [self._spawn(self._backup.track_progress(host), "note the host's progress")]
-        if not self._plan.is_detached:
-            copying = self._backup.keep_copy(host, self._is_copy_wanted)
-            watchers.append(self._spawn(copying, "copy the host's checkpoints"))
+        running = host.start(is_ready=is_ready)
+        tracking = self._spawn(self._backup.track_progress(host), "note the host's progress")
+        copying = self._spawn(self._backup.keep_copy(host, self._is_copy_wanted), "copy the host's checkpoints")
         try:
-            if await self._is_machine_lost(host, running):
-                return f"{host.machine.name} does not answer"
-            running.result()
+            while not host.has_ended():
+                if self._must_leave() and (host.is_up or not host.machine.shell.is_connected):
+                    return f"{host.machine.name} is being removed"
+                if host.machine.is_absent and self._launch.is_online and self._may_move() and await self._is_gone():
+                    return f"{host.machine.name} does not answer"
+                await asyncio.wait([running], timeout=SETTLE_S)
         except ServerError as error:
+            can_move = self._may_move() and await self._wait_for_any_machine() and await self._is_gone()
             if self._plan.state == "collecting":
                 return ""
-            if self._may_move() and await self._wait_for_any_machine():
-                return str(error)
-            raise
+            if not can_move:
+                raise
+            if host.machine.shell.is_connected:
+                self._failed.add(host.machine.name)
+            return str(error)
         finally:
-            await end_tasks(running, *watchers)
+            await end_tasks(tracking, copying)
         return ""
 
-    async def _is_machine_lost(self, host: HostProcess, running: asyncio.Task[None]) -> bool:
-        """Wait until the host's task ends, or until its machine has been away for too long."""
-        absent_since = math.inf
-        while True:
-            done, _ = await asyncio.wait([running], timeout=SETTLE_S)
-            if done:
-                return False
-            # If no machine is connected, the trouble is probably the launching machine's own.
-            if host.machine.shell.is_connected or not self._is_any_machine_connected() or not self._may_move():
-                absent_since = math.inf
-                continue
-            absent_since = min(absent_since, time.monotonic())
-            if time.monotonic() - absent_since > MAX_ABSENCE_S:
-                return True
+    async def _is_gone(self) -> bool:
+        """The job may be training well on a host that only the launcher cannot reach, so the machines are asked."""
+        host = self._host
+        others = [self._machines[name] for name in self._plan.workers if name != host.machine.name]
+        for machine in others if self._plan.host_address and not self._must_leave() else ():
+            with suppress(MachineFailed):
+                if await machine.persist(partial(machine.call_remote, "reach", **self._plan.host_address)):
+                    self._notify_once(f"{machine.name} still reaches the host on {host.machine.name}, so it stays")
+                    await asyncio.sleep(ASK_OTHERS_S)
+                    return self._must_leave()
+        await asyncio.sleep(SETTLE_S)  # A worker may be about to report that it has finished.
+        return self._may_move() and not host.is_up
+
+    def _must_leave(self) -> bool:
+        return self._host.is_remote and self._host.machine.name in self._leaving and not self._obstacle
 
     def _is_copy_wanted(self) -> bool:
         return self._plan.state == "training" and not self._is_ending
 
     def _may_move(self) -> bool:
-        """A detached job may be running or finished on a machine that only the launcher cannot reach."""
-        if self._is_ending or self._plan.is_detached:
+        if self._is_ending or not self.may_move:
             return False
         return self._plan.state == "training" or (self._plan.state == "starting" and self._plan.chooses_host)
 
@@ -297,71 +333,34 @@ class OwnHosting(Hosting):
 
     # --- moving -------------------------------------------------------------------------------------------
 
-    async def _move_here(self, problem: str) -> None:
-        """Run the host on the launching machine from now on."""
+    async def _move(self, reason: str, *, is_planned: bool = False) -> None:
         self._stage = _Stage.MOVING
-        self._launch.screen.notify(f"{problem}. The host moves to this machine")
-        self._host = HostProcess(self._launch, None)
+        former = self._host
         if self._retiring is not None:
             await self._retiring
-        survivors = Survivors(self._launch, self._new_url_for)
-        await survivors.find(self._routed.values())
-        running = await self._continue_from(survivors)
-        for name, machine in self._routed.items():
-            self._recalls[name] = self._spawn(survivors.redirect(machine), f"redirect the workers of {name}")
-        if running is not None:
-            self._record_move(problem)
-            self._stage = _Stage.SERVING
-            await running
-            return
-        has_copy = await self._backup.restore()
-        self._record_move(problem)
-        if self._is_ending:
-            return
-        self._spawn(self._serve_once_restored(has_copy), "wait for the restored job")
-        await self._host.run()
-
-    async def _continue_from(self, survivors: Survivors) -> asyncio.Task[None] | None:
-        """Start a host with the weights of a running script. Return its task, or None if no script supplies them."""
-        notify = self._launch.screen.notify
-        for donor in survivors.donors():
-            await self._backup.clear_run()
-            if self._is_ending:
-                break
-            notify(f"the scripts keep running, and {donor.name} sends its weights to the new host")
-            self._host.stays = True  # It does not hear of the running programs, which may train again.
-            running = self._spawn(self._host.run(), "run the host here")
-            batch = await survivors.hand_over(donor, self._host)
-            if batch is not None:
-                notify(f"the job continues at batch {batch:,}")
-                return running
-            notify(f"{donor.name} has dropped out before its weights arrived")
-            await _retire(self._host, running)
-            self._host = HostProcess(self._launch, None)
-        return None
-
-    async def _new_url_for(self, machine: Machine) -> RunUrl:
-        """Unlike `route`, this does not wait until the host may get new scripts."""
-        while not self._host.is_up:  # noqa: ASYNC110
-            await asyncio.sleep(_POLL_INTERVAL_S)
-        assert self._host.local_url is not None
-        url, _ = await self._route_to(self._host.local_url, machine)
-        return url
-
-    def _record_move(self, problem: str) -> None:
-        self._backup.record_move(problem)
-        self._launch.settle(self._launch.held("host"))  # The job goes on without what that machine has.
-        self._record_machine("")
-        self._backup.remove_copy()
-
-    async def _serve_once_restored(self, has_copy: bool) -> None:
-        """Wait until the checkpoint is loaded, which may take longer than a worker would wait for its run."""
-        step = None
-        if has_copy:
-            step = await restored_step(self._host)
-        if self._plan.state == "training":
-            self._launch.screen.notify(lost_work(step, self._backup.last_seen_step()))
-        self._stage = _Stage.SERVING
+        if not is_planned:
+            await former.abandon()
+        # A user who repeats the command of a job without its host has asked for whatever is left of it.
+        is_repeated = not self._attaches and former.own_url is None
+        relocation = Relocation(
+            self._launch, self._machines, former, self._route_to, is_planned=is_planned, accepts_old_copy=is_repeated
+        )
+        self._relocation = relocation
+        try:
+            await relocation.run(reason, unfit={*self._leaving, *self._failed})
+        except MachineFailed as error:
+            self._obstacle = str(error)
+            self._plan.is_host_moving = False
+            self._launch.store_plan()
+        except ServerError:
+            self.is_lost = self._is_any_machine_connected()
+            raise
+        else:
+            self._host = relocation.host
+            if self._host.machine is former.machine:
+                self._obstacle = "no other machine can run it"
+        for host in relocation.discarded:
+            self._deletions[host] = self._spawn(delete_host(host, self._plan.id), "delete a former host")
 
 
 async def _becomes_ready(machine: Machine) -> bool:
@@ -375,9 +374,3 @@ async def _compile_kernels(machine: Machine) -> None:
     """Fill numba's cache while the scripts load. A new installation would otherwise hold up the first merge."""
     with suppress(MachineFailed):  # The host and the workers compile whatever is missing.
         await machine.shell.run(machine.installation.command("anabranch.merge.kernels.compiled"))
-
-
-async def _retire(host: HostProcess, running: asyncio.Task[None]) -> None:
-    """End a host that has no job."""
-    await host.stop()
-    await end_tasks(running)

@@ -18,6 +18,7 @@ import time
 from asyncio.subprocess import Process
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
+from functools import partial
 
 from anabranch._util import compat
 from anabranch._util.loops import end_tasks
@@ -83,6 +84,19 @@ async def can_host_soon(machine: Machine, prepare: Prepare) -> bool:
                 await asyncio.sleep(_POLL_INTERVAL_S)
             return not _is_busy(machine) and await asyncio.shield(prepare(machine))
     return False
+
+
+async def best_reached(machines: Sequence[Machine]) -> Machine:
+    """Return the first of the machines that forwards ports, and that most of the others reach directly."""
+    scores = {machines[0]: -1}
+    for machine in machines if len(machines) > 1 else ():
+        others = [other for other in machines if other is not machine]
+        with suppress(*_FAILURES):
+            candidate = await machine.persist(partial(measure_candidate, machine, others))
+            scores[machine] = candidate.forwards_ports + len(candidate.rates)
+            if len(candidate.rates) == len(others):
+                break
+    return max(scores, key=scores.__getitem__)
 
 
 async def _choose_among(

@@ -6,18 +6,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from anabranch.errors import ConnectionLost, MachineFailed
-from anabranch.launch.hook.host_move import Destination, WeightsReport
-from anabranch.launch.ssh.context import LaunchContext
+from anabranch.errors import MachineFailed
+from anabranch.launch.hook.host_move import Destination, Question, WeightsReport
 from anabranch.launch.ssh.host.host_process import HostProcess
+from anabranch.launch.ssh.host.hosting import Route
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.remote_process import SETTLE_S
 from anabranch.launch.ssh.remote import moving_scripts
-from anabranch.queue.client.url import RunUrl
 
 
 class Survivor(NamedTuple):
@@ -26,77 +25,66 @@ class Survivor(NamedTuple):
     report: WeightsReport | None  # None between two jobs, and after the last
 
 
-class Survivors:
-    """`OwnHosting` calls `find`, then `hand_over` for the `donors` until one succeeds, and then `redirect`."""
+async def find(workers: Mapping[Machine, list[str]], question: Question) -> list[Survivor]:
+    """Ask the scripts, which then stop training until they get the new host's URL. The best weights come first."""
 
-    def __init__(self, launch: LaunchContext, url_for: Callable[[Machine], Awaitable[RunUrl]]) -> None:
-        """`url_for` waits for the new host, and returns the URL at which a machine reaches it."""
-        self._plan = launch.plan
-        self._url_for = url_for
-        self._all: list[Survivor] = []
-        self._donor: Survivor | None = None  # whose weights the new host has
-
-    async def find(self, machines: Iterable[Machine]) -> None:
-        """Ask the scripts, which then stop training until they get the new host's URL."""
-        surveys = [_survey(machine, list(self._plan.workers.get(machine.name, ()))) for machine in machines]
-        self._all = [survivor for found in await asyncio.gather(*surveys) for survivor in found]
-
-    def donors(self) -> list[Survivor]:
-        """Return those from whose weights the job can continue, the best first."""
-        in_a_job = [survivor for survivor in self._all if survivor.report is not None]
-        return sorted(in_a_job, key=lambda survivor: survivor.report or (), reverse=True)
-
-    async def hand_over(self, donor: Survivor, host: HostProcess) -> int | None:
-        """Let a script give its job to an empty host. Return the job's batch, or None if that script has dropped out.
-
-        There is no time limit, because the script first finishes any evaluation, and its link may be slow.
-        """
+    async def ask(machine: Machine) -> list[Survivor]:
         with suppress(MachineFailed):
-            await self._direct(donor.machine, [donor.name], supplies_model=True)
-            is_in_its_job = True
-            while is_in_its_job:
-                await asyncio.sleep(SETTLE_S)
-                is_in_its_job = any(found.report for found in await _survey(donor.machine, [donor.name]))
-                status = await host.status()
-                if status.get("job"):
-                    self._donor = donor
-                    return int(status["job"]["step"])
-        self._all.remove(donor)
+            return await machine.persist(lambda: _survey(machine, workers[machine], question))
+        return []
+
+    found = [survivor for answers in await asyncio.gather(*map(ask, workers)) for survivor in answers]
+    return sorted(found, key=lambda survivor: survivor.report or (), reverse=True)
+
+
+async def hand_over(
+    donor: Survivor, host: HostProcess, route_of: Callable[[Machine], Awaitable[Route]]
+) -> int | None:
+    """Let a script give its job to an empty host. Return the job's batch, or None if that script has dropped out.
+
+    There is no time limit, because the script first finishes any evaluation, and its link may be slow.
+    """
+    machine = donor.machine
+
+    async def attempt() -> int | None:
+        connection = 0
+        is_in_its_job = True
+        while is_in_its_job:
+            await machine.ensure_ready()
+            if connection != machine.connection_count:  # Each connection needs its own tunnel.
+                connection = machine.connection_count
+                await _direct(machine, donor.name, await route_of(machine), supplies_model=True)
+            await asyncio.sleep(SETTLE_S)
+            is_in_its_job = any(found.report for found in await _survey(machine, [donor.name], Question(host.number)))
+            status = await host.status()
+            if status.get("job"):
+                return int(status["job"]["step"])
         return None
 
-    async def redirect(self, machine: Machine) -> None:
-        """Send a machine's survivors to the new host, and end its other scripts, which their workers start again."""
-        own = [survivor for survivor in self._all if survivor.machine is machine]
-        followers = [survivor.name for survivor in own if survivor is not self._donor]
-        while True:
-            try:
-                await machine.ensure_ready()
-                if followers:
-                    await self._direct(machine, followers, supplies_model=False)
-                await _call(machine, "stop", spared=[survivor.name for survivor in own])
-                return
-            except ConnectionLost:
-                await asyncio.sleep(SETTLE_S)
-            except MachineFailed:
-                if not followers:
-                    return
-                # They would wait for the URL forever. Their next start reports the reason.
-                own = [survivor for survivor in own if survivor is self._donor]
-                followers = []
-
-    async def _direct(self, machine: Machine, workers: list[str], *, supplies_model: bool) -> None:
-        destination = Destination(str(await self._url_for(machine)), supplies_model, len(self.donors()))
-        await _call(machine, "direct", workers=workers, destination=destination)
+    with suppress(MachineFailed):
+        return await machine.persist(attempt)
+    return None
 
 
-async def _survey(machine: Machine, workers: list[str]) -> list[Survivor]:
-    """A script does not outlive its machine's connection."""
-    if machine.shell.is_connected:
-        with suppress(MachineFailed):
-            found = await _call(machine, "survey", workers=workers)
-            return [Survivor(machine, name, fields and WeightsReport(*fields)) for name, fields in found.items()]
-    return []
+async def redirect(machine: Machine, worker: str, route: Route) -> bool:
+    """Send a script to a host that has its job. Return False if it cannot follow, and must be started again."""
+    if not await _survey(machine, [worker], Question(route.host_number)):
+        return False
+    await _direct(machine, worker, route, supplies_model=False)
+    return True
 
 
-async def _call(machine: Machine, action: str, **arguments: Any) -> Any:
+async def _direct(machine: Machine, worker: str, route: Route, *, supplies_model: bool) -> None:
+    url = await route.url_for(machine, worker, may_have_relay=True)
+    destination = Destination(str(url), supplies_model, route.moving_workers, route.host_number)
+    await call(machine, "direct", worker=worker, destination=destination)
+
+
+async def _survey(machine: Machine, workers: list[str], question: Question) -> list[Survivor]:
+    found = await call(machine, "survey", workers=workers, question=question)
+    return [Survivor(machine, name, fields and WeightsReport(*fields)) for name, fields in found.items()]
+
+
+async def call(machine: Machine, action: str, **arguments: Any) -> Any:
+    """Call a function of `remote/moving_scripts.py`."""
     return await machine.call_remote(action, moving_scripts.__name__, places=machine.worker_path(""), **arguments)

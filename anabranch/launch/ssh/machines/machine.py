@@ -6,11 +6,15 @@ import asyncio
 import json
 import os
 import time
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
+from anabranch._util.loops import run_beside
 from anabranch.errors import ConnectionLost, MachineFailed
+from anabranch.launch.local import gpus
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.display.activity import MachineActivity
 from anabranch.launch.ssh.holdings import HoldingKind, MachineHolding
@@ -19,10 +23,19 @@ from anabranch.launch.ssh.machines import login, probe
 from anabranch.launch.ssh.machines.environment import Installation, Installer
 from anabranch.launch.ssh.machines.shell import MachineShell
 from anabranch.launch.ssh.machines.subprocesses import last_line
+from anabranch.launch.ssh.phrases import time_limit
 from anabranch.launch.ssh.remote import folder, store
 
+T = TypeVar("T")
+
 FIRST_RETRY_S = 0.5
-MAX_RETRY_S = 15.0
+MAX_RETRY_S = 10.0
+REFUSED_RETRY_S = 180.0  # after a refused login, since a server may ban a client for frequent ones
+#: These two count only the time in which a machine does not answer while another one does.
+ABSENT_S = 30.0  # The job then goes on without what the machine has.
+GONE_S = 300.0  # The end of the launch then no longer waits for it.
+#: A longer attempt may include this machine's sleep, so it counts as no more.
+MAX_ATTEMPT_S = 25.0
 
 
 class Machine:
@@ -41,6 +54,7 @@ class Machine:
         self.address = address
         self._launch = launch
         self.shell = MachineShell(address, launch.sockets / os.urandom(4).hex())
+        launch.shells.append(self.shell)
         self.connection_count = 0  # Each connection has its own forwarded ports.
         self.waits_for_return = True  # after a lost connection
         self.needs_room = True  # at its first connection. Files can be fetched from a full disk.
@@ -48,6 +62,7 @@ class Machine:
         #: Why torch cannot use its GPU. This is "" if it can, and None until `check_gpu` has found out.
         self.gpu_problem: str | None = None
         self.folders_lock = asyncio.Lock()  # Its workers get their files one by one, so that they can share them.
+        self._absent_s = 0.0
         self._stack = AsyncExitStack()
         self._lock = asyncio.Lock()
         self._installed_on = 0  # the `connection_count` at the last installation
@@ -70,6 +85,18 @@ class Machine:
         """The folder of `remote/store.py`."""
         return f"{self.facts.folder}/{store.FOLDER}"
 
+    @property
+    def is_absent(self) -> bool:
+        return not self.shell.is_connected and (self._absent_s > ABSENT_S or self._failure is not None)
+
+    @property
+    def is_gone(self) -> bool:
+        return self._absent_s > GONE_S
+
+    def has_connection(self, number: int) -> bool:
+        """Whether the connection with this `connection_count` still holds."""
+        return self.shell.is_local or (self.shell.is_connected and self.connection_count == number)
+
     def reset_failure(self) -> None:
         """Give a machine that has dropped out a new try."""
         self._failure = None
@@ -82,8 +109,7 @@ class Machine:
                 raise self._failure
             try:
                 if not self.shell.is_connected:
-                    may_return = self.connection_count > 0 and self.waits_for_return
-                    await self._connect(self._launch.plan.wait_s if may_return else 0.0)
+                    await self._connect_patiently()
             except MachineFailed as error:
                 await self.close()  # It may have answered, so that `is_connected` would hold without any `facts`.
                 self._failure = MachineFailed(str(error))
@@ -91,25 +117,74 @@ class Machine:
             if installs and self._installed_on != self.connection_count:
                 await self._install()
 
-    async def _connect(self, patience_s: float) -> None:
-        plan = self._launch.plan
-        give_up_at = time.monotonic() + patience_s
-        wait_s = FIRST_RETRY_S
-        await self.close()
-        if patience_s:
-            self.notify(f"the connection is lost; trying again for {patience_s:g} s (--wait-s)")
-        is_remote = not self.shell.is_local  # This machine's commands inherit the launcher's environment.
-        script = probe.script(plan.remote_dir, logs_in=is_remote, conda_environment=plan.conda)
-        with self.activity.doing("checking", "the connection"):
+    async def persist(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Do some work, again after each lost connection. Raises `MachineFailed` once the machine `is_absent`."""
+
+        async def repeat() -> T:
             while True:
                 try:
-                    output = await self._stack.enter_async_context(self.shell.connected(script))
-                    break
+                    await self.ensure_ready()
+                    return await work()
                 except ConnectionLost:
-                    if time.monotonic() + wait_s > give_up_at:
+                    await asyncio.sleep(FIRST_RETRY_S)
+
+        async def watch() -> None:
+            while not self.is_absent:  # noqa: ASYNC110
+                await asyncio.sleep(FIRST_RETRY_S)
+            raise MachineFailed("it does not answer")
+
+        return await run_beside(repeat(), watch(), f"work on {self.name}")
+
+    async def _connect_patiently(self) -> None:
+        left_s = self._launch.plan.wait_s
+        if self._is_awaited() and left_s and not self._absent_s:
+            self.notify(
+                f"the connection is lost; trying again for {time_limit(left_s)} (--wait-s). If the machine is gone, "
+                f"`anabranch attach --remove {self.name}` gives it up"
+            )
+        pause_s = 0.0
+        with self.activity.doing("checking", "the connection"):
+            while True:
+                was_online = self._launch.is_online
+                await asyncio.sleep(pause_s)
+                began = time.monotonic()
+                try:
+                    await self._connect()
+                    break
+                except MachineFailed as error:
+                    spent_s = pause_s + min(time.monotonic() - began, MAX_ATTEMPT_S)
+                    left_s -= spent_s
+                    self._count_absence(spent_s, was_online=was_online)
+                    if left_s <= 0 or not self._is_awaited() or self.shell.is_connected:
                         raise
-                    await asyncio.sleep(wait_s)
-                    wait_s = min(2 * wait_s, MAX_RETRY_S)
+                    pause_s = min(self._next_pause_s(pause_s, error), left_s)
+        if self.connection_count > 1:
+            self.notify("it is connected again")
+        self._absent_s = 0.0
+
+    def _is_awaited(self) -> bool:
+        is_needless = self.is_gone and self._launch.plan.state in ("collecting", "finished")
+        return self.connection_count > 0 and self.waits_for_return and not is_needless
+
+    def _count_absence(self, spent_s: float, *, was_online: bool) -> None:
+        if was_online and self._launch.is_online:
+            self._absent_s += min(spent_s, MAX_ATTEMPT_S)
+        elif not self.is_absent:  # The other connections were already dead, but had not noticed it yet.
+            self._absent_s = 0.0
+
+    def _next_pause_s(self, pause_s: float, error: MachineFailed) -> float:
+        if isinstance(error, ConnectionLost):
+            return min(max(FIRST_RETRY_S, 2 * pause_s), MAX_RETRY_S)
+        if pause_s != REFUSED_RETRY_S:  # The agent of a laptop that has just woken may still be locked.
+            self.notify(f"{error}. Trying again every {REFUSED_RETRY_S:g} s")
+        return REFUSED_RETRY_S
+
+    async def _connect(self) -> None:
+        plan = self._launch.plan
+        await self.close()
+        is_remote = not self.shell.is_local  # This machine's commands inherit the launcher's environment.
+        script = probe.script(plan.remote_dir, logs_in=is_remote, conda_environment=plan.conda)
+        output = await self._stack.enter_async_context(self.shell.connected(script))
         needs_room = self.needs_room and not self.connection_count
         self.facts = probe.read(output, plan.variables.get("CUDA_VISIBLE_DEVICES"), needs_room=needs_room)
         self.shell.has_rsync = self.facts.has_rsync
@@ -160,6 +235,13 @@ class Machine:
             if self.gpu_problem is None:
                 with self.activity.doing("checking", "whether torch can use its GPU"):
                     self.gpu_problem = await self._installer().gpu_problem(self.installation)
+
+    async def refresh_busy_gpus(self) -> None:
+        """Update the `facts`. GPUs that the user has named are used even if they are busy."""
+        if self.facts.gpus and "CUDA_VISIBLE_DEVICES" not in self._launch.plan.variables:
+            output = await self.shell.run(f"echo{probe.LIST_GPUS}")
+            rows = [gpus.Gpu.parse(line.removeprefix("@gpu ")) for line in output.splitlines()]
+            self.facts = replace(self.facts, busy_gpus=gpus.busy(list(filter(None, rows)), self.facts.gpus))
 
     def store_log(self, text: str, kind: str = "install") -> Path:
         """Keep the output of a failed command in the launch's folder, and return the path to show."""

@@ -18,7 +18,7 @@ from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.display.screen import LineSplitter
 from anabranch.launch.ssh.display.script_bars import ScriptBars
 from anabranch.launch.ssh.machines.machine import Machine
-from anabranch.launch.ssh.machines.subprocesses import parse_report, write
+from anabranch.launch.ssh.machines.subprocesses import parse_report, sending_at_death, write
 from anabranch.launch.ssh.remote import keeper
 
 MAX_RESTARTS = 3  # in a row
@@ -34,7 +34,7 @@ class StartRequest:
 
     script: str
     variables: Mapping[str, str]
-    is_detached: bool
+    away_s: float  # for which it waits for a launcher that it needs
     stop_s: float  # from SIGTERM to SIGKILL
     orphan_s: float = keeper.ORPHAN_S
 
@@ -81,6 +81,9 @@ class RemoteProcess:
         self.log = launch.folder.log(name)
         self.recent = deque[str](maxlen=RECENT_LINES)
         self.running = asyncio.Event()
+        self._needs_launcher = False  # to reach the host. Without a launcher, it then ends after `away_s`.
+        self._follower: Process | None = None  # once it has its request
+        self._has_answered = False  # since `is_cut_off` was last asked
         self._launch = launch
         self._machine = machine
         self._name = name
@@ -102,14 +105,33 @@ class RemoteProcess:
         self._stop_sign = keeper.KILL
         self._stopping.set()
 
+    def set_dependence(self, *, needs_launcher: bool) -> None:
+        """Tell the keeper at once, because the launcher may detach before its next sign of life."""
+        self._needs_launcher = needs_launcher
+        if self._follower is not None:
+            write(self._follower, self._sign_of_life)
+
+    @property
+    def _sign_of_life(self) -> bytes:
+        return keeper.ALIVE if self._needs_launcher else keeper.INDEPENDENT
+
+    async def is_cut_off(self, connection: int) -> bool:
+        """Whether a `ConnectionLost` was due to the network or to sleep, and so is no failure of the program."""
+        await asyncio.sleep(SETTLE_S)
+        has_answered = self._has_answered
+        self._has_answered = False
+        return has_answered or not self._machine.has_connection(connection)
+
     async def run(self, folder: str, start: StartRequest | None) -> ProcessExit:
-        """Start the program, or with None follow the earlier start. Cancelling ends it, unless it is detached."""
+        """Start the program, or with None follow the earlier start. Cancelling leaves it running."""
         request: dict[str, Any] = {"place": folder, "launch": self._launch.plan.id, "offset": self._offset}
         if start is not None:
             request |= vars(start) | {"secrets": self._launch.secrets()}
             self.recent.clear()
             self._bars = ScriptBars()
-        async with self._machine.shell.start(self._machine.installation.command(keeper.__name__)) as process:
+        command = self._machine.installation.command(keeper.__name__)
+        last_sign = b"" if self._launch.plan.is_detached else keeper.GONE
+        async with self._machine.shell.start(command) as process, sending_at_death(process, last_sign):
             assert process.stdout is not None
             heartbeats = asyncio.create_task(
                 self._send_heartbeats(process, request), name=f"signs of life for {self._name}"
@@ -131,6 +153,7 @@ class RemoteProcess:
     def _take_report(self, report: dict[str, Any]) -> None:
         if report.get("is_running"):
             self.running.set()
+            self._has_answered = True
         if "output" in report:
             data = report["output"].encode("latin-1")
             self._offset = report["offset"]
@@ -148,9 +171,10 @@ class RemoteProcess:
 
     async def _send_heartbeats(self, process: Process, request: dict[str, Any]) -> None:
         write(process, json.dumps(request).encode() + b"\n")
+        self._follower = process
         while True:
             is_stopping = self._stopping.is_set()
-            write(process, self._stop_sign if is_stopping else keeper.ALIVE)
+            write(process, self._stop_sign if is_stopping else self._sign_of_life)
             if is_stopping:
                 await asyncio.sleep(HEARTBEAT_INTERVAL_S)
             else:

@@ -9,7 +9,7 @@ import asyncio
 import json
 import os
 import signal
-from asyncio.subprocess import PIPE, Process, SubprocessStreamProtocol
+from asyncio.subprocess import DEVNULL, PIPE, Process, SubprocessStreamProtocol
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any
@@ -47,6 +47,25 @@ async def started(*command: str, **options: Any) -> AsyncIterator[Process]:
             pipe.close()
         await process.wait()
         transport.close()
+
+
+@asynccontextmanager
+async def sending_at_death(process: Process, data: bytes) -> AsyncIterator[None]:
+    """Write to a process's input if this process is killed during the block. A helper outlives it for that."""
+    assert process.stdin is not None
+    if not data or process.stdin.is_closing():
+        yield
+        return
+    pipe = process.stdin.get_extra_info("pipe")
+    async with started(
+        "sh", "-c", 'read -r line; printf %s "$0"', data.decode(), stdout=pipe, stderr=DEVNULL
+    ) as helper:
+        try:
+            yield
+        finally:
+            if helper.returncode is None:
+                with suppress(ProcessLookupError):
+                    os.kill(helper.pid, signal.SIGKILL)  # It may have inherited an ignored SIGTERM.
 
 
 async def output_of(*command: str, data: bytes = b"", **options: Any) -> tuple[int, str, str]:

@@ -22,7 +22,7 @@ from anabranch.launch.hook.file_layout import TREE, is_within
 from anabranch.launch.hook.file_stamps import PROJECT
 from anabranch.launch.hook.machine_paths import is_weights
 from anabranch.launch.ssh.context import LaunchContext
-from anabranch.launch.ssh.holdings import HOST_FOLDER, HoldingKind, MachineHolding
+from anabranch.launch.ssh.holdings import HoldingKind, MachineHolding
 from anabranch.launch.ssh.host.host_copy import HostCopy
 from anabranch.launch.ssh.inputs import check, remedy
 from anabranch.launch.ssh.machines.machine import Machine
@@ -124,7 +124,7 @@ class Retrieval:
             self._notify(f"the host's model stays in {self._launch.folder}, from which `anabranch export` writes it")
         machine = self._machines.get(self._plan.host_on)
         if machine is not None and machine.shell.is_connected and not self._launch.held("host"):
-            run = f"{machine.worker_path(HOST_FOLDER)}/{host_files.run_name(self._plan.id)}"
+            run = f"{machine.worker_path(self._plan.host_folder)}/{host_files.run_name(self._plan.id)}"
             with suppress(MachineFailed, TimeoutError):  # The next launch there deletes it otherwise.
                 async with compat.timeout(CLEANUP_TIMEOUT_S):
                     await machine.shell.run(f"rm -rf {quote(run)}")

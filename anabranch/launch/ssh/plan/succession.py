@@ -49,6 +49,9 @@ def choose_folder(
     unsettled = _unsettled(earlier)
     for launch_folder, before in unsettled:
         if _continues(plan, files, launch_folder, before):
+            if launch_folder.has_moved_host() and plan.host_on != before.host_on:
+                notify(f"the job's host has moved to {before.host_on or 'this machine'}, where it continues")
+                plan.host_on = before.host_on
             _inherit(plan, before)
             others = [launch for launch in earlier if launch[0] is not launch_folder]
             if plan.place in _taken_places(others):  # A later launch has got it, after this one's files were here.
@@ -211,6 +214,8 @@ def _inherit(plan: LaunchPlan, before: LaunchPlan) -> None:
     plan.trees = before.trees
     plan.is_trained = before.is_trained
     plan.holdings = before.holdings
+    plan.host_number = before.host_number
+    plan.last_host_number = before.last_host_number
     if plan.chooses_host:
         plan.host_on = before.host_on
 

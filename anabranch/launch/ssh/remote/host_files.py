@@ -1,4 +1,4 @@
-"""Serves a host's move: sends the files with which another machine can continue its jobs.
+"""Serves a host's move: sends or receives the files with which another machine can continue its jobs.
 
 All files are opened before the first is sent, so the host may prune its checkpoints meanwhile. The launcher asks for
 each piece, and so sets the pace.
@@ -96,10 +96,28 @@ def send(run: str, ended_launch: str = "") -> None:
         _answer(f"\n{json.dumps(report)}\n".encode())
         for line in sys.stdin:
             number, offset, count = map(int, line.split())
-            data = os.pread(files[number].fileno(), count, offset)
-            # Weights hardly shrink, so only a piece without any is worth the time. Unused momentum is all zeros.
-            piece = zlib.compress(data, 1 if data.count(0) > len(data) // 2 else 0)
-            _answer(len(piece).to_bytes(LENGTH_BYTES, "big") + piece)
+            _answer(packed(os.pread(files[number].fileno(), count, offset)))
+
+
+def packed(data: bytes) -> bytes:
+    """Weights hardly shrink, so only a piece without any is worth the time. Unused momentum is all zeros."""
+    piece = zlib.compress(data, 1 if data.count(0) > len(data) // 2 else 0)
+    return len(piece).to_bytes(LENGTH_BYTES, "big") + piece
+
+
+def receive(run: str, files: list[tuple[str, int, int]]) -> None:
+    """Create a run directory from the `packed` pieces of the files, each of which has a name, a size and a time."""
+    os.umask(0o077)
+    for name, size, time_ns in files:
+        path = Path(run, name)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.unlink(missing_ok=True)  # The session of a lost connection may still have it open.
+        with path.open("wb") as file:
+            while file.tell() < size:
+                signal.alarm(SILENT_S)
+                length = int.from_bytes(sys.stdin.buffer.read(LENGTH_BYTES), "big")
+                file.write(zlib.decompress(sys.stdin.buffer.read(length)))
+        os.utime(path, ns=(time_ns, time_ns))
 
 
 def _answer(data: bytes) -> None:
@@ -109,5 +127,5 @@ def _answer(data: bytes) -> None:
 
 
 if __name__ == "__main__":
-    actions: dict[str, Any] = {"send": send}
-    actions[sys.argv[1]](**json.loads(sys.stdin.readline()))
+    actions: dict[str, Any] = {"send": send, "receive": receive}
+    actions[sys.argv[1]](**json.loads(sys.stdin.buffer.readline()))

@@ -7,8 +7,10 @@ launcher ── SSH ──▶ follower ── keeper.sock ──▶ keeper ─�
 ```
 
 The session's process is the *follower*. It reads the log, and passes the launcher's signs of life to the *keeper*,
-which is the command's parent. Unless the launch is detached, the keeper ends the command as soon as it has no
-follower. A follower ends when its input does, or has been silent for `SILENT_S`.
+which is the command's parent. A follower ends when its input does, or has been silent for `SILENT_S`.
+
+The end of a connection does not end the command, because the launcher may return. Only a sign does, or an absence of
+`away_s` if the command needs the launcher to reach its host. A launcher that is killed still sends `GONE`.
 
 The follower's first line of input is a request in JSON, whose `place` is the command's folder. Each line of its
 output is a report in JSON, which `machines/remote_process.py` reads.
@@ -34,8 +36,11 @@ from typing import Any
 
 from anabranch.launch.hook import late_url, marks
 from anabranch.launch.ssh.remote import log_only
+from anabranch.launch.ssh.remote.relay import Relays
 
 ALIVE = b"."  # the launcher's sign of life
+INDEPENDENT = b"+"  # like ALIVE, for a command that goes on without the launcher for any time
+GONE = b"g"  # The launcher has been killed.
 STOP = b"s"
 INTERRUPT = b"i"  # like STOP, but the command gets SIGINT, as from Ctrl-C
 KILL = b"k"  # like STOP, but the command gets no time to save
@@ -57,22 +62,33 @@ _PR_SET_PDEATHSIG = 1
 
 def end_previous(place: str) -> None:
     """Stop the command that runs in this folder, if there is one, and wait for its end."""
-    previous_folder = os.getcwd()
-    os.chdir(place)  # A socket's path must be short.
-    try:
-        connection = _connect()
-    finally:
-        os.chdir(previous_folder)
+    connection = _connect_in(place)
     if connection is not None:
         with connection, suppress(ConnectionError):
             connection.sendall(STOP)
             connection.recv(1)
 
 
+def is_running(place: str) -> bool:
+    connection = _connect_in(place)
+    if connection is not None:
+        connection.close()
+    return connection is not None
+
+
 def last_exit(place: str, launch: str) -> dict[str, Any]:
     """Return how this launch's command in the folder has ended. That is empty if its keeper was killed."""
     state = _read_state(place)
     return dict(state.get("end", {})) if state.get("launch") == launch else {}
+
+
+def _connect_in(place: str) -> socket.socket | None:
+    previous_folder = os.getcwd()
+    os.chdir(place)  # A socket's path must be short.
+    try:
+        return _connect()
+    finally:
+        os.chdir(previous_folder)
 
 
 def _connect() -> socket.socket | None:
@@ -111,7 +127,8 @@ def _start_keeper(request: dict[str, Any]) -> tuple[socket.socket | None, int]:
     marks.clear(".")
     late_url.clear(".")
     marks.add(".", marks.RUNNING)
-    with socket.socket(socket.AF_UNIX) as listener:
+    relays = Relays()
+    with relays.requests, socket.socket(socket.AF_UNIX) as listener:
         listener.bind(_SOCKET)
         listener.listen()
         if os.fork() == 0:
@@ -119,7 +136,7 @@ def _start_keeper(request: dict[str, Any]) -> tuple[socket.socket | None, int]:
                 os.setsid()
                 for descriptor in range(3):
                     os.dup2(os.open(os.devnull, os.O_RDWR), descriptor)
-                _keep(request, listener)
+                _keep(request, listener, relays)
             finally:
                 os._exit(0)
         return _connect(), old_bytes
@@ -161,7 +178,7 @@ def _start_command(request: dict[str, Any], output: int) -> subprocess.Popen[byt
     )
 
 
-def _keep(request: dict[str, Any], listener: socket.socket) -> None:
+def _keep(request: dict[str, Any], listener: socket.socket, relays: Relays) -> None:
     """Run the command to its end, and store its exit for the followers."""
     listener.settimeout(SILENT_S)
     followers = [listener.accept()[0]]
@@ -169,13 +186,11 @@ def _keep(request: dict[str, Any], listener: socket.socket) -> None:
     output, write_end = os.pipe()
     child = _start_command(request, write_end)
     kill_at = math.inf
+    give_up_at = time.monotonic() + request["away_s"]
     while True:
         status = child.poll()
-        sources: list[Any] = [output, listener, *followers]
+        sources: list[Any] = [output, listener, relays.requests, *followers]
         readable, _, _ = select.select(sources, [], [], _POLL_INTERVAL_S if status is None else 0)
-        grace_s = None  # is set if the command must end
-        if not followers and not request["is_detached"]:
-            grace_s = request["orphan_s"]
         if output in readable:
             with suppress(OSError):  # A full disk must not end the training.
                 log.write(os.read(output, 1 << 20))
@@ -184,12 +199,17 @@ def _keep(request: dict[str, Any], listener: socket.socket) -> None:
         if listener in readable:
             followers.append(listener.accept()[0])
         signs = _read_followers(followers, readable)
-        if KILL in signs:
-            grace_s = 0.0
-        elif STOP in signs:
-            grace_s = request["stop_s"]
-        elif INTERRUPT in signs:
-            grace_s = INTERRUPTED_S
+        if relays.requests in readable:
+            relays.answer()
+        if not followers:
+            relays.close_tunnels()
+        if INDEPENDENT in signs:
+            give_up_at = math.inf
+        elif ALIVE in signs:
+            give_up_at = time.monotonic() + request["away_s"]
+        if time.monotonic() > give_up_at:
+            signs += STOP
+        grace_s = _grace_s(signs, request)
         if grace_s is not None and status is None:
             if kill_at == math.inf:
                 child.send_signal(signal.SIGINT if INTERRUPT in signs else signal.SIGTERM)
@@ -204,6 +224,12 @@ def _keep(request: dict[str, Any], listener: socket.socket) -> None:
         "marks": sorted(marks.read(".")),
     }
     _store_state({"launch": request["launch"], "end": end})
+
+
+def _grace_s(signs: bytes, request: dict[str, Any]) -> float | None:
+    """Return the time that the command gets to end, or None if it goes on."""
+    times_s = {KILL: 0.0, GONE: request["orphan_s"], STOP: request["stop_s"], INTERRUPT: INTERRUPTED_S}
+    return min((seconds for sign, seconds in times_s.items() if sign in signs), default=None)
 
 
 def _read_followers(followers: list[socket.socket], readable: list[Any]) -> bytes:
@@ -225,8 +251,9 @@ def _read_followers(followers: list[socket.socket], readable: list[Any]) -> byte
 
 
 def _report(**fields: Any) -> None:
-    sys.stdout.write(f"\n{json.dumps(fields)}\n")
-    sys.stdout.flush()
+    with suppress(BrokenPipeError):  # The input may still have the last sign of a killed launcher.
+        sys.stdout.write(f"\n{json.dumps(fields)}\n")
+        sys.stdout.flush()
 
 
 def _report_output(data: bytes, start: int, *, is_old: bool) -> None:

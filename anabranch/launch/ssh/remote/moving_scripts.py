@@ -7,25 +7,27 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import sys
 import time
 from pathlib import Path
 from typing import Any
 
 from anabranch.launch.hook import host_move, marks
-from anabranch.launch.hook.host_move import Destination, WeightsReport
+from anabranch.launch.hook.host_move import Destination, Question, WeightsReport
+from anabranch.launch.ssh.remote.host_files import run_name
 from anabranch.launch.ssh.remote.keeper import end_previous
 
 ANSWER_S = 30.0
 _POLL_INTERVAL_S = 0.05
 
 
-def survey(places: str, workers: list[str]) -> dict[str, WeightsReport | None]:
+def survey(places: str, workers: list[str], question: list[Any]) -> dict[str, WeightsReport | None]:
     """Return the workers whose unchanged loop can go on. One that has finished its last job has no report."""
     found: dict[str, WeightsReport | None] = {}
     awaited = [Path(places, name) for name in workers if _runs_a_loop(Path(places, name))]
     for place in awaited:
-        host_move.ask(str(place))
+        host_move.ask(str(place), Question(*question))
     deadline = time.monotonic() + ANSWER_S
     while awaited and time.monotonic() < deadline:
         time.sleep(_POLL_INTERVAL_S)
@@ -41,17 +43,26 @@ def _runs_a_loop(place: Path) -> bool:
     return {marks.RUNNING, marks.OWN_CHECKPOINTS} <= marks.read(str(place))
 
 
-def direct(places: str, workers: list[str], destination: list[Any]) -> None:
-    for name in workers:
-        host_move.direct(os.path.join(places, name), Destination(*destination))
+def read_marks(places: str, worker: str) -> list[str]:
+    return sorted(marks.read(os.path.join(places, worker)))
 
 
-def stop(places: str, spared: list[str]) -> None:
-    """End the launch's other programs at once. Each needs a process, because `end_previous` changes the folder."""
+def direct(places: str, worker: str, destination: list[Any]) -> None:
+    host_move.direct(os.path.join(places, worker), Destination(*destination))
+
+
+def delete_host(places: str, folder: str, launch: str) -> None:
+    """End a host whose job has moved, and delete its model."""
+    place = os.path.join(places, folder)
+    if os.path.isdir(place):
+        end_previous(place)
+        shutil.rmtree(os.path.join(place, run_name(launch)), ignore_errors=True)
+
+
+def stop(places: str, workers: list[str]) -> None:
+    """End these scripts at once. Each needs a process, because `end_previous` changes the folder."""
     children = []
-    for place in Path(places).glob("*/"):
-        if place.name in spared:
-            continue
+    for place in (Path(places, name) for name in workers):
         child = os.fork()
         if not child:
             try:
@@ -64,6 +75,6 @@ def stop(places: str, spared: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    actions: dict[str, Any] = {"survey": survey, "direct": direct, "stop": stop}
+    actions: dict[str, Any] = {action.__name__: action for action in (survey, read_marks, direct, delete_host, stop)}
     result = actions[sys.argv[1]](**json.loads(sys.stdin.readline()))
     sys.stdout.write(f"\n{json.dumps(result)}\n")

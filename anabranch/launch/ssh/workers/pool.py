@@ -57,7 +57,7 @@ class WorkerPool:
         self._states = states
         self._supply = Supply(launch)
         self._checks: dict[str, asyncio.Task[bool]] = {}  # by machine
-        self._starts: list[asyncio.Task[None]] = []  # Each ends when it has started a machine's workers.
+        self._starts: dict[str, asyncio.Task[None]] = {}  # Each ends when it has started a machine's workers.
         self._runs: dict[RemoteWorker, asyncio.Task[None]] = {}
 
     # --- questions of the controller ----------------------------------------------------------------------
@@ -66,26 +66,41 @@ class WorkerPool:
     def workers(self) -> list[RemoteWorker]:
         return list(self._runs)
 
+    def workers_of(self, machine: Machine) -> list[RemoteWorker]:
+        return [worker for worker in self._runs if worker.machine is machine]
+
+    def is_in_use(self, machine: Machine) -> bool:
+        """Whether a machine has an active worker, or may be about to get one."""
+        is_starting = machine.name in self._starts and not self._starts[machine.name].done()
+        return is_starting or any(worker.is_active for worker in self.workers_of(machine))
+
     def in_state(self, *states: WorkerState) -> list[RemoteWorker]:
         return [worker for worker in self._runs if worker.state in states]
 
     def running_tasks(self) -> list[asyncio.Task[None]]:
         """Return the tasks that start and run workers. They raise only unexpected errors."""
-        return [*self._starts, *self._runs.values()]
+        return [*self._starts.values(), *self._runs.values()]
 
     def tasks(self) -> list[asyncio.Task[Any]]:
         """Return all of the pool's tasks."""
-        return [*self._starts, *self._checks.values(), *self._runs.values()]
+        return [*self._starts.values(), *self._checks.values(), *self._runs.values()]
 
     def is_busy(self) -> bool:
-        """Whether any worker is active, or may yet be started."""
-        return not all(task.done() for task in self.running_tasks())
+        """Whether any worker is active, or may yet be started. A failed job waits for no machine that is gone."""
+        tasks = set(self.running_tasks())
+        if self.in_state(WorkerState.FAILED, WorkerState.UNFINISHED):
+            gone = [one for one in self._runs if one.machine.is_gone and one.name not in self._job.live_workers]
+            tasks -= {self._runs[worker] for worker in gone}
+        return not all(task.done() for task in tasks)
 
     def has_started_everything(self) -> bool:
         """Whether every script that is going to run does so."""
-        if not all(task.done() for task in self._starts):
+        if not all(task.done() for task in self._starts.values()):
             return False
-        return all(worker.process.running.is_set() for worker in self._runs if worker.is_active)
+        awaited = [worker for worker in self._runs if worker.is_active and not worker.machine.is_absent]
+        return all(
+            one.process.running.is_set() and one.route.is_delivered and not one.route.is_outdated for one in awaited
+        )
 
     def unreached(self) -> list[str]:
         """Name the machines and workers whose script was started, and whose end this launcher has not seen."""
@@ -118,45 +133,80 @@ class WorkerPool:
 
     def _count_workers(self) -> int:
         """Count the workers that run or are about to. A machine that is being checked will have at least one."""
-        return sum(worker.is_active for worker in self._runs) + sum(not task.done() for task in self._starts)
+        return sum(worker.is_active for worker in self._runs) + sum(not task.done() for task in self._starts.values())
 
     # --- commands of the controller -----------------------------------------------------------------------
 
     def begin(self, *, attaches: bool) -> None:
         """Start on all machines. With `attaches`, follow the workers that an earlier launcher has started."""
         for machine in self._machines.values():
+            if machine.name in self._plan.removed:
+                continue
             machine.needs_room = not (attaches and machine.name in self._plan.workers)
             self._begin_machine(machine, attaches=attaches)
 
     def add_machine(self, address: str) -> None:
-        """Start on a further machine, or again on one that has dropped out."""
-        names = {known: name for name, known in self._plan.machines.items()}
-        if address in names:
-            name = names[address]
-            former_workers = [worker for worker in self._runs if worker.machine.name == name]
-            if any(worker.is_active for worker in former_workers) or not self._checks[name].done():
-                self._notify(f"{name} is in use already")
-                return
-            self._forget(former_workers)
-        else:
-            self._plan.machines = machines_in([address], self._plan.machines)
-            name = list(self._plan.machines)[-1]
-            self._launch.store_plan()
+        """Start on a further machine, or again on a machine or its GPUs that have dropped out."""
+        plan = self._plan
+        if address not in plan.machines.values():
+            plan.machines = machines_in([address], plan.machines)
+        [name] = [name for name, known in plan.machines.items() if known == address]
         if name not in self._machines:
             self._machines[name] = Machine(self._launch, name, address)
-        self._machines[name].reset_failure()
-        self._begin_machine(self._machines[name], attaches=False)
+        machine = self._machines[name]
+        if self.is_in_use(machine):
+            self._replace_ended_workers(machine)
+            return
+        plan.removed = [removed for removed in plan.removed if removed != name]
+        self._launch.store_plan()
+        workers = self.workers_of(machine)
+        may_be_running = name in self.unreached() or any(worker.may_be_running for worker in workers)
+        self._forget(workers)
+        machine.reset_failure()
+        machine.waits_for_return = machine.shell.is_connected
+        self._begin_machine(machine, attaches=may_be_running)
+
+    def _replace_ended_workers(self, machine: Machine) -> None:
+        ended = [one for one in self.in_state(WorkerState.LOST, WorkerState.STOPPED) if one.machine is machine]
+        if not ended:
+            self._notify(f"{machine.name} is in use already")
+        self._forget(ended)
+        for worker in ended:
+            self._start_worker(machine, worker.slot, may_be_running=worker.may_be_running).has_run = True
+
+    async def retire(self, machine: Machine) -> list[RemoteWorker]:
+        """Start no more scripts on a machine, and return its workers."""
+        if machine.name in self._starts:
+            await end_tasks(self._starts.pop(machine.name))
+        for worker in self.workers_of(machine):
+            worker.retire()
+        return self.workers_of(machine)
+
+    def remove_machine(self, machine: Machine) -> None:
+        """Forget a machine after `retire` and `end_workers`."""
+        plan = self._plan
+        machine.waits_for_return = False
+        self._forget(self.workers_of(machine))
+        for worker in plan.workers.pop(machine.name, ()):
+            plan.worker_hosts.pop(worker, None)
+        plan.started = [name for name in plan.started if name != machine.name]
+        plan.removed = sorted({*plan.removed, machine.name})
+        self._launch.store_plan()
 
     async def wait_for_machines(self) -> None:
         """Wait until each machine has its workers, or has dropped out."""
-        await asyncio.wait(self._starts)
+        await asyncio.wait(self._starts.values())
 
     async def stop_workers(self, *, as_ctrl_c: bool = False) -> None:
         """Start no more workers, and give the scripts that can be reached time to send their work or to save it."""
-        await end_tasks(*self._starts)
+        await end_tasks(*self._starts.values())
+        await self.end_workers(self.workers, as_ctrl_c=as_ctrl_c)
+
+    async def end_workers(self, workers: list[RemoteWorker], *, as_ctrl_c: bool = False) -> None:
         leaving = []
         others = []
-        for worker, task in self._runs.items():
+        for worker in filter(self._runs.__contains__, workers):
+            task = self._runs[worker]
             if worker.may_be_running and worker.machine.shell.is_connected:
                 leaving.append(task)
             else:
@@ -173,12 +223,17 @@ class WorkerPool:
 
     def _begin_machine(self, machine: Machine, *, attaches: bool) -> None:
         self._checks[machine.name] = asyncio.create_task(self._check(machine), name=f"check {machine.name}")
-        self._starts.append(asyncio.create_task(self._start_workers(machine, attaches), name=f"start {machine.name}"))
+        starting = self._start_workers(machine, attaches)
+        self._starts[machine.name] = asyncio.create_task(starting, name=f"start {machine.name}")
 
     async def _check(self, machine: Machine) -> bool:
         """Return whether the machine can be used."""
         try:
+            was_connected = machine.shell.is_connected
             await machine.ensure_ready(installs=False)
+            machine.waits_for_return = True
+            if was_connected:
+                await machine.refresh_busy_gpus()
         except MachineFailed as error:
             self._notify(f"{machine.name} cannot be used: {error}")
             self._states.set_idle(machine.name, "failed", str(error))
@@ -204,25 +259,29 @@ class WorkerPool:
         self._plan.workers[machine.name] = {slot.name: slot.gpus for slot in slots}
         self._launch.store_plan()
         for slot in slots:
-            worker = RemoteWorker(
-                self._launch,
-                machine,
-                self._hosting,
-                slot,
-                self._output.line,
-                self._should_train,
-                self._count_workers,
-                self._supply,
-            )
-            worker.may_be_running = may_be_running
-            if self.is_stop_requested:
-                worker.stop()
-            self._runs[worker] = asyncio.create_task(self._run_worker(worker), name=f"run {worker.name}")
+            self._start_worker(machine, slot, may_be_running=may_be_running)
+
+    def _start_worker(self, machine: Machine, slot: WorkerSlot, *, may_be_running: bool) -> RemoteWorker:
+        worker = RemoteWorker(
+            self._launch,
+            machine,
+            self._hosting,
+            slot,
+            self._output.line,
+            self._should_train,
+            self._count_workers,
+            self._supply,
+        )
+        worker.may_be_running = may_be_running
+        if self.is_stop_requested:
+            worker.stop()
+        self._runs[worker] = asyncio.create_task(self._run_worker(worker), name=f"run {worker.name}")
+        return worker
 
     async def _run_worker(self, worker: RemoteWorker) -> None:
         await worker.run()
         machine = worker.machine
-        group = [other for other in self._runs if other.machine is machine]
+        group = self.workers_of(machine)
         may_retry = worker.slot.is_tentative and not (self.is_stop_requested or self._plan.missing_inputs)
         if may_retry and layout.needs_all_gpus(group, self._job.merged_tokens):
             machine.notify(layout.retry_message(group))
@@ -269,6 +328,6 @@ class WorkerPool:
         return any(machine.gpu_problem == "" and machine.facts.has_gpu for machine in machines)
 
     def _has_open_checks(self) -> bool:
-        if not all(task.done() for task in self._starts):
+        if not all(task.done() for task in self._starts.values()):
             return True
         return any(worker.machine.gpu_problem is None for worker in self.in_state(WorkerState.PREPARING))

@@ -1,4 +1,4 @@
-"""Runs the script on one machine or GPU, and starts it again when that machine or its connection fails."""
+"""Runs the script on one machine or GPU, follows it across lost connections, and starts it again if it is killed."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from collections.abc import Awaitable, Callable
 from enum import auto
 
 from anabranch._util.compat import StrEnum
-from anabranch._util.loops import run_beside
+from anabranch._util.loops import run_all, run_beside
 from anabranch.errors import ConnectionLost, MachineFailed, ServerError
-from anabranch.launch.hook import late_url, marks
+from anabranch.launch.hook import marks
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.host.hosting import Hosting
 from anabranch.launch.ssh.inputs.supply import Supply
@@ -28,10 +28,11 @@ from anabranch.launch.ssh.machines.remote_process import (
 from anabranch.launch.ssh.machines.shell import DISK_FULL
 from anabranch.launch.ssh.workers.worker_command import WorkerCommand, WorkerSlot
 from anabranch.launch.ssh.workers.worker_folder import WorkerFolder
-from anabranch.queue.client.url import RunUrl
+from anabranch.launch.ssh.workers.worker_route import WorkerRoute
 
 #: A worker that starts before the host needs a second SSH session, and a connection usually allows ten in all.
 MAX_EARLY_WORKERS = 3
+GPU_CHECKS = 6  # before a restart. The driver may need some seconds to free the memory of the ended script.
 
 #: These signals come from outside the script, so another start may succeed.
 _OUTSIDE_SIGNALS = (signal.SIGKILL, signal.SIGTERM, signal.SIGHUP)
@@ -60,7 +61,7 @@ class RemoteWorker:
 
     1. The machine is connected and gets its environment, and `should_train` is asked.
     2. The worker's folder gets the project, and the hosting finds a route to the host. In a new launch, the
-       worker does not wait for that route, and gets the URL once it runs.
+       worker does not wait for that `route`, whose URL it gets once it runs.
     3. The script runs, and its output goes to `on_line`. Meanwhile and at its end, its `inputs` are checked.
     4. `_take_exit` sets the final `state`, or names a problem that calls for another attempt.
 
@@ -100,8 +101,8 @@ class RemoteWorker:
         self._count_workers = count_workers
         self._folder = WorkerFolder(launch, machine, self.name, supply)
         self.inputs = InputWatcher(launch, machine, self.name)
-        self._is_tunneled = False  # It reaches the host through the launcher's SSH connection.
-        self._lacks_url = False  # It was started before the host was up, and waits.
+        self.route = WorkerRoute(launch, hosting, machine, self.name, self.process)
+        self.has_run = False  # so that its GPU may have been taken since the layout was chosen
         self._is_stopped = False
 
     @property
@@ -119,6 +120,10 @@ class RemoteWorker:
         """Return the end of the output."""
         return [self._localized(line) for line in self.process.recent]
 
+    def retire(self) -> None:
+        """Do not start the script again once it has ended."""
+        self._is_stopped = True
+
     def stop(self, *, as_ctrl_c: bool = False) -> None:
         """Ask the script to leave the run, and do not start it again."""
         self._is_stopped = True
@@ -129,11 +134,11 @@ class RemoteWorker:
         failures = FailureCounter()
         while self.is_active:
             failures.begin_attempt()
+            connection = self.machine.connection_count
             try:
                 problem = await self._attempt()
             except ConnectionLost as error:
-                problem = str(error)
-                await asyncio.sleep(SETTLE_S)
+                problem = "" if await self.process.is_cut_off(connection) else str(error)
             except MachineFailed as error:
                 self._give_up(str(error))
                 return
@@ -161,24 +166,20 @@ class RemoteWorker:
         await self.machine.ensure_ready()
         connection = self.machine.connection_count
         start = None
-        if self.may_be_running:
-            # Its port or its URL was lost with the connection.
-            if self._is_tunneled or self._hosting.has_tunnel(self.machine) or self._lacks_url:
-                self.process.stop()
-        elif await self._should_train(self.machine):
+        if not self.may_be_running:
+            if not await self._should_train(self.machine):
+                self.state = WorkerState.UNUSED
+                return ""
             start = await self._prepare_start()
-        else:
-            self.state = WorkerState.UNUSED
-            return ""
         if self.machine.name not in plan.started:
             plan.started.append(self.machine.name)
             self._launch.store_plan()
         self._launch.hold(self.machine.holding("files", self.name))
         self.state = WorkerState.RUNNING
         self.may_be_running = True
-        sends_url = start is not None and self._lacks_url
+        self.has_run = True
         end = await run_beside(
-            self.process.run(self._folder.path, start), self._attend(connection, sends_url), f"run {self.name}"
+            self.process.run(self._folder.path, start), self._attend(connection), f"run {self.name}"
         )
         if end.status is not None:
             await self.inputs.check_exit(end)
@@ -186,45 +187,48 @@ class RemoteWorker:
         self.may_be_running = False
         return self._take_exit(end)
 
-    async def _attend(self, connection: int, sends_url: bool) -> None:
-        if sends_url:
-            await self._send_url()
+    async def _attend(self, connection: int) -> None:
         await self.process.running.wait()
-        await run_beside(self.inputs.watch(), self._watch_connection(connection), f"watch {self.name}")
+        duties = [self.route.maintain(), self.inputs.watch(), self._watch_connection(connection)]
+        await run_all(duties, f"watch {self.name}")
 
     async def _watch_connection(self, connection: int) -> None:
         """A session that begins just after the connection has ended opens its own, which has no forwarded ports."""
-        while self.machine.shell.is_connected and self.machine.connection_count == connection:  # noqa: ASYNC110
+        while self.machine.has_connection(connection):  # noqa: ASYNC110
             await asyncio.sleep(SETTLE_S)
         raise ConnectionLost("the connection has ended")
 
     async def _prepare_start(self) -> StartRequest:
         await self._folder.prepare()
         self.inputs.begin_start()
-        self._lacks_url = self._may_start_early() and await self._hosting.current_url() is None
-        url = None if self._lacks_url else await self._find_route()
+        self.route.begin_start()
+        if not self._may_start_early():
+            await self.route.find()
+        if self.has_run:
+            await self._check_gpus()
         command = WorkerCommand(self._launch, self.machine, self.slot, self._folder, self._count_workers())
-        return command.build(url, is_tunneled=self._is_tunneled, is_restart=self.restarts > 0)
+        return command.build(is_restart=self.restarts > 0)
+
+    async def _check_gpus(self) -> None:
+        """Raise `MachineFailed` if somebody else has taken a GPU of this worker, perhaps after ending its script."""
+        machine = self.machine
+        own = machine.facts.gpus if self.slot.gpus is None else self.slot.gpus.split(",")
+        for _ in range(GPU_CHECKS):
+            await machine.refresh_busy_gpus()
+            taken = [(gpu, load) for gpu, load in machine.facts.busy_gpus.items() if gpu in own]
+            if not taken:
+                return
+            await asyncio.sleep(SETTLE_S)
+        gpu, load = taken[0]
+        raise MachineFailed(
+            f"GPU {gpu} is left alone, because it is busy now ({load}). Once it is free, "
+            f"`anabranch attach --add {machine.address}` uses it again"
+        )
 
     def _may_start_early(self) -> bool:
         plan = self._launch.plan
-        if plan.is_detached:  # The route decides whether it outlives the launcher, which its keeper must know.
-            return False
         has_free_sessions = self.machine.shell.is_local or len(self.machine.facts.free_gpus) <= MAX_EARLY_WORKERS
         return has_free_sessions and plan.state == "starting" and not self.restarts
-
-    async def _send_url(self) -> None:
-        url = await self._find_route()
-        await self.process.running.wait()
-        await self.machine.shell.run(late_url.sending_script(self._folder.path, str(url)))
-        self._lacks_url = False
-
-    async def _find_route(self) -> RunUrl:
-        with self.machine.activity.doing("waiting", "for the host"):
-            url, self._is_tunneled = await self._hosting.route(self.machine)
-        if self._is_tunneled and self._launch.plan.is_detached:
-            self.machine.notify("it cannot reach the host directly, so it trains only while a launcher is attached")
-        return url
 
     def _take_exit(self, end: ProcessExit) -> str:
         """Set the final state, or leave the worker `PREPARING` and return the reason for another attempt."""
@@ -248,6 +252,11 @@ class RemoteWorker:
             self.state = WorkerState.STOPPED
         elif end.is_full:
             self._give_up(DISK_FULL)
+        elif self.route.problem:
+            self._give_up(self.route.problem)
+        elif end.was_stopped and self.route.is_outdated:  # That is no failure, however often it happens.
+            self.restarts += 1
+            self.machine.notify("its script starts again, to continue the job on the new host", self.name)
         elif end.was_stopped:
             self.restarts += 1
             return "its worker was cut off"

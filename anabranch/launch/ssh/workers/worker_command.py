@@ -38,19 +38,15 @@ class WorkerCommand:
     folder: WorkerFolder
     starting: int = 1  # the workers that the launcher is starting or running, with this one
 
-    def build(self, url: RunUrl | None, *, is_tunneled: bool, is_restart: bool) -> StartRequest:
-        """Return the request for the keeper.
-
-        `url` is the one at which this machine reaches the host, or None if it follows later (`hook/late_url.py`).
-        """
+    def build(self, *, is_restart: bool) -> StartRequest:
+        """Return the request for the keeper. The host's URL follows later (`worker_route.py`)."""
         plan = self.launch.plan
         program = [self.folder.mapped(word) for word in plan.command]
-        arguments = shlex.join([*self._options(url, is_restart), "--", *program])
+        arguments = shlex.join([*self._options(is_restart), "--", *program])
         script = f"{self.folder.activation()}\n{self.machine.installation.command('anabranch')} launch {arguments}"
-        is_detached = plan.is_detached and not is_tunneled  # A tunnel ends with the launcher.
-        return StartRequest(self.folder.in_view(script), self._variables(url), is_detached, LEAVE_S)
+        return StartRequest(self.folder.in_view(script), self._variables(), plan.away_s, LEAVE_S)
 
-    def _variables(self, url: RunUrl | None) -> dict[str, str]:
+    def _variables(self) -> dict[str, str]:
         plan = self.launch.plan
         variables = {"PYTHONUNBUFFERED": "1"}
         if not plan.url:
@@ -58,16 +54,16 @@ class WorkerCommand:
         if self.slot.earlier_workers:  # Each worker's torchrun needs a port of its own.
             variables["PET_MASTER_PORT"] = str(_FIRST_RANK_PORT + len(self.slot.earlier_workers))
         variables |= self.folder.variables()
-        variables[URL_VARIABLE] = "" if url is None else str(url)
+        variables[URL_VARIABLE] = ""
         if self.slot.gpus is not None:
             variables["CUDA_VISIBLE_DEVICES"] = self.slot.gpus
             variables["CUDA_DEVICE_ORDER"] = "PCI_BUS_ID"
         return variables
 
-    def _options(self, url: RunUrl | None, is_restart: bool) -> list[str]:
+    def _options(self, is_restart: bool) -> list[str]:
         plan = self.launch.plan
         options = ["--own-folder", self.folder.path, "--group", plan.id]
-        if url is None or not url.invitation:
+        if not (plan.url and RunUrl.parse(plan.url).invitation):
             options += ["--name", self.slot.name]
         if not plan.url and plan.packages.is_exact and self.machine.installation.is_as_asked:
             options.append("--alike")
@@ -83,4 +79,6 @@ class WorkerCommand:
             options.append("--placeholders")
         for name in self.slot.earlier_workers:
             options.append(f"--writer-before={self.machine.worker_path(name)}")
-        return [*options, *plan.options]
+        # The launcher notices when its own host fails, so the script may take any silence for an outage.
+        wait_s = plan.wait_s if plan.url else plan.away_s
+        return [*options, *plan.options, f"--wait-s={wait_s}"]

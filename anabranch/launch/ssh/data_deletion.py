@@ -1,0 +1,67 @@
+"""Deletes a project's files and data from a machine, for `anabranch attach --delete-data`.
+
+Results that were not fetched stay, and so does whatever a running launch uses. `remote/deletion.py` does the work.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from anabranch.errors import MachineFailed
+from anabranch.launch.ssh import ownership
+from anabranch.launch.ssh.context import LaunchContext
+from anabranch.launch.ssh.machines.address import LOCAL
+from anabranch.launch.ssh.machines.machine import Machine
+from anabranch.launch.ssh.phrases import counted, list_some
+from anabranch.launch.ssh.remote import deletion
+
+
+async def delete(launch: LaunchContext, machine: Machine, notify: Callable[[str], None]) -> bool:
+    """Return whether nothing of the project is left there. None of this launch's programs may still run there."""
+    project = launch.plan.place.partition("/")[0]
+    machine.needs_room = False
+    machine.waits_for_return = False
+    machine.reset_failure()
+    try:
+        await machine.ensure_ready()
+        request = {"folder": machine.facts.folder, "project": project, "spared": _spared(launch)}
+        left = await machine.call_remote("delete", deletion.__name__, **request)
+    except MachineFailed as error:
+        notify(f"{machine.name}: your data could not be deleted, because {error}. Repeat this command later")
+        return False
+    if left["folders"]:
+        notify(
+            f"{machine.name}: your data stays in {list_some(left['folders'], 3)}, which a running launch uses, or "
+            "which has results that are not here. `anabranch attach` fetches those; then repeat this command"
+        )
+    elif left["shared_files"]:
+        notify(
+            f"{machine.name}: it keeps {counted(left['shared_files'], 'file')} that another project has sent too. "
+            "--delete-data in that project deletes them"
+        )
+    else:
+        notify(f"{machine.name}: the project and its data are deleted from {machine.facts.folder}")
+    return not (left["folders"] or left["shared_files"])
+
+
+def _spared(launch: LaunchContext) -> list[str]:
+    """Return folders below `projects`. Those of all machines count, because machines may share a disk."""
+    plan = launch.plan
+    others = ownership.other_launches(launch.folder)
+    spared = [other.place for folder, other in others if folder.is_running(other)]
+    for one in (plan, *(other for _, other in others)):
+        spared += [f"{one.place}/{holding.folder}" for holding in one.holdings if holding.is_in_launch_place]
+    if launch.held("files"):  # The job may be running, with workers that are still getting their files.
+        spared += [f"{plan.place}/{worker}" for workers in plan.workers.values() for worker in workers]
+    return spared
+
+
+def mention(launch: LaunchContext) -> None:
+    """Say at the end of a launch which machines still have the user's data."""
+    plan = launch.plan
+    names = [name for name in plan.workers if plan.machines[name] not in (LOCAL, *plan.ended)]
+    if names:
+        launch.screen.notify(
+            f"the project and its data remain on {list_some(names)} for the next launch. "
+            "`anabranch attach --delete-data` deletes them"
+        )
