@@ -117,9 +117,10 @@ class SavingWorker:
 
     def mark(self, mark: str) -> None:
         self.tick()
-        marks.add(self.place, mark)
         if mark == marks.CAUGHT_UP:
             marks.remove(self.place, marks.CATCHING_UP)
+        else:
+            marks.add(self.place, mark)
         self.tick()
 
     def step(self) -> None:

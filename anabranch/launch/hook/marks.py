@@ -25,7 +25,7 @@ NOT_THE_WRITER = "not-the-writer"  # `job.is_writer` was False when the script l
 DECIDES = "decides"  # Of the workers that run an unchanged loop, this one's files count.
 MISSED_PAUSES = "missed-pauses"  # It has a gap: its loop has evaluated or saved without the weights of that time.
 CATCHING_UP = "catching-up"  # Its script is replaying the past, so its files are older than the job.
-CAUGHT_UP = "caught-up"  # The time of this mark is the end of its latest replay.
+CAUGHT_UP = "caught-up"  # The timeline gets this event when that mark is removed.
 OWN_CHECKPOINTS = "own-checkpoints"  # The script can continue only from the files that it writes itself.
 SAVED = "saved"  # It has saved a file since it joined, by a function that `saves.py` watches.
 SAVING = "saving"  # Its current save is known to be incomplete (`save_tracker.py`).
@@ -56,7 +56,7 @@ def add(own_folder: str, mark: str) -> None:
     with suppress(OSError):  # On a full disk, the launcher reports that instead.
         Path(own_folder, _FOLDER).mkdir(exist_ok=True)
         is_new = not os.path.lexists(Path(own_folder, _FOLDER, mark))
-        if mark == CAUGHT_UP or (is_new and mark in (RUNNING, MISSED_PAUSES, CATCHING_UP)):
+        if is_new and mark in (RUNNING, MISSED_PAUSES, CATCHING_UP):
             timeline.add(own_folder, mark)
         Path(own_folder, _FOLDER, mark).touch()
 
@@ -64,6 +64,8 @@ def add(own_folder: str, mark: str) -> None:
 def remove(own_folder: str, mark: str) -> None:
     with suppress(OSError):
         Path(own_folder, _FOLDER, mark).unlink()
+        if mark == CATCHING_UP:
+            timeline.add(own_folder, CAUGHT_UP)
 
 
 def clear(own_folder: str) -> None:
