@@ -67,7 +67,7 @@ def attach(
             raise UsageError(f"{launch_folder} is not running: `anabranch attach` fetches what its machines have")
         if launch_folder.lock():
             if delete_data:
-                names = removed or [name for name in plan.machines if name not in plan.removed]
+                names = removed or plan.machines_with_data
                 raise typer.Exit(compat.run(recovery.delete_data(launch_folder, Screen(), names)))
             raise typer.Exit(compat.run(recovery.attach(launch_folder, Screen(), stops=stop)))
     request = None

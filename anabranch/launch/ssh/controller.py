@@ -206,7 +206,7 @@ class Controller:
         first_finished_at: float | None = None
         while True:
             self._check_tasks()
-            if self._error is not None or not self._pool.is_busy():
+            if self._error is not None or not (self._pool.is_busy() or self._is_removing()):
                 return _Stage.CONCLUDING
             if first_finished_at is not None and not self._should_wait_for_others(first_finished_at):
                 return _Stage.CONCLUDING
@@ -235,6 +235,9 @@ class Controller:
     async def _remove(self, request: Request) -> int:
         async with self._removal_lock:
             return await Removal(self._launch, self._machines, self._pool, self._hosting, request).run()
+
+    def _is_removing(self) -> bool:
+        return not all(task.done() for task in self._removals)
 
     async def _end_changes(self) -> None:
         """Neither the machines nor the host change once the workers are being stopped."""
@@ -275,7 +278,7 @@ class Controller:
         return False
 
     def _should_detach(self) -> bool:
-        if not self._plan.is_detached or not all(task.done() for task in self._removals):
+        if not self._plan.is_detached or self._is_removing():
             return False
         if self._attaches:  # `attach --remove` leaves the job as it has found it.
             is_removal = self._first_request is not None and self._first_request.is_removal
@@ -317,7 +320,10 @@ class Controller:
         self._was_stopped = True
         unreached = self._left_running()
         if unreached:
-            self._notify(f"a worker may still run on {list_some(unreached)}: repeat `anabranch attach --stop` later")
+            self._notify(
+                f"a worker may still run on {list_some(unreached)}: repeat `anabranch attach --stop` later, or give "
+                "up a machine that is gone with `anabranch attach --remove MACHINE`"
+            )
             await self._hosting.end(stops=True)
             return EXIT_ERROR
         self._status_without_results = 0 if is_requested and self._attaches else EXIT_INTERRUPTED

@@ -16,15 +16,19 @@ from anabranch.launch.ssh.phrases import counted, list_some
 from anabranch.launch.ssh.remote import deletion
 
 
-async def delete(launch: LaunchContext, machine: Machine, notify: Callable[[str], None]) -> bool:
-    """Return whether nothing of the project is left there. None of this launch's programs may still run there."""
+async def delete(launch: LaunchContext, machine: Machine, notify: Callable[[str], None], *, is_running: bool) -> bool:
+    """Return whether nothing of the project is left there. If the launch `is_running`, the machine has left it."""
     project = launch.plan.place.partition("/")[0]
     machine.needs_room = False
     machine.waits_for_return = False
     machine.reset_failure()
     try:
         await machine.ensure_ready()
-        request = {"folder": machine.facts.folder, "project": project, "spared": _spared(launch)}
+        request = {
+            "folder": machine.facts.folder,
+            "project": project,
+            "spared": _spared(launch, is_running=is_running),
+        }
         left = await machine.call_remote("delete", deletion.__name__, **request)
     except MachineFailed as error:
         notify(f"{machine.name}: your data could not be deleted, because {error}. Repeat this command later")
@@ -40,18 +44,20 @@ async def delete(launch: LaunchContext, machine: Machine, notify: Callable[[str]
             "--delete-data in that project deletes them"
         )
     else:
+        launch.plan.cleaned.append(machine.name)
+        launch.store_plan()
         notify(f"{machine.name}: the project and its data are deleted from {machine.facts.folder}")
     return not (left["folders"] or left["shared_files"])
 
 
-def _spared(launch: LaunchContext) -> list[str]:
+def _spared(launch: LaunchContext, *, is_running: bool) -> list[str]:
     """Return folders below `projects`. Those of all machines count, because machines may share a disk."""
     plan = launch.plan
     others = ownership.other_launches(launch.folder)
     spared = [other.place for folder, other in others if folder.is_running(other)]
     for one in (plan, *(other for _, other in others)):
         spared += [f"{one.place}/{holding.folder}" for holding in one.holdings if holding.is_in_launch_place]
-    if launch.held("files"):  # The job may be running, with workers that are still getting their files.
+    if is_running:  # A worker that is still getting its files has no holding yet.
         spared += [f"{plan.place}/{worker}" for workers in plan.workers.values() for worker in workers]
     return spared
 
@@ -59,7 +65,7 @@ def _spared(launch: LaunchContext) -> list[str]:
 def mention(launch: LaunchContext) -> None:
     """Say at the end of a launch which machines still have the user's data."""
     plan = launch.plan
-    names = [name for name in plan.workers if plan.machines[name] not in (LOCAL, *plan.ended)]
+    names = [name for name in plan.machines_with_data if plan.machines[name] not in (LOCAL, *plan.ended)]
     if names:
         launch.screen.notify(
             f"the project and its data remain on {list_some(names)} for the next launch. "

@@ -85,6 +85,7 @@ class LaunchPlan(BaseModel):
     state: LaunchStage = "starting"
 
     removed: list[str] = []  # the machines that `attach --remove` has taken out
+    cleaned: list[str] = []  # those from which `attach --delete-data` has deleted everything
     host_number: int = 0  # of the host that has the job. Each attempt to move it takes the next one.
     last_host_number: int = 0
     is_host_moving: bool = False
@@ -107,6 +108,12 @@ class LaunchPlan(BaseModel):
     def place_on_machines(self) -> str:
         """The launch's folder on each machine, as the user would write it."""
         return f"{self.remote_dir.rstrip('/')}/projects/{self.place}"
+
+    @property
+    def machines_with_data(self) -> list[str]:
+        """The machines that may still have the project."""
+        used = {*self.workers, *self.started, *self.removed, self.host_on}
+        return [name for name in self.machines if name in used and name not in self.cleaned]
 
     @property
     def host_folder(self) -> str:

@@ -40,8 +40,12 @@ async def attach(launch_folder: LaunchFolder, screen: Screen, *, stops: bool) ->
 
 async def delete_data(launch_folder: LaunchFolder, screen: Screen, names: Collection[str]) -> int:
     """Delete the project's data from some machines of an ended launch, and return the exit status."""
+    if not names:
+        screen.notify(
+            f"{launch_folder} has left no data on a machine. `attach N --delete-data` cleans another launch's"
+        )
     async with _reopened(launch_folder, screen) as (launch, machines):
-        deletions = [data_deletion.delete(launch, machines[name], screen.notify) for name in names]
+        deletions = [data_deletion.delete(launch, machines[name], screen.notify, is_running=False) for name in names]
         are_clean = await asyncio.gather(*deletions)
         if launch.plan.state == "finished":
             launch_folder.remove("snapshot")

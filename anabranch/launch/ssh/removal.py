@@ -78,23 +78,29 @@ class Removal:
             remaining = [machine for machine in in_use if machine not in leaving and not machine.is_absent]
             if self.launch.plan.state == "collecting":
                 self._say(f"the job is finished, so {names} is needed until its files are here")
+            elif not self._has_work_to_save(leaving):
+                return
             elif not remaining:
                 raise UsageError(
                     f"{names} cannot be removed, because the job has no other machine that trains. First add one "
                     "with `anabranch attach --add MACHINE`, or end the job with `anabranch attach --stop`"
                 )
-            elif await self._can_carry_on(remaining, leaving):
+            elif await self._can_carry_on(remaining):
                 return
             else:
                 others = list_some([machine.name for machine in remaining])
                 self._say(f"{names} stays until a worker on {others} has joined the job and caught up")
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def _can_carry_on(self, remaining: list[Machine], leaving: list[Machine]) -> bool:
+    def _has_work_to_save(self, leaving: list[Machine]) -> bool:
+        """A machine that does not answer has none, unless the launching machine itself may be offline."""
+        plan = self.launch.plan
+        needed = [one for one in leaving if self.pool.is_in_use(one) or one.name == plan.host_on]
+        others = [one for one in self.machines.values() if one not in leaving and one.name in plan.workers]
+        return any(one.shell.is_connected for one in needed) or not any(one.shell.is_connected for one in others)
+
+    async def _can_carry_on(self, remaining: list[Machine]) -> bool:
         connected = [machine for machine in remaining if machine.shell.is_connected]
-        needed = [one for one in leaving if self.pool.is_in_use(one) or one.name == self.launch.plan.host_on]
-        if not any(machine.shell.is_connected for machine in needed):  # Waiting would save nothing.
-            return bool(connected)
         status = await self.hosting.status()
         job = status.get("job") or {}
         if not job.get("step") and not status.get("progress"):
@@ -144,7 +150,7 @@ class Removal:
                 f"{name} has left the job, but {holdings.summary(left, plan.place_on_machines)}, which could not be "
                 "fetched. Unless the machine is gone for good, repeat this command before you switch it off"
             )
-        is_clean = not deletes or await data_deletion.delete(self.launch, machine, self._say)
+        is_clean = not deletes or await data_deletion.delete(self.launch, machine, self._say, is_running=True)
         if not machine.shell.is_local:
             await machine.close()
         if left or not is_clean:

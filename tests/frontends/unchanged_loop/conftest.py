@@ -60,8 +60,8 @@ class Machines:
         self.host.child.wait(LIMIT_S)
         self.host = self._stack.enter_context(up(self.host.directory, "--stay", checks_pace=False))
 
-    def start_other_host(self):
-        self.host = self._stack.enter_context(up(self.folder / "other-run", "--stay", checks_pace=False))
+    def start_other_host(self, number=1):
+        self.host = self._stack.enter_context(up(self.folder / f"other-run-{number}", "--stay", checks_pace=False))
 
     def until(self, condition, what):
         def holds():

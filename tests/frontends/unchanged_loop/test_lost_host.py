@@ -33,9 +33,9 @@ def lose_host(machines, *workers):
         os.kill(machines.notes(name, "pid")[0], signal.SIGKILL)
 
 
-def move(machines, survivors, number=1):
-    machines.start_other_host()
-    reports = moving_scripts.survey(str(machines.folder), list(survivors), [number])
+def move(machines, survivors, number=1, *, is_planned=False):
+    machines.start_other_host(number)
+    reports = moving_scripts.survey(str(machines.folder), list(survivors), [number, is_planned])
     (machines.folder / "wake").touch()
     for rank, name in enumerate(sorted(survivors, key=reports.get, reverse=True)):
         destination = host_move.Destination(machines.host.url, rank == 0, len(survivors), number)
@@ -61,6 +61,27 @@ def test_two_survivors_keep_their_training_and_divide_the_rest(machines):
     shares = machines.host.status()["job"]["shares"]
     assert all(0.2 < shares[name] < 0.95 for name in "bc"), shares
     assert sum(shares.values()) > 0.9
+
+
+@pytest.mark.release
+def test_a_script_follows_a_second_move_although_it_has_never_reached_the_first_new_host(machines):
+    start(machines, "ab", waits_in_epoch=2)
+    machines.until(lambda: machines.notes("b", "waits"), "b evaluates")
+    lose_host(machines, "a")
+    moving_scripts.survey(str(machines.folder), ["b"], [1])
+    host_move.direct(str(machines.folder / "b"), host_move.Destination(machines.host.url, True, 1, 1))
+    (machines.folder / "wake").touch()
+    move(machines, "b", number=2)
+    assert_trained_as_alone(machines, "b")
+
+
+@pytest.mark.release
+def test_both_workers_keep_their_training_in_a_planned_move(machines):
+    start(machines, "ab", waits_in_epoch=2)
+    machines.until(lambda: all(machines.notes(name, "waits") for name in "ab"), "they evaluate")
+    move(machines, "ab", is_planned=True)
+    for name in "ab":
+        assert_trained_as_alone(machines, name)
 
 
 @pytest.mark.release

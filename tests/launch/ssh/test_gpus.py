@@ -27,7 +27,7 @@ GPUS = """\
 @gpu 3, 580.1, [N/A], [N/A], [N/A], GPU-dd-3
 """
 
-UNCHECKED = SimpleNamespace(marks=[], has_joined=False)
+UNCHECKED = SimpleNamespace(marks=[])
 
 
 def machine_with(visible="all", chosen=None, name="m"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import random
 import re
@@ -11,6 +12,7 @@ import pytest
 from anabranch.launch.hook import marks
 from anabranch.launch.ssh import controller
 from anabranch.launch.ssh.remote import keeper
+from tests.support.network.elastic_fleet import TICK_S, ElasticFleet
 from tests.support.network.stand_in_fleet import AT_END, EPOCHS, KILLED, STAGES, Fleet, newest_epoch
 
 FAULTS = ("killed launcher", "lost machine", "full disk", "Ctrl-C", "two Ctrl-C")
@@ -193,3 +195,124 @@ def test_a_script_that_starts_just_after_its_connection_has_ended_gets_its_url_l
     fleet.on_stage = end_first_connection
     assert fleet.launch() == 0
     assert fleet.stages["start"] == 1
+
+
+class ChangingJob:
+    """One job that meets every kind of event, in an order and at moments that a seed chooses."""
+
+    APPROVED = "a key that the user has sent"
+    UNAPPROVED = "an ignored remark"
+
+    def __init__(self, fleet, seed):
+        self.fleet = fleet
+        self.random = random.Random(seed)
+        self._strangers = []  # the machines that were offered without an approval
+        self._delivered = 0
+        self._faults = []
+        (fleet.project / ".gitignore").write_text("notes.txt")
+        (fleet.project / "notes.txt").write_text(self.UNAPPROVED)
+        (fleet.project / ".env").write_text(self.APPROVED)
+        fleet.on_stage = self._check_checkpoint
+
+    async def play(self):
+        events = [self.break_connections, self.leave_with_the_laptop, self.add_without_approval]
+        events += [self.remove_a_worker, self.remove_the_host, self.kill_a_worker, self.kill_the_host]
+        await self.fleet.await_copy()
+        for event in self.random.sample(events, len(events)):
+            await event()
+            await self.fleet.until(self._have_all_joined, f"all scripts train after {event.__name__}")
+            await self.fleet.advance()
+            self.check()
+
+    def _have_all_joined(self):
+        fleet = self.fleet
+        hosts = [script.host for name, script in fleet.scripts.items() if fleet.boxes[name].is_up]
+        return hosts == 2 * [fleet._host_run] and fleet.boxes[fleet.plan.host_on].is_up
+
+    def _check_checkpoint(self, stage=""):
+        """This runs at every stage, where the launcher would take an exception for a failure of the machine."""
+        epochs = self.fleet.epochs_here()
+        if len(set(epochs)) > 1 or epochs[0] < self._delivered:
+            self._faults.append(f"at {stage}, the checkpoint of epoch {self._delivered} has become {epochs}")
+        self._delivered = epochs[0]
+
+    def check(self):
+        fleet = self.fleet
+        self._check_checkpoint()
+        assert not self._faults, fleet.said
+        for name, box in fleet.boxes.items():
+            assert not box.holds(self.UNAPPROVED)
+            for path in box.files_with(self.APPROVED):
+                assert name not in self._strangers
+                folders = [folder for folder in path.parents if box.path in folder.parents]
+                assert any(not folder.stat().st_mode & 0o077 for folder in folders), f"others can read {path}"
+        if fleet.is_unchanged_loop:
+            assert fleet.stages["start"] == len(fleet.boxes) - len(self._strangers), "no script has started twice"
+
+    async def _begin_save(self):
+        self.fleet.epoch += 1
+        await asyncio.sleep(self.random.uniform(0, 5 * TICK_S))
+
+    async def break_connections(self, failed_attempts=0):
+        fleet = self.fleet
+        before = (fleet.stages["start"], fleet.plan.last_host_number)
+        await self._begin_save()
+        await fleet.reconnect(failed_attempts)
+        await fleet.advance()
+        assert (fleet.stages["start"], fleet.plan.last_host_number) == before, fleet.said
+
+    async def leave_with_the_laptop(self):
+        await self.break_connections(failed_attempts=200)
+
+    async def add_without_approval(self):
+        self._strangers.append(self.fleet.rent())
+        assert await self.fleet.type_attach(add=self._strangers[-1]) == 2
+
+    def _other_machine(self):
+        [name] = self.fleet.scripts.keys() - {self.fleet.plan.host_on}
+        return name
+
+    async def remove_a_worker(self):
+        await self._remove(self._other_machine())
+
+    async def remove_the_host(self):
+        await self._remove(self.fleet.plan.host_on)
+
+    async def kill_a_worker(self):
+        await self._kill(self._other_machine())
+
+    async def kill_the_host(self):
+        await self._kill(self.fleet.plan.host_on)
+
+    async def _remove(self, name):
+        fleet = self.fleet
+        trained = fleet.epoch
+        fleet.first_epochs.clear()
+        await fleet.add(trust=True)
+        await self._begin_save()
+        assert await fleet.type_attach(remove=name, delete_data=True) == 0, fleet.said
+        assert name in fleet.drained
+        assert not fleet.boxes[name].holds(self.APPROVED)
+        fleet.boxes[name].is_up = False
+        await fleet.until(self._have_all_joined, "the job goes on")
+        assert min(fleet.first_epochs) >= trained, "no training is lost"
+
+    async def _kill(self, name):
+        await self._begin_save()
+        self.fleet.boxes[name].is_up = False
+        await self.fleet.add(trust=True)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 6))])
+@pytest.mark.parametrize("has_namespaces", [True, False], ids=["namespaces", "containers"])
+@pytest.mark.parametrize("is_unchanged_loop", [True, False], ids=["loop", "trainer"])
+def test_whole_checkpoints_keep_arriving_while_machines_come_and_go(
+    tmp_path, monkeypatch, is_unchanged_loop, has_namespaces, seed
+):
+    fleet = ElasticFleet(tmp_path, monkeypatch, has_namespaces=has_namespaces)
+    fleet.is_unchanged_loop = is_unchanged_loop
+    job = ChangingJob(fleet, f"{is_unchanged_loop} {has_namespaces} {seed}")
+    assert fleet.run(job.play, host_on="gpu1", sent=[".env"]) == 0, fleet.said
+    job.check()
+    assert newest_epoch(fleet.project, "model.pt") == fleet.epoch

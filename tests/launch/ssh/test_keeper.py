@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 import signal
+import socket
+import subprocess
 import sys
+from contextlib import contextmanager
 from types import SimpleNamespace
 
 import pytest
@@ -13,7 +17,9 @@ from anabranch.launch.ssh.display.screen import Screen
 from anabranch.launch.ssh.machines import remote_process
 from anabranch.launch.ssh.machines.remote_process import RemoteProcess, StartRequest
 from anabranch.launch.ssh.machines.subprocesses import started
-from anabranch.launch.ssh.remote import log_only
+from anabranch.launch.ssh.remote import keeper, log_only, relay
+from anabranch.queue.client.url import RELAY_ADDRESS
+from tests.support.wait import wait_until_sync
 
 pytestmark = pytest.mark.usefixtures("processes")
 
@@ -107,3 +113,63 @@ def test_enclosed_text_may_arrive_in_pieces(monkeypatch):
     separator = log_only.Separator()
     pieces = [separator.separate(bytes([byte])) for byte in f"a{log_only.enclose('bc')}d".encode()]
     assert [b"".join(side) for side in zip(*pieces, strict=True)] == [b"abcd", b"a\0\0d"]
+
+
+@contextmanager
+def followed(place, signs, **start):
+    """Keep a follower during the block, whose input then ends as with a lost connection."""
+    request = {"place": str(place), "launch": "1", "offset": 0}
+    if start:
+        request |= vars(StartRequest("exec sleep 60", {}, stop_s=1.0, **start)) | {"secrets": "secret"}
+    command = [sys.executable, "-m", keeper.__name__]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as follower:
+        follower.stdin.write(json.dumps(request).encode() + b"\n" + signs)
+        yield next(json.loads(line) for line in follower.stdout if line.strip())["is_running"]
+
+
+def test_only_a_program_that_needs_its_launcher_ends_after_a_long_absence(tmp_path):
+    for name, sign in (("direct", keeper.INDEPENDENT), ("tunneled", keeper.ALIVE)):
+        with followed(tmp_path / name, sign, away_s=1.0):
+            pass
+    wait_until_sync(lambda: keeper.last_exit(str(tmp_path / "tunneled"), "1"), "the tunneled program ends")
+    with followed(tmp_path / "direct", keeper.GONE) as is_running:
+        assert is_running
+    wait_until_sync(lambda: keeper.last_exit(str(tmp_path / "direct"), "1"), "the killed launcher's sign ends it")
+
+
+KILLED_LAUNCHER = """
+import asyncio, os
+from anabranch.launch.ssh.machines.subprocesses import sending_at_death, started
+
+async def main():
+    async with started("cat", stdout=None) as process:
+        async with sending_at_death(process, b"a connection has ended"):
+            pass
+        async with sending_at_death(process, b"gone"):
+            os.kill(os.getpid(), 9)
+
+asyncio.run(main())
+"""
+
+
+def test_only_a_killed_launcher_sends_its_last_sign():
+    assert subprocess.run([sys.executable, "-c", KILLED_LAUNCHER], capture_output=True, check=False).stdout == b"gone"
+
+
+def test_a_script_keeps_its_address_while_the_old_tunnel_still_holds_its_port(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with (
+        followed(tmp_path, keeper.ALIVE, away_s=60.0),
+        socket.create_server(("127.0.0.1", 0)) as old,
+        socket.create_server(("127.0.0.1", 0)) as new,
+    ):
+        address = relay.point(".", 0, old.getsockname(), RELAY_ADDRESS)
+        with socket.create_connection(address, 30) as stuck, old.accept()[0]:
+            assert relay.point(".", 0, new.getsockname(), "") == address
+            assert stuck.recv(1) == b""
+        with socket.create_connection(address, 30) as script, new.accept()[0] as host:
+            script.sendall(b"?")
+            host.sendall(host.recv(1) + b"!")
+            assert script.recv(2) == b"?!"
+        assert relay.point(".", 1, new.getsockname(), RELAY_ADDRESS) != address, "that is another host"
+        keeper.end_previous(".")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import re
 import shutil
 import signal
 import sys
@@ -12,6 +14,7 @@ import pytest
 from anabranch.queue.client.url import RunUrl
 from tests.support.documents import lines_of
 from tests.support.network.machines import ROOT
+from tests.support.training import counting_loop
 from tests.support.wait import wait_until_sync
 
 pytestmark = pytest.mark.long
@@ -33,7 +36,9 @@ ARGUMENTS = [
     "*",
     "\\",
 ]
-FIRST, DETACH, ATTACH, ADD, STOP = lines_of(ROOT / "README.md")[0], *lines_of(ROOT / "docs/reference/ssh.md")
+FIRST = lines_of(ROOT / "README.md")[0]
+DETACH_ONE, ATTACH, STOP, ADD, REMOVE, DELETE_DATA = lines_of(ROOT / "docs/guides/machines.md")
+DETACH = DETACH_ONE.replace("--on gpu1", "--on gpu1,gpu2")
 
 
 def edit(laptop, slope):
@@ -295,6 +300,41 @@ def test_an_unchanged_loop_can_be_detached_and_attached(laptop):
     laptop.no_process_is_left()
     laptop.type(ATTACH).ends()
     assert laptop.result()["first"] == 0
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("script", ["paced_loop", "counting_loop"])
+def test_the_only_machine_of_a_detached_job_is_replaced_as_the_guide_says(laptop, script):
+    def copies():
+        files = laptop.machines.folder.glob("gpu*/home/.anabranch/[ps]*/**/*")
+        return [file for file in files if file.is_file() and file.read_bytes() == b"a private remark"]
+
+    text = (ROOT / f"tests/support/training/{script}.py").read_text()
+    slower = re.sub(r"else 0\.\d\)", "else 1.0)", text)  # The job must outlast the commands.
+    (laptop.project / "train.py").write_text(slower)
+    (laptop.project / "rows.txt").write_text("a private remark")
+    laptop.type(DETACH_ONE).ends()
+    assert "First add one" in laptop.type(REMOVE).ends(2)
+    watching = laptop.type(ADD)
+    laptop.joined("gpu2")
+    watching.process.send_signal(signal.SIGINT)
+    watching.ends(130)
+    said = laptop.type(REMOVE).ends()
+    assert "The host moves to gpu2" in said
+    assert "It may be switched off now" in said
+    assert "is lost" not in said
+    assert not [one for one in laptop.machines.net.processes("gpu1") if "-m anabranch" in one.info["line"]]
+    laptop.pace.touch()
+    assert "its data remain on gpu1, gpu2" in laptop.type(ATTACH).ends()
+    if script == "paced_loop":
+        assert laptop.result()["machine"] == "gpu2"
+    else:
+        losses = json.loads((laptop.project / "result.json").read_text())["losses"]
+        assert losses[-1] == pytest.approx(counting_loop.LOSS_ALONE, rel=0.05)
+    assert copies()
+    laptop.type(DELETE_DATA).ends()
+    assert not copies()
+    laptop.no_process_is_left()
 
 
 ENDS_AT_AN_EQUAL_LOSS = """

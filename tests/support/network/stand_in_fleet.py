@@ -88,10 +88,18 @@ class Box:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.is_up = True
+        self.accepts_logins = True
+        self.used_mib = 0  # of its GPU, by another program
         self.is_full = False
         self.has_other_launch = False
         self.reaches_others = True
         path.mkdir(exist_ok=True)
+
+    def files_with(self, text: str) -> list[Path]:
+        return [path for path in self.path.rglob("*") if path.is_file() and text.encode() in path.read_bytes()]
+
+    def holds(self, text: str) -> bool:
+        return bool(self.files_with(text))
 
     def wipe(self) -> None:
         shutil.rmtree(self.path)
@@ -276,7 +284,7 @@ class Fleet:
                 box = self._box(machine.address)
             finally:
                 machine.shell.has_connected = False
-            if self.is_laptop_away:
+            if self.is_laptop_away or not box.accepts_logins:
                 raise ConnectionLost("it is unreachable")
             said = f"@folder {box.path}\n@system L\n@connection \n@addresses \n@visible all\n@gpu 0, 580\n"
             needs_room = machine.needs_room and not machine.connection_count
@@ -518,6 +526,8 @@ class Fleet:
             return json.dumps(self._serve_move(action, **json.loads(data)))
         if module == relay.__name__:
             return "null"
+        if probe.LIST_GPUS in script:
+            return f"@gpu 0, 580, {box.used_mib}, 24000, 0"
         if AT_END in script:
             self.before_deleting(box.path)
             self.ended.append(address)

@@ -83,7 +83,7 @@ def _of_workers(
         return "training", ""
     if is_trained and WorkerState.RUNNING in states:
         return "finished", "the training, but its script still runs"
-    if any(worker.state == WorkerState.RUNNING and worker.inputs.has_joined for worker in workers):
+    if any(worker.state == WorkerState.RUNNING and marks.JOINED in worker.inputs.marks for worker in workers):
         return "waiting", "for its script, which is out of the job"
     if states & {WorkerState.RUNNING, WorkerState.PREPARING}:
         return "starting", "the script"

@@ -23,6 +23,7 @@ from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.host.host_copy import HostCopy
 from anabranch.launch.ssh.host.host_process import HostProcess
 from anabranch.launch.ssh.launch_folder import MOVED_HOST
+from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.remote_process import SETTLE_S
 
 STATUS_INTERVAL_S = 3.0
@@ -55,12 +56,11 @@ class HostBackup:
         """Return the time since the last copy, or None if there is none."""
         return self._copy.age_s()
 
-    async def copy_ended(self, host: HostProcess) -> None:
+    async def copy_ended(self, machine: Machine, folder: str) -> None:
         """Copy the last model of a host that was stopped. Raises `MachineFailed` if that is not possible."""
-        machine = host.machine
-        folder = machine.worker_path(host.folder_name)
+        launch = self._launch.plan.id
         try:
-            is_newest = await machine.persist(lambda: self._copy.finish(machine, folder, self._launch.plan.id))
+            is_newest = await machine.persist(lambda: self._copy.finish(machine, machine.worker_path(folder), launch))
         except OSError as error:
             raise MachineFailed(f"its checkpoint cannot be copied to this machine: {error}") from None
         if not is_newest:

@@ -219,6 +219,7 @@ class OwnHosting(Hosting):
             if not is_just_chosen:
                 return
         if self._plan.host_on not in ("", *self._machines):
+            await self._copy_from_unnamed_machine()
             await self._wait_for_any_machine()
             await self._move(f"this command does not name {self._plan.host_on}, where the host ran before")
         elif self._plan.is_host_moving and self.may_move:
@@ -332,6 +333,19 @@ class OwnHosting(Hosting):
         return True
 
     # --- moving -------------------------------------------------------------------------------------------
+
+    async def _copy_from_unnamed_machine(self) -> None:
+        """A launcher that was killed has left the host's last model there."""
+        for holding in self._launch.held("host"):
+            machine = Machine(self._launch, holding.machine, holding.address)
+            machine.needs_room = False
+            machine.waits_for_return = False
+            try:
+                await self._backup.copy_ended(machine, holding.folder)
+            except MachineFailed as error:
+                machine.notify(f"the host's last model cannot be fetched, because {error}")
+            finally:
+                await machine.close()
 
     async def _move(self, reason: str, *, is_planned: bool = False) -> None:
         self._stage = _Stage.MOVING

@@ -127,7 +127,7 @@ class Relocation:
         await asyncio.gather(*(stop(machine, workers) for machine, workers in self._scripts(spared).items()))
         await await_last_merges(self._former)
         await self._former.stop()
-        await self._backup.copy_ended(self._former)
+        await self._backup.copy_ended(self._former.machine, self._former.folder_name)
 
     def _check_copy(self) -> None:
         age_s = self._backup.copy_age_s()

@@ -158,6 +158,7 @@ class WorkerPool:
             self._replace_ended_workers(machine)
             return
         plan.removed = [removed for removed in plan.removed if removed != name]
+        plan.cleaned = [cleaned for cleaned in plan.cleaned if cleaned != name]
         self._launch.store_plan()
         workers = self.workers_of(machine)
         may_be_running = name in self.unreached() or any(worker.may_be_running for worker in workers)
