@@ -29,7 +29,10 @@ _IN_A_TREE = re.compile(rf"(.*?/projects/[^/]+/\d+/[^/]+)/{TREE}/")
 def owner_of(path: str | Path) -> str:
     """Return the folder of the worker to whose files a path leads, or ""."""
     found = _IN_A_TREE.match(os.path.realpath(path))
-    return found[1] if found else ""
+    if found is None:
+        return ""
+    is_the_users = os.path.isdir(found[1]) and not FileLayout.read(found[1]).tree  # Its path only looks like ours.
+    return "" if is_the_users else found[1]
 
 
 def other_workers(place: str) -> Iterator[str]:

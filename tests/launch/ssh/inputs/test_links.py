@@ -127,3 +127,8 @@ def test_code_cannot_save_by_the_projects_full_path_where_that_has_no_link(worke
     monkeypatch.setattr(placing, "has_own", lambda _: False)
     code = f'OUTPUT_DIR = "{worker.root}/out"'
     assert "Make that path relative" in started(worker, code, "--data_dir=~/set").refusal()
+
+
+def test_a_users_folder_may_look_like_a_workers(tmp_path):
+    write(tmp_path, "projects/lab/2024/me/files/train.py")
+    assert not results.has_changed(tmp_path / "projects/lab/2024/me/files/model.pt", None, 0)
