@@ -35,6 +35,9 @@ _SSH = """Host {name}
   HostKeyAlias machine
   UserKnownHostsFile {folder}/known
 """
+# Below `chroot`, Linux allows no namespace of users.
+_CONTAINER = """mount -t tmpfs tmpfs {hidden} && mkdir /run/root && mount --rbind / /run/root &&
+    exec chroot /run/root setpriv --bounding-set -sys_admin"""
 
 
 @dataclass(frozen=True)
@@ -58,11 +61,15 @@ def _run(*command: object) -> str:
     return subprocess.run(list(map(str, command)), check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
+def signal_processes(host: Host, number: signal.Signals) -> None:
+    for pid in _run("ip", "netns", "pids", host.namespace).split():
+        with suppress(ProcessLookupError):
+            os.kill(int(pid), number)
+
+
 def end_processes(hosts: Sequence[Host], started: Sequence[subprocess.Popen[bytes]]) -> None:
     for host in hosts:
-        for pid in _run("ip", "netns", "pids", host.namespace).split():
-            with suppress(ProcessLookupError):
-                os.kill(int(pid), signal.SIGKILL)
+        signal_processes(host, signal.SIGKILL)
     for process in started:
         process.communicate()
 
@@ -87,15 +94,17 @@ def set_up_laptop(net: Network) -> None:
     (packages / "benchmark.pth").write_text(sysconfig.get_path("purelib"))
 
 
-def boot(net: Network, name: str) -> subprocess.Popen[bytes]:
+def boot(net: Network, name: str, *, hidden: Path | None = None) -> subprocess.Popen[bytes]:
+    """A machine with a `hidden` folder is like a rented container: it lacks that, and can make no namespace."""
     place = net.folder / name
     (place / "home").mkdir(parents=True)
     cache = os.environ.get("HF_HOME", Path.home() / ".cache/huggingface")
     (place / "sshd").write_text(_SSHD.format(folder=net.folder, home=place / "home", cache=cache))
     log = place / "log"
     log.touch()
+    enter = "exec" if hidden is None else _CONTAINER.format(hidden=hidden)
     script = f"""hostname {name} && mount -t tmpfs tmpfs /run && mkdir -m 755 /run/sshd &&
-        exec {shutil.which("sshd")} -D -E {log} -f {place}/sshd"""
+        {enter} {shutil.which("sshd")} -D -E {log} -f {place}/sshd"""
     server = _start(net.machines[name], "unshare", "--mount", "--uts", "sh", "-c", script)
     live.until(lambda: "Server listening" in log.read_text(), f"{name} listens", by=[server])
     return server
