@@ -17,10 +17,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.common import live
+from benchmarks.common.checkout import ROOT
 from benchmarks.common.hosts import Host
 
 FAST_LINK = "1gbit"
 
+_KERNELS = "anabranch/merge/kernels"
 _SSHD = """HostKey {folder}/host-key
 AuthorizedKeysFile {folder}/key.pub
 PidFile none
@@ -55,6 +57,15 @@ class Network:
     def on_laptop(self) -> list[str]:
         """The start of a command that runs on the laptop, with its own SSH configuration."""
         return [*self.laptop.prefix, f"PATH={self.folder}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}"]
+
+    def share_kernels(self) -> None:
+        """Give new installations the checkout's compiled kernels. Each would compile them on the same two cores."""
+        for kernels in self.folder.glob(f"m*/home/.anabranch/installed/*/{_KERNELS}"):
+            cache = kernels / "__pycache__"
+            if kernels.parents[2].is_symlink() and not any(cache.glob("*.nbi")):  # The link marks a complete one.
+                cache.mkdir(exist_ok=True)
+                for file in sorted((ROOT / _KERNELS).glob("__pycache__/*.nb[ci]"), key=lambda file: file.suffix):
+                    shutil.copy(file, cache)
 
 
 def _run(*command: object) -> str:

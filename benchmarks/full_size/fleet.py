@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -10,7 +9,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.common import ssh_machines
-from benchmarks.common.checkout import ROOT
 from benchmarks.common.hosts import Host, limit, linked_hosts
 from benchmarks.common.latency import delayed
 from benchmarks.full_size.cases import Case
@@ -18,8 +16,6 @@ from benchmarks.full_size.cases import Case
 PROGRAMS = ("ip", "tc", "ssh", "sshd", "rsync")
 ROUND_TRIP_S = 0.02
 LEAST_BURST_BYTES = 3200  # Two packets. The usual burst would carry a scale model's whole fragment for free.
-
-_KERNELS = "anabranch/merge/kernels"
 
 
 def set_rate(hosts: Sequence[Host], mbit: float) -> None:
@@ -37,15 +33,6 @@ class Fleet:
     @property
     def hosts(self) -> list[Host]:
         return [self.hub, self.network.laptop, *self.network.machines.values()]
-
-    def share_kernels(self) -> None:
-        """Give new installations the checkout's compiled kernels. Each would compile them on the same two cores."""
-        for kernels in self.network.folder.glob(f"m*/home/.anabranch/installed/*/{_KERNELS}"):
-            cache = kernels / "__pycache__"
-            if kernels.parents[2].is_symlink() and not any(cache.glob("*.nbi")):  # The link marks a complete one.
-                cache.mkdir(exist_ok=True)
-                for file in sorted((ROOT / _KERNELS).glob("__pycache__/*.nb[ci]"), key=lambda file: file.suffix):
-                    shutil.copy(file, cache)
 
     def use_real_rates(self) -> None:
         """The launcher then places the host as it would for the real job, and installs as fast."""

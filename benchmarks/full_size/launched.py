@@ -83,7 +83,7 @@ class Launch:
         return live.start(command, self._folders.logs / "launcher.log", prefix=prefix)
 
     def _are_ready(self) -> bool:
-        self._fleet.share_kernels()
+        self._fleet.network.share_kernels()
         return all(reader.events("ready") for reader in self._readers.values())
 
     def _host_machine(self) -> str:

@@ -95,7 +95,12 @@ class Scenario:
         return json.loads((self.project / ".anabranch/1/launch.json").read_text())["host_on"]
 
     def _until(self, condition: Callable[[], Any], what: str) -> Any:
-        return live.until(lambda: condition() or time.sleep(0.5), what, PATIENCE_S, [self._launcher])
+        def look() -> Any:
+            time.sleep(0.5)
+            self._network.share_kernels()
+            return condition()
+
+        return live.until(look, what, PATIENCE_S, [self._launcher])
 
     def _await_training(self, *machines: str) -> None:
         known = len(self.reports)
@@ -128,7 +133,9 @@ class Scenario:
         typed_at = time.time()
         self._type("attach", "--add", machine, "--trust")
         remote = self._folder / machine / "home/.anabranch"
-        joined = self._until(lambda: next(remote.glob(f"projects/*/*/{machine}/{marks.FIRST_JOIN}"), None), f"{machine} joins")
+        joined = self._until(
+            lambda: next(remote.glob(f"projects/*/*/{machine}/{marks.FIRST_JOIN}"), None), f"{machine} joins"
+        )
         place = str(joined.parent)
         self._until(lambda: marks.CATCHING_UP not in marks.read(place), f"{machine} has caught up")
         known = len(self.reports)
