@@ -113,7 +113,8 @@ class LoopWorker:
         self._stack = ExitStack()
         self._position = loop.batches.position - len(loop.batches.step_batches)  # at the end of the last step
         source = loop.batches.source
-        self._account = TimeAccount(self._position, epoch_batches=source.expected_batches if source else 0)
+        epoch_batches = source.expected_batches if source else 0
+        self._account = TimeAccount(self._position, admitted.link.clock, epoch_batches=epoch_batches)
         self._evidence = Evidence()
         self._has_paused = False  # since the last step
         self._is_lead = False

@@ -1,13 +1,14 @@
 """A worker waits for slower ones, but not for one that waits for it in turn."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Obstacle
 from anabranch.frontends.unchanged_loop.membership import course
 from anabranch.frontends.unchanged_loop.membership.course import Course
-from anabranch.frontends.unchanged_loop.membership.link import LoopStatus
+from anabranch.frontends.unchanged_loop.membership.link import LoopStatus, RunLink
 from anabranch.frontends.unchanged_loop.membership.pacing import Pacing
 
 SKIPS = {course._SKIPS_FACT: True}
@@ -46,3 +47,15 @@ def test_a_late_worker_does_not_start_an_old_job_again():
     first.note_save()
     first.after_step()
     assert not Course(*parts, is_first_job=True).ask_to_start_again(Obstacle.OTHER_COURSE)
+
+
+@pytest.mark.parametrize(("has_outage", "counted_s"), [(False, 50), (True, 0)])
+def test_a_long_outage_does_not_count_as_slow_training(monkeypatch, has_outage, counted_s):
+    ticks = []
+    monkeypatch.setattr(f"{RunLink.__module__}.clocks", SimpleNamespace(monotonic=lambda: 10 * len(ticks)))
+    controls = Mock(stopped=lambda: None)
+    controls.client.is_host_lost = False
+    controls.client.connection.outages = has_outage
+    link = RunLink(controls)
+    assert link.wait(lambda: ticks.append(None) or len(ticks) == 5)
+    assert link.clock() == counted_s

@@ -72,11 +72,9 @@ def differences(folder, reference, output):
         theirs = torch.load(path)
         ours = torch.load(folder / path.name)
         epochs = ours["odometer"].item() - theirs["odometer"].item()
-        # A worker that has missed evaluations says that its best checkpoint is only the best of the later ones.
-        is_excused = "best" in path.name and epochs > 0 and "best of the later ones" in output
         if "training_loss" in path.name and epochs < 0:  # A change of the slices may cost its last save.
             epochs = min(0, epochs + 1)
-        if abs(epochs) > TOLERANCE_EPOCHS and not is_excused:
+        if abs(epochs) > TOLERANCE_EPOCHS:
             yield f"{path.name} is {epochs:+.1f} epochs away"
         shares = [weights["tilt"].item() / weights["odometer"].item() for weights in (ours, theirs)]
         if theirs["odometer"] > 3 and shares[0] != pytest.approx(shares[1], rel=0.15):
@@ -100,8 +98,6 @@ def true_reasons(scenario, name):
         reasons.append("this worker's slices have grown")
     if name == "b" and scenario.schedule in ("late", "slow"):  # The other worker has the result.
         reasons += ["the job continues", "the lead worker has ended the job", "comes too late"]
-    if "early_stopping" in patterns and scenario.schedule == "replaced" and scenario.epoch <= mixed_loop.PATIENCE + 1:
-        reasons.append("it may have stopped too early")
     return reasons
 
 

@@ -44,7 +44,7 @@ class CatchUp:
         self._retraced_weights: set[int] = set()  # those of the other earlier ones
         self._has_chosen_otherwise = False
         self._doubt = ""
-        self._are_files_true = True  # It has missed no pause since `rejoin`.
+        self._are_files_true = True  # of those since `rejoin`
         self._behind_since: float | None = None
         self._has_announced = False
         self._missed_evaluations: set[int] = set()  # their positions, in the current job
@@ -102,6 +102,7 @@ class CatchUp:
     def distrust_choices(self) -> None:
         """Whichever earlier weights the script has kept as its best, the job's script may have kept others."""
         self._has_chosen_otherwise = True
+        self._are_files_true = False
 
     def note_level(self, position: int) -> None:
         if self._behind_since is None:

@@ -217,7 +217,10 @@ class JobEnding:
         show(message)
 
     def leave(self, reason: str, *, contribute: bool) -> NoReturn:
-        show(f"this script ends without the job's result ({reason})")
+        if self._link.is_drained:
+            show("this worker leaves the job as asked, so its script ends here")
+        else:
+            show(f"this script ends without the job's result ({reason})")
         self.close(reason, contribute=contribute)
         raise SystemExit(UNFINISHED)
 

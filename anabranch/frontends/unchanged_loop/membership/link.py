@@ -7,6 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+from anabranch._util.system import clocks
 from anabranch.errors import DatasetMismatch, UsageError
 from anabranch.frontends.unchanged_loop.turns.dealing import Turns, turns_of
 from anabranch.queue.protocol.messages import (
@@ -28,6 +29,7 @@ SCHEMA_WITH_ENDS = 14
 SCHEMA_WITH_TIMES = 14
 SCHEMA_WITH_SAFEGUARDS = 15
 POLL_S = 0.005
+LONG_OUTAGE_S = 15.0  # A shorter silence may be that of a full link.
 
 
 class LoopStatus(NamedTuple):
@@ -103,6 +105,11 @@ class RunLink:
     def __init__(self, controls: Controls) -> None:
         self._controls = controls
         self._latest: tuple[JobStatus | None, bytes, LoopStatus] = (None, b"", LoopStatus())
+        self._outage_s = 0.0
+
+    def clock(self) -> float:
+        """Return a time without the waits through long outages, which say nothing about the job's pace."""
+        return clocks.monotonic() - self._outage_s
 
     @property
     def _client(self) -> Client:
@@ -112,6 +119,11 @@ class RunLink:
     def is_host_lost(self) -> bool:
         """Whether the worker must move to another host (`moving.py`)."""
         return self._client.is_host_lost
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether the user has taken this worker out of a run that goes on."""
+        return self._client.over is not None and self._client.stopped is None
 
     @property
     def has_outage(self) -> bool:
@@ -244,15 +256,25 @@ class RunLink:
         """Wait, and if it `adopts`, exchange updates meanwhile. Returns False if the worker must stop or move."""
         controls = self._controls
         was_idle = self._client.vitals.idle
+        answered_at = clocks.monotonic()
         try:
             while not is_over():
+                if not self.has_outage:
+                    answered_at = self._end_silence(answered_at)
                 controls.background.check()
                 if controls.stopped() or self.is_host_lost or (adopts and not controls.await_data(True)):
                     return False
                 time.sleep(POLL_S)
         finally:
+            self._end_silence(answered_at)
             self.set_idle(is_idle=was_idle)
         return True
+
+    def _end_silence(self, since: float) -> float:
+        now = clocks.monotonic()
+        if now - since > LONG_OUTAGE_S:
+            self._outage_s += now - since
+        return now
 
     def wait_without_training(self, is_over: Callable[[], bool]) -> bool:
         """Like `wait`, for a script that will make no further step. Its weights stay as they are."""

@@ -103,7 +103,7 @@ class Pauses:
 
     def begin(self, position: int, *, exact: bool, is_last: bool = False) -> None:
         """Merge the workers' work into the model, unless the script has put other weights there, as an average."""
-        began = time.monotonic()
+        began = self._link.clock()
         self.is_paused = True
         self._account.begin_wait()
         may_keep_own = not is_last and self._has_precise_base
@@ -119,13 +119,13 @@ class Pauses:
                 self._unmerged = self.checksum()
                 self._merge(position, may_keep_own=may_keep_own)
                 if not self.is_merged and self._follow_host():
-                    began = time.monotonic()  # The outage says nothing about the cost of a pause.
+                    began = self._link.clock()  # The move says nothing about the cost of a pause.
                     self._merge(position, may_keep_own=may_keep_own)
             self.is_missed = self.is_missed or (not self._is_exact and self._link.status.position > position)
             if self.is_merged:
                 self._show_merged(exact=exact and not self.is_missed)
         self._link.set_evaluating(is_evaluating=True)
-        waited_s = time.monotonic() - began
+        waited_s = self._link.clock() - began
         self.waited_s += waited_s
         self._account.end_wait(position, waited_s, is_training=self._link.status.part > 0 and not keeps_own)
 
