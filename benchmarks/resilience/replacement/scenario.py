@@ -89,7 +89,11 @@ class Scenario:
         return done.stdout
 
     def _status(self) -> Report:
-        return json.loads(self._until(lambda: self._type("status", "--json"), "the host answers"))
+        def with_job() -> Report | None:
+            status = json.loads(self._type("status", "--json") or "{}")
+            return status if status.get("job") else None
+
+        return self._until(with_job, "the host has the job")
 
     def _host(self) -> str:
         return json.loads((self.project / ".anabranch/1/launch.json").read_text())["host_on"]
@@ -166,6 +170,10 @@ class Scenario:
         self._set_link(box.namespace, "down")
         ssh_machines.end_processes([box], [])
         self._until(lambda: self._host() != machine, "the host has moved")
+        event["resumed_step"] = self._status()["job"]["step"]
+        for report in self.reports:
+            if report.get("evaluation", 0) > event["resumed_step"]:  # A trainer makes that evaluation again.
+                report.pop("score", None)
         self._await_training(survivor)
         times = [began, *(one["at"] for one in self.reports if one["machine"] == survivor and one["at"] > began)]
         self._note(**event, standstill_s=round(max(later - earlier for earlier, later in pairwise(times))))
