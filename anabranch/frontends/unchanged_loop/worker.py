@@ -459,6 +459,7 @@ class LoopWorker:
             self._await_others(position)
         self._rehearsal.after_step()
         self._past.after_step(position)
+        self._account.note_step(position, is_catching_up=self._catch_up.is_behind)
         self._arrivals.note_workers()
         status = self._link.status
         reason = self.ending.reason_to_leave(position)

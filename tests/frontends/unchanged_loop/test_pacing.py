@@ -10,6 +10,7 @@ from anabranch.frontends.unchanged_loop.membership import course
 from anabranch.frontends.unchanged_loop.membership.course import Course
 from anabranch.frontends.unchanged_loop.membership.link import LoopStatus, RunLink
 from anabranch.frontends.unchanged_loop.membership.pacing import Pacing
+from anabranch.frontends.unchanged_loop.membership.time_account import TimeAccount
 
 SKIPS = {course._SKIPS_FACT: True}
 ENDED = {course._end_fact(2): 0}
@@ -59,3 +60,14 @@ def test_a_long_outage_does_not_count_as_slow_training(monkeypatch, has_outage, 
     link = RunLink(controls)
     assert link.wait(lambda: ticks.append(None) or len(ticks) == 5)
     assert link.clock() == counted_s
+
+
+def test_catching_up_does_not_count_as_fast_training():
+    now = 0
+    account = TimeAccount(0, lambda: now)
+    now = 5
+    account.note_step(1000, is_catching_up=True)
+    account.note_step(1001, is_catching_up=False)
+    now = 15
+    account.note_step(1010, is_catching_up=True)
+    assert account.times(1010).batches == account.times(1010).elapsed_s == 10

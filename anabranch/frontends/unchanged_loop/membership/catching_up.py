@@ -58,6 +58,10 @@ class CatchUp:
         self._files = catch_up_files.CatchUpFiles(self._log, *folders) if self._log else None
 
     @property
+    def is_behind(self) -> bool:
+        return self._behind_since is not None
+
+    @property
     def has_gap(self) -> bool:
         return bool(self.missed_pauses or self._doubt)
 

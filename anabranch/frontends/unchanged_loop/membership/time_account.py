@@ -26,6 +26,15 @@ class TimeAccount:
         self._pause_position = position  # of the last pause
         self._pause_batches = epoch_batches  # between the last two
         self._wait_s = 0.0
+        self._is_late = True
+
+    def note_step(self, position: int, *, is_catching_up: bool) -> None:
+        """A late worker's count begins where it reaches the job. Its quick way there would look like a speed-up."""
+        self._is_late = self._is_late and is_catching_up
+        if self._is_late:
+            self._began_at = self._clock()
+            self._first_position = position
+            self._script_s = 0.0
 
     def begin_wait(self) -> None:
         self._count_script_time()
