@@ -46,8 +46,10 @@ REMARKS = {
     ("host/jobs/summary.py", "_update_workers_and_time"),  # when a job began and how long it took, for people
     ("launch/hook/file_stamps.py", "stamp"),  # whether a file has changed; compared on its own machine only
     ("launch/ssh/host/host_copy.py", "_has"),  # likewise
+    ("launch/ssh/host/host_copy.py", "upload"),  # likewise
     ("launch/ssh/remote/host_files.py", "send"),  # likewise
     ("launch/ssh/ownership.py", "is_own"),  # likewise
+    ("launch/ssh/host/host_copy.py", "age_s"),  # of a link on this machine, which may have slept since
     ("launch/ssh/launch_folder.py", "all_around"),  # which of two launches on this machine is the newer
     ("launch/ssh/host/own_hosting.py", "_run_here_or_give_way"),  # when this machine has measured its links
     ("launch/ssh/plan/succession.py", "_prefer_recent_host"),  # that measurement's age, by the same clock

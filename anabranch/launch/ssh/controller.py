@@ -108,7 +108,7 @@ class Controller:
         self._pool = WorkerPool(launch, self._machines, self._hosting, self._job, self._output, self._states)
         self._mirror = Mirror(launch)
         self._background: list[asyncio.Task[Any]] = []
-        self._removals: list[asyncio.Task[int]] = []
+        self._removals: dict[asyncio.Task[int], Request] = {}
         self._removal_lock = asyncio.Lock()
         self._display: asyncio.Task[None] | None = None  # runs until the end, and so shows the fetching too
         self._signal = ""  # the name of one that has come, until it is handled
@@ -216,7 +216,7 @@ class Controller:
                 return _Stage.STOPPING
             if self._should_detach():
                 self._announce_detaching()
-                return self._removals[0].result() if self._attaches else 0
+                return next(iter(self._removals)).result() if self._attaches else 0
             if first_finished_at is None and self._pool.in_state(WorkerState.FINISHED):
                 first_finished_at = time.monotonic()
                 self._launch.enter("collecting")
@@ -228,9 +228,16 @@ class Controller:
             self._hosting.may_move = False
         elif request.action == requests.ADD:
             for address in request.machines:
-                self._pool.add_machine(address)
+                self._add(address)
         else:
-            self._removals.append(asyncio.create_task(self._remove(request), name="remove machines"))
+            self._removals[asyncio.create_task(self._remove(request), name="remove machines")] = request
+
+    def _add(self, address: str) -> None:
+        leaving = [name for task, request in self._removals.items() if not task.done() for name in request.machines]
+        if any(self._plan.machines[name] == address for name in leaving):
+            self._notify(f"{address} is being removed: add it again once that is done")
+        else:
+            self._pool.add_machine(address)
 
     async def _remove(self, request: Request) -> int:
         async with self._removal_lock:

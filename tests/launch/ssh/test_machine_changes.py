@@ -56,6 +56,8 @@ def test_the_last_machine_stays_until_another_one_has_caught_up(fleet):
         await fleet.until(lambda: "until a worker on gpu3 has joined the job and caught up" in fleet.said, "it waits")
         await fleet.advance()
         assert not fleet.drained
+        await fleet.type_attach(add="gpu1")
+        assert "add it again once that is done" in fleet.said
         fleet.catching_up.clear()
         assert await removing == 0
         assert (sorted(fleet.drained), fleet.plan.host_on) == (["gpu1", "gpu2"], "gpu3")
