@@ -21,6 +21,7 @@ SPARE_S = 3.0  # The run gives a share to a worker that has caught up within thi
 MAX_WAITING_SHARE = 0.3  # of the time, in pauses
 MIN_WAITED_S = 10.0
 CATCH_UP_S = 20.0  # after which a worker that has come no closer is told so
+EXAMINED_BATCHES = 16  # A worker computes its first batches in full, so they say nothing about its catching up.
 SHOWN_LAG = 32  # batches
 
 
@@ -96,6 +97,8 @@ class Advice:
         if self._behind is None:
             self._behind = (now, lag)
             show(f"this worker is {lag:,} batches behind the job, and passes through them without training")
+        elif position <= EXAMINED_BATCHES:
+            self._behind = (now, lag)
         elif now - self._behind[0] > CATCH_UP_S and lag >= self._behind[1]:
             self._once(
                 "behind",

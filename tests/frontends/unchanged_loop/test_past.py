@@ -38,7 +38,6 @@ def kill(machines, name):
 
 def has_gap(machines, name):
     left = marks.read(str(machines.folder / name))
-    assert marks.CAUGHT_UP in left
     assert marks.CATCHING_UP not in left
     return marks.MISSED_PAUSES in left
 
@@ -117,13 +116,14 @@ def test_only_a_copy_whose_parameters_change_is_part_of_a_snapshot():
 
 
 @pytest.mark.parametrize(
-    ("worker_bytes", "is_merged", "first"), [(40, True, SYNCHRONIZER), (40, False, "a"), (80, True, "a")]
+    ("worker_bytes", "is_merged", "first"), [(40, True, SYNCHRONIZER), (40, False, "lead"), (80, True, "lead")]
 )
 def test_the_host_serves_a_snapshot_unless_a_worker_has_a_truer_one(worker_bytes, is_merged, first):
     offers = {"a": {7: worker_bytes}, SYNCHRONIZER: {7: 40}, "of another size": {7: 10**12}, "without it": {}}
-    holders = best_holders(offers, 7, Wanted(worker_bytes, needs_worker=not is_merged), 40)
+    offers["lead"] = offers["a"]
+    holders = best_holders(offers, 7, Wanted(worker_bytes, needs_worker=not is_merged), 40, [SYNCHRONIZER, "lead"])
     assert holders[0] == first
-    assert len(holders) == 2
+    assert len(holders) == 3
 
 
 @pytest.mark.parametrize(

@@ -112,7 +112,6 @@ class CatchUp:
         if self._behind_since is None:
             return
         if self.has_passed_pauses:
-            self._mark(marks.CAUGHT_UP)
             self._announce_level(position, time.monotonic() - self._behind_since)
         self._behind_since = None
         if self._own_folder:

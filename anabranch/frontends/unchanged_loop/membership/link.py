@@ -59,6 +59,7 @@ class LoopStatus(NamedTuple):
     merged: int = -1
     versions: tuple[int, ...] = ()
     own_weights: bool = False
+    lead: int = 0  # its incarnation
 
 
 def status_of(job: JobStatus, incarnation: int) -> LoopStatus:
@@ -96,6 +97,7 @@ def status_of(job: JobStatus, incarnation: int) -> LoopStatus:
         merged=positions.merged,
         versions=tuple(positions.versions),
         own_weights=positions.own_weights,
+        lead=positions.lead,
     )
 
 

@@ -28,19 +28,20 @@ class Wanted(NamedTuple):
     """What an exact snapshot of a pause must have."""
 
     size_bytes: int
-    needs_worker: bool  # The host's snapshot lacks a copy of the model, or some unmerged steps.
+    needs_worker: bool  # The host's snapshot may lack some steps, or some bits.
 
 
-def best_holders(offers: Offers, position: int, wanted: Wanted, model_bytes: int) -> list[str]:
-    """Sort those that have a snapshot. Among equals, the host's crosses one link less."""
-    holders = [holder for holder, sizes in offers.items() if sizes.get(position) in (wanted.size_bytes, model_bytes)]
-    return sorted(holders, key=lambda one: (not _is_exact(offers, one, position, wanted), one != SYNCHRONIZER, one))
+def best_holders(offers: Offers, position: int, wanted: Wanted, model_bytes: int, preferred: list[str]) -> list[str]:
+    """Sort those that have a snapshot. Exact ones come first, and among equals those that are `preferred`."""
+    holders = dict.fromkeys([*preferred, *sorted(offers)])
+    able = [one for one in holders if offers.get(one, {}).get(position) in (wanted.size_bytes, model_bytes)]
+    return sorted(able, key=lambda one: not _is_exact(offers, one, position, wanted))
 
 
 def _is_exact(offers: Offers, holder: str, position: int, wanted: Wanted) -> bool:
     if holder == SYNCHRONIZER and wanted.needs_worker:
         return False
-    return offers[holder].get(position) == wanted.size_bytes
+    return offers.get(holder, {}).get(position) == wanted.size_bytes
 
 
 class SnapshotExchange:
@@ -88,7 +89,7 @@ class SnapshotExchange:
         first = min(wanted)
 
         def have_first(offers: Offers) -> bool:
-            return any(_is_exact(offers, holder, first, wanted[first]) for holder in offers)
+            return any(_is_exact(offers, holder, first, wanted[first]) for holder in self._preferred())
 
         offers = await self._client.offers(have_first)
         snapshot = await self._download(offers, {first: wanted[first]})
@@ -99,13 +100,17 @@ class SnapshotExchange:
     async def _download(self, offers: Offers, wanted: Mapping[int, Wanted]) -> Snapshot | None:
         assert self._client is not None
         for position in sorted(wanted):
-            for holder in best_holders(offers, position, wanted[position], self._model_bytes):
+            for holder in best_holders(offers, position, wanted[position], self._model_bytes, self._preferred()):
                 values = np.empty(offers[holder][position] // 4, np.float32)
                 if await self._client.download(holder, position, values.data.cast("B"), self._do_others_train):
                     self._store.add(position, values.nbytes, [values.data])
                     return Snapshot(position, values)
                 del offers[holder]
         return None
+
+    def _preferred(self) -> list[str]:
+        """The host's snapshot crosses one link less. Of the workers' own averages, the lead worker's counts."""
+        return [SYNCHRONIZER, *self._names([self._link.status.lead])]
 
     def _holders(self) -> list[str]:
         status = self._link.status
