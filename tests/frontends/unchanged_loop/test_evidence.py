@@ -12,7 +12,7 @@ from torch.nn.functional import mse_loss
 from anabranch.frontends.unchanged_loop.evidence.examination import WINDOW_BATCHES
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence, Obstacle
 from anabranch.frontends.unchanged_loop.evidence.optimizer_checks import OptimizerChecks
-from anabranch.frontends.unchanged_loop.states import Shortcuts
+from anabranch.frontends.unchanged_loop.states import Shortcuts, TrackedBatch
 from anabranch.frontends.unchanged_loop.stepping.decisions import share_plateau_metrics
 from tests.support.training.turn_taker import BATCH, TurnTaker
 
@@ -266,3 +266,20 @@ def test_only_a_script_that_keeps_tensors_is_traced_between_the_windows(keeps_in
         assert worker.examination.is_tracing
         worker.run(body, [1, 0, 1, 0, 0, 1])
         assert worker.examination.is_tracing == keeps_inputs
+
+
+def test_the_batch_that_reaches_the_model_is_observed_although_it_has_not_begun():
+    upcoming = TrackedBatch(BATCH, BATCH)
+    data = torch.ones(BATCH, 4)
+
+    def body(model):
+        worker.examination.receive(upcoming, data)
+        prepared = nn.Tanh()(data * 2)
+        assert worker.examination.forwarded == []
+        model(prepared)
+        [forwarded] = worker.examination.forwarded
+        assert forwarded is upcoming
+
+    with ExitStack() as stack:
+        worker = TurnTaker(stack)
+        worker.run(body, [1])

@@ -40,6 +40,7 @@ STORED_BATCHES = 4  # A script that holds the inputs of so many batches stores t
 KEPT_AGE = 2  # The script's variables may still hold a tensor for so many batches.
 MIN_INTERVAL = 48  # A new pass begins a window after so many batches. The second pass always does.
 MAX_INTERVAL = 256  # After so many, one begins anywhere.
+MAX_RECEIVED = 64  # The script may read so many batches ahead, from all of its loaders.
 MAX_CHANGES = 3  # A cache may grow in a few calls, but not in so many in a row.
 
 
@@ -81,6 +82,14 @@ class Examination:
     def is_in_window(self) -> bool:
         return self._window is not None
 
+    @property
+    def forwarded(self) -> list[TrackedBatch]:
+        """The received batches whose data has reached a call that needs a gradient since `begin_batch`, oldest first.
+
+        It is empty if that is unknown. Of batches that share their memory, only the last one can be seen.
+        """
+        return [batch for batch, period in self._upcoming if period in self._tracer.forwarded]
+
     # --- batches ------------------------------------------------------------------------------------------
 
     def begin_pass(self) -> None:
@@ -100,7 +109,7 @@ class Examination:
         if not self.is_tracing:
             return
         period = Period()
-        self._upcoming = [*self._upcoming[-WINDOW_BATCHES:], (batch, period)]
+        self._upcoming = [*self._upcoming[-MAX_RECEIVED:], (batch, period)]
         tensors = sorted(tensors_in(data), key=lambda tensor: -tensor.numel())
         for tensor in reversed(tensors):
             kind = SourceKind.INPUTS if tensor is tensors[0] else SourceKind.LABELS

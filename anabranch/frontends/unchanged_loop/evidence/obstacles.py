@@ -27,6 +27,7 @@ class Obstacle(Enum):
     OTHER_COURSE = "has ended or failed when its last batch was repeated"
     PLATEAU = "gives ReduceLROnPlateau a value that depends on the worker, such as its training loss"
     UNKNOWN = "uses tensors that Anabranch cannot follow"
+    UNEVEN_STEPS = "skips or repeats batches so unevenly that a worker's steps do not add up to its share"
 
     @property
     def allows_slices(self) -> bool:
@@ -50,6 +51,7 @@ class Evidence:
         harm: An obstacle that has shown only after repetitions had changed what the script keeps.
         repetitions: The batches that this worker has repeated.
         stores_batches: Whether the script keeps its inputs, and so must get all of its real ones.
+        has_other_data: Whether a repetition on a copy has met other data too, as from a cache or an own generator.
         mixes_outputs: Whether it combines a module's output with other tensors, such as labels, outside any module.
     """
 
@@ -59,6 +61,7 @@ class Evidence:
         self.harm: Obstacle | None = None
         self.repetitions = 0
         self.stores_batches = False
+        self.has_other_data = False
         self.mixes_outputs = False
         self._place = ""
         self._is_shared = False

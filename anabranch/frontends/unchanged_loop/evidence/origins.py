@@ -31,6 +31,9 @@ class SourceKind(Enum):
     PAIRING = auto()  # An earlier batch's values have met the current batch's, so their rows must correspond.
 
 
+DATA = frozenset({SourceKind.INPUTS, SourceKind.LABELS, SourceKind.INDICES})
+
+
 @dataclass(eq=False)
 class Period:
     """The time of one batch, or of one step's gradients. `end` is the number of batches that had begun by then."""

@@ -12,6 +12,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence, Obstacle
 from anabranch.frontends.unchanged_loop.evidence.origins import (
+    DATA,
     NO_SOURCES,
     Origins,
     Period,
@@ -43,12 +44,14 @@ class Tracer:
         period: That of the current batch.
         has_marked_data: Whether the batches have sources. Otherwise any tensor without one may be data.
         exported: The sources of the values that have left torch during the current batch.
+        forwarded: The periods whose data has reached a call that needs a gradient during the current batch.
     """
 
     def __init__(self, origins: Origins, evidence: Evidence) -> None:
         self.period = Period()
         self.has_marked_data = False
         self.exported: set[TensorSource] = set()
+        self.forwarded: set[Period] = set()
         self._exported_shapes: set[torch.Size] = set()  # of the outputs among those
         self._exports: Counter[torch.Size] = Counter()  # the first batches with each such shape
         self._origins = origins
@@ -69,6 +72,7 @@ class Tracer:
             self._exports.update(self._exported_shapes)
         self._exported_shapes.clear()
         self.exported.clear()
+        self.forwarded.clear()
         self._calls.clear()
 
     def on_operation(self, function: Any, args: Sequence[Any], named: dict[str, Any], result: Any) -> None:
@@ -91,6 +95,8 @@ class Tracer:
         self.check_leaks(inputs)
         sources = self._of_result(inputs, may_pair=True)
         if any(output.requires_grad for output in outputs):
+            given = NO_SOURCES.union(*map(self._origins.of, inputs))
+            self.forwarded |= {source.period for source in given if source.kind in DATA}
             earlier = [source for source in sources if source.has_ended or source.kind is SourceKind.PAIRING]
             sources = frozenset([*earlier, TensorSource(SourceKind.OUTPUTS, self.period)])
         self._set_new(outputs, inputs, sources)

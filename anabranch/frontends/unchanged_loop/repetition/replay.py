@@ -315,6 +315,7 @@ class Replay:
     def _compare(self, loss: float, recorded: float) -> None:
         if abs(loss - recorded) > LOSS_TOLERANCE * abs(recorded):
             self._other_losses += 1
+            self._evidence.has_other_data |= not self._has_own_data
         else:
             self._other_losses = 0
         if self._other_losses >= MAX_OTHER_LOSSES:
