@@ -36,14 +36,19 @@ def launched(options: argparse.Namespace) -> dict[str, Any]:
         script = [project.script, "1", str(options.example_s or project.example_s)]
         status = scenario.run(options.python, script, options.away_s)
     curve = project.read_curve(scenario.project)
-    first_seen = {one["evaluation"]: one["score"] for one in reversed(scenario.reports) if "score" in one}
+    seen: dict[int, list[float]] = {}  # Each worker's script has its own moving average, and so its own score.
+    for report in scenario.reports:
+        if "score" in report:
+            seen.setdefault(report["evaluation"], []).append(report["score"])
+    errors = [min(abs(curve[at] - score) for score in seen[at]) for at in curve.keys() & seen]
     return {
         "status": status,
         "score": project.score(options.python or Path(sys.executable), scenario.project),
-        "best_seen": round(project.best(first_seen.values()), 5),
-        "evaluations": len(first_seen),
+        "best_seen": round(project.best(map(project.best, seen.values())), 5),
+        "evaluations": len(seen),
         "evaluations_here": len(curve),
-        "largest_curve_error": round(max(abs(curve[at] - first_seen[at]) for at in curve.keys() & first_seen), 5),
+        "largest_curve_error": round(max(errors), 5),
+        "largest_disagreement": round(max(max(scores) - min(scores) for scores in seen.values()), 5),
         **_work(scenario.reports),
         "events": scenario.events,
     }

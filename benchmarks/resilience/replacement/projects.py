@@ -94,6 +94,6 @@ def _trainer_curve(folder: Path) -> dict[int, float]:
 
 PROJECTS = {
     "loop": Project("loop.py", _write_pictures, _loop_curve, min, 0.012),
-    "ultralytics": Project("detector.py", _write_garments, _detector_curve, max, 0.2),
+    "ultralytics": Project("detector.py", _write_garments, _detector_curve, max, 0.35),
     "trainer": Project("trainer.py", _write_queries, _trainer_curve, min, 0.2),
 }

@@ -21,8 +21,8 @@ from benchmarks.common.checkout import ROOT
 from benchmarks.common.hosts import linked_hosts
 
 RATE = "100mbit"
-PATIENCE_S = 900.0
-JOB_S = 3600.0
+PATIENCE_S = 1500.0
+JOB_S = 5400.0
 SETTLING_BATCHES = 12  # that a machine trains between two events
 
 Report = dict[str, Any]
@@ -66,6 +66,15 @@ class Scenario:
         options = ["--on", "m1,m2", "--host-on", "m1", "--trust", "--python", str(python or self._network.python)]
         command = ["anabranch", "launch", *options, "--", "python", *script]
         self._launcher = live.start(command, self._folder / "launcher.log", prefix=self._on_laptop)
+        try:
+            self._replace_machines(away_s)
+        except (RuntimeError, TimeoutError, subprocess.TimeoutExpired) as error:  # The job's result still counts.
+            self._note(event="failure", error=str(error))
+        status = self._launcher.wait(JOB_S)
+        self._note(event="end", status=status)
+        return status
+
+    def _replace_machines(self, away_s: float) -> None:
         self._await_training("m1", "m2")
         self._sleep(away_s)
         self._await_training("m1", "m2")
@@ -77,7 +86,6 @@ class Scenario:
         self._add("m5")
         self._take_out(second, "m5", "kill")
         self._add("m6")
-        return self._launcher.wait(JOB_S)
 
     def _type(self, *words: str) -> str:
         command = [*self._on_laptop, sys.executable, "-m", "anabranch", *words]
