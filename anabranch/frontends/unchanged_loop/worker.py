@@ -177,7 +177,12 @@ class LoopWorker:
         admitted = self._admitted
         swaps_weights = any(callable(getattr(optimizer, "eval", None)) for optimizer in loop.trained.optimizers)
         self._pauses = Pauses(
-            admitted.controls, admitted.link, self._account, self._follow_host, swaps_weights=swaps_weights
+            admitted.controls,
+            admitted.link,
+            self._account,
+            self._follow_host,
+            lambda: self.ending.leave_as_asked(),
+            swaps_weights=swaps_weights,
         )
         self._rehearsal = Rehearsal(admitted, self._pauses)
         self._course = Course(admitted.link, admitted.facts, loop.batches, is_first_job=loop.is_first_job)

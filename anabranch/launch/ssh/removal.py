@@ -33,7 +33,7 @@ from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState
 
 POLL_INTERVAL_S = 1.0
 RETURN_S = 30.0  # for a machine whose connection is lost
-DRAIN_S = 600.0  # for a script to reach its next step, as after an evaluation
+DRAIN_S = 1200.0  # for a script to reach its next step, as after an evaluation, and to upload its last work
 
 
 @dataclass

@@ -41,6 +41,7 @@ from anabranch.workers.member.versions.adoption import ParameterStore
 log = logging.getLogger("anabranch.worker")
 
 LEAVE_S = 10.0  # time for the last contributions and the leave message
+DRAINED_LEAVE_S = 600.0  # the same for a drained member, which has no deadline
 FAREWELL_S = 3.0  # the part of that time reserved for the leave message, at most half
 
 
@@ -158,6 +159,11 @@ class Client:
     def over(self) -> str | None:
         """The reason to stop training: the run ended, or an operator drained this member."""
         return self._lasting.stopped or self._lasting.dismissed
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether an operator has taken this member out of a run that goes on."""
+        return self.over is not None and self.stopped is None
 
     @property
     def bytes_sent(self) -> int:

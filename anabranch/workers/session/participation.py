@@ -114,7 +114,7 @@ class Participation(ABC):
 
         Args:
             reason: The reason for leaving, shown in the event log.
-            drain_s: Time limit for sending and leaving. Defaults to 10 s.
+            drain_s: Time limit for sending and leaving. Defaults to 10 s, or to 600 s for a drained worker.
             contribute: If false, send nothing and keep the local model, as after an error in the middle of a step.
             final_s: Time limit for loading the global model; 0 keeps the local one. Defaults to 120 s, or to 0 if
                 `drain_s` is given, since that caller has a deadline.
@@ -124,8 +124,11 @@ class Participation(ABC):
         """
         if final_s is None:
             final_s = FINAL_S if drain_s is None else 0.0
-        drain_s = real("drain_s", LEAVE_S if drain_s is None else drain_s, least=0)
+        drain_s = real("drain_s", self._default_drain_s() if drain_s is None else drain_s, least=0)
         self._close(reason, drain_s, real("final_s", final_s, least=0), contribute=contribute)
+
+    def _default_drain_s(self) -> float:
+        return LEAVE_S
 
     @abstractmethod
     def _close(self, reason: str, drain_s: float, final_s: float, *, contribute: bool) -> None: ...

@@ -44,7 +44,7 @@ from anabranch.workers.common.notice import ShutdownNotice
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.data.trace import Diary
 from anabranch.workers.export.adapters import check_adapters
-from anabranch.workers.member.client import Client
+from anabranch.workers.member.client import DRAINED_LEAVE_S, LEAVE_S, Client
 from anabranch.workers.member.registration import Identity, name_for
 from anabranch.workers.member.steps.data_ranges import DataFeed
 from anabranch.workers.member.updates.packed import PackedParameters
@@ -266,6 +266,9 @@ class Session(Participation):
 
     def _on_warm_start(self) -> None:
         self.cold = False
+
+    def _default_drain_s(self) -> float:
+        return DRAINED_LEAVE_S if self._client.is_drained and self.notice.reason is None else LEAVE_S
 
     def _close(self, reason: str, drain_s: float, final_s: float, *, contribute: bool) -> None:
         self._departure.close(reason, drain_s, final_s, contribute=contribute)

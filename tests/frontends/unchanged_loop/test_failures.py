@@ -1,10 +1,13 @@
 """Workers of an unchanged loop die, hang, come late or decide otherwise."""
 
+import asyncio
 import os
 import signal
 
 import pytest
 
+from anabranch.launch.ssh.host.host_process import command_at
+from anabranch.queue.client.url import RunUrl
 from tests.support.training.unchanged_loops import BATCH
 
 pytestmark = pytest.mark.timeout(300)
@@ -100,3 +103,27 @@ def test_the_workers_continue_when_their_host_is_back(machines, how):
     assert machines.has_learned()
     assert machines.notes("a", "weights") == machines.notes("b", "weights")
     assert machines.sizes("a")[-1] + machines.sizes("b")[-1] == BATCH
+
+
+def drain_before_last_pause(machines, name):
+    machines.until(lambda: machines.notes(name, "has_trained"), f"{name} has made its last step")
+    assert asyncio.run(command_at(RunUrl.parse(machines.host.url), "drain", name))
+    (machines.folder / "wake").touch()
+
+
+def test_a_worker_that_is_drained_in_a_pause_leaves_before_it_evaluates_or_saves(machines):
+    machines.start("a", "saves_when_woken", meets="ab")
+    machines.start("b", "saves_when_woken", meets="ab")
+    drain_before_last_pause(machines, "a")
+    assert "leaves the job as asked" in machines.ends("a", 75)
+    machines.ends("b")
+    assert not machines.notes("a", "error")
+    assert [path.name for path in machines.folder.glob("*.pt")] == ["b.pt"]
+
+
+@pytest.mark.release
+def test_the_only_worker_still_saves_when_it_is_drained_in_a_pause(machines):
+    machines.start("a", "saves_when_woken")
+    drain_before_last_pause(machines, "a")
+    assert "has not merged" not in machines.ends("a", 75)
+    assert (machines.folder / "a.pt").exists()

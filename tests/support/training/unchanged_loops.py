@@ -410,6 +410,16 @@ def long():
     evaluate(model)
 
 
+def saves_when_woken():
+    model, optimizer, loader = usual()
+    for batch in loader:
+        step(model, optimizer, batch)
+    machine.note(has_trained=True)
+    machine.wait_for("wake")
+    evaluate(model)
+    save(model)
+
+
 def catches_ctrl_c():
     try:
         long()

@@ -216,6 +216,9 @@ class JobEnding:
         self.close(reason, contribute=False)
         show(message)
 
+    def leave_as_asked(self) -> NoReturn:
+        self.leave(self._session.stopped or "drained", contribute=True)
+
     def leave(self, reason: str, *, contribute: bool) -> NoReturn:
         if self._link.is_drained:
             show("this worker leaves the job as asked, so its script ends here")

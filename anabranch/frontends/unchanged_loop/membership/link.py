@@ -108,6 +108,7 @@ class RunLink:
         self._controls = controls
         self._latest: tuple[JobStatus | None, bytes, LoopStatus] = (None, b"", LoopStatus())
         self._outage_s = 0.0
+        self._last_admitted = LoopStatus()
 
     def clock(self) -> float:
         """Return a time without the waits through long outages, which say nothing about the job's pace."""
@@ -124,8 +125,13 @@ class RunLink:
 
     @property
     def is_drained(self) -> bool:
-        """Whether the user has taken this worker out of a run that goes on."""
-        return self._client.over is not None and self._client.stopped is None
+        return self._client.is_drained
+
+    @property
+    def is_only_worker(self) -> bool:
+        """Whether the job had no other worker when it last counted this one."""
+        status = self.status if self.status.is_admitted else self._last_admitted
+        return bool(status.part) and not (status.others or status.spares)
 
     @property
     def has_outage(self) -> bool:
@@ -147,6 +153,8 @@ class RunLink:
         else:
             status = status_of(job, number)
         self._latest = (job, nonce, status)
+        if status.is_admitted:
+            self._last_admitted = status
         return status
 
     @property

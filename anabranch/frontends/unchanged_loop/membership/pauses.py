@@ -5,6 +5,7 @@ exchange, because its base is as precise as its parameters. Only a model that mi
 run of an earlier release, trains on rounded weights. Its worker then downloads the rest of their bits.
 
 A worker that trains alone has the script's weights already. It waits for a slow merge only at the job's end.
+The job goes on without a drained worker, which therefore leaves before its script sees unmerged weights.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from typing import NoReturn
 
 import torch
 from torch.autograd.grad_mode import _unsafe_preserve_version_counter
@@ -74,12 +76,14 @@ class Pauses:
         link: RunLink,
         account: TimeAccount,
         follow_host: Callable[[], bool],
+        leave: Callable[[], NoReturn],
         *,
         swaps_weights: bool,
     ) -> None:
         """An optimizer that `swaps_weights` for an evaluation, as a schedule-free one does, rounds them.
 
         `follow_host` moves the worker if its host is lost, and returns whether it has done so.
+        `leave` sends the last work of a drained worker, and ends its script.
         """
         assert controls.store is not None
         assert controls.layout is not None
@@ -93,6 +97,7 @@ class Pauses:
         self._link = link
         self._account = account
         self._follow_host = follow_host
+        self._leave = leave
         self._swaps_weights = swaps_weights
         self._store = controls.store
         self._fragments = range(len(controls.layout.fragments))
@@ -121,6 +126,9 @@ class Pauses:
                 if not self.is_merged and self._follow_host():
                     began = self._link.clock()  # The move says nothing about the cost of a pause.
                     self._merge(position, may_keep_own=may_keep_own)
+                # Nobody else would save the weights of the job's only worker.
+                if self._link.is_drained and not self.is_merged and (is_last or not self._link.is_only_worker):
+                    self._leave()
             self.is_missed = self.is_missed or (not self._is_exact and self._link.status.position > position)
             if self.is_merged:
                 self._show_merged(exact=exact and not self.is_missed)
@@ -209,13 +217,13 @@ class Pauses:
             return may_keep_own and link.status.own_weights and link.pauses_without_merge
 
         link.wait(lambda: is_merged_or_futile() or is_left_alone())
-        if is_left_alone() or link.is_host_lost:
+        if is_left_alone() or link.is_host_lost or link.is_drained:
             return
         if link.has_unmerged_work or not link.has_weights:
             log.warning("the run has not merged the last steps, so the script continues with its own weights")
             return
         link.wait(lambda: link.has_versions(latest.versions) or is_passed() or is_silent())
-        if self._link.is_host_lost:
+        if link.is_host_lost or link.is_drained:
             return
         self.is_missed |= not link.status.part and not link.has_versions(latest.versions)
         self.show_base()
