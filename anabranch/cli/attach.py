@@ -15,7 +15,7 @@ from anabranch.errors import UsageError
 
 if TYPE_CHECKING:
     from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
-    from anabranch.launch.ssh.requests import Request
+    from anabranch.launch.ssh.requests import AttachRequest
 
 _FORMAT_WITH_REMOVAL = 5
 
@@ -72,18 +72,18 @@ def attach(
             raise typer.Exit(compat.run(recovery.attach(launch_folder, Screen(), stops=stop)))
     request = None
     if stop:
-        request = requests.Request(requests.STOP)
+        request = requests.AttachRequest(requests.STOP)
     elif add:
         Approval(is_trusted=trust).settle_added(launch_folder, added)
-        request = requests.Request(requests.ADD, added)
+        request = requests.AttachRequest(requests.ADD, added)
     elif remove:
-        request = requests.Request(requests.REMOVE_WITH_DATA if delete_data else requests.REMOVE, removed)
+        request = requests.AttachRequest(requests.REMOVE_WITH_DATA if delete_data else requests.REMOVE, removed)
     elif delete_data:
         raise UsageError(f"{launch_folder} is running and needs its data: add --remove MACHINE, or wait for its end")
     raise typer.Exit(_attach_to_running(launch_folder, plan, request))
 
 
-def _attach_to_running(launch_folder: LaunchFolder, plan: LaunchPlan, request: Request | None) -> int:
+def _attach_to_running(launch_folder: LaunchFolder, plan: LaunchPlan, request: AttachRequest | None) -> int:
     """Become the launcher, or pass the request to the one that runs. Return the exit status."""
     from anabranch.launch.ssh import controller, release, requests
     from anabranch.launch.ssh.display.screen import Screen
@@ -121,7 +121,7 @@ def _attach_to_running(launch_folder: LaunchFolder, plan: LaunchPlan, request: R
     return 0
 
 
-def _remove_after_end(launch_folder: LaunchFolder, request: Request) -> int:
+def _remove_after_end(launch_folder: LaunchFolder, request: AttachRequest) -> int:
     """Complete a removal during which the launch has ended."""
     from anabranch.launch.ssh import recovery, requests
     from anabranch.launch.ssh.display.screen import Screen

@@ -44,7 +44,7 @@ from anabranch.launch.ssh.outputs.mirror import Mirror
 from anabranch.launch.ssh.outputs.retrieval import Retrieval
 from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.removal import Removal
-from anabranch.launch.ssh.requests import Request
+from anabranch.launch.ssh.requests import AttachRequest
 from anabranch.launch.ssh.workers.pool import WorkerPool
 from anabranch.launch.ssh.workers.worker import WorkerState
 from anabranch.queue.protocol.host import MachineState
@@ -55,7 +55,7 @@ POLL_INTERVAL_S = 0.05
 
 
 async def run(
-    launch_folder: LaunchFolder, screen: Screen, *, attaches: bool = False, request: Request | None = None
+    launch_folder: LaunchFolder, screen: Screen, *, attaches: bool = False, request: AttachRequest | None = None
 ) -> int:
     """Run a planned launch, or with `attaches` return to one that has begun, and return the exit status.
 
@@ -91,7 +91,7 @@ class Controller:
     The owner calls `run` once, and `interrupt` for a signal.
     """
 
-    def __init__(self, launch: LaunchContext, attaches: bool, request: Request | None) -> None:
+    def __init__(self, launch: LaunchContext, attaches: bool, request: AttachRequest | None) -> None:
         self._launch = launch
         self._plan = launch.plan
         self._notify = launch.screen.notify
@@ -108,7 +108,7 @@ class Controller:
         self._pool = WorkerPool(launch, self._machines, self._hosting, self._job, self._output, self._states)
         self._mirror = Mirror(launch)
         self._background: list[asyncio.Task[Any]] = []
-        self._removals: dict[asyncio.Task[int], Request] = {}
+        self._removals: dict[asyncio.Task[int], AttachRequest] = {}
         self._removal_lock = asyncio.Lock()
         self._display: asyncio.Task[None] | None = None  # runs until the end, and so shows the fetching too
         self._signal = ""  # the name of one that has come, until it is handled
@@ -222,7 +222,7 @@ class Controller:
                 self._launch.enter("collecting")
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _serve(self, request: Request) -> None:
+    def _serve(self, request: AttachRequest) -> None:
         if request.action == requests.STOP:
             self._pool.is_stop_requested = True
             self._hosting.may_move = False
@@ -239,7 +239,7 @@ class Controller:
         else:
             self._pool.add_machine(address)
 
-    async def _remove(self, request: Request) -> int:
+    async def _remove(self, request: AttachRequest) -> int:
         async with self._removal_lock:
             return await Removal(self._launch, self._machines, self._pool, self._hosting, request).run()
 

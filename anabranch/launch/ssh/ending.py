@@ -58,7 +58,7 @@ def report(launch: LaunchContext) -> None:
 
 def _name_files_before_gap(launch: LaunchContext) -> None:
     """The message of that moment may be hours old, or have come from another launcher."""
-    kept = arrivals.Arrivals.read(launch.folder).before_gap
+    kept = arrivals.ArrivalRecord.read(launch.folder).before_gap
     for folder in sorted(set(kept.values())):
         names = sorted((name for name in kept if kept[name] == folder), key=lambda name: (not is_weights(name), name))
         launch.screen.notify(

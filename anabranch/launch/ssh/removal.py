@@ -27,7 +27,7 @@ from anabranch.launch.ssh.host.hosting import Hosting
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.outputs.retrieval import Retrieval
 from anabranch.launch.ssh.phrases import list_some
-from anabranch.launch.ssh.requests import Request
+from anabranch.launch.ssh.requests import AttachRequest
 from anabranch.launch.ssh.workers.pool import WorkerPool
 from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState
 
@@ -44,7 +44,7 @@ class Removal:
     machines: Mapping[str, Machine]
     pool: WorkerPool
     hosting: Hosting
-    request: Request
+    request: AttachRequest
     _last_message: str = ""
 
     async def run(self) -> int:

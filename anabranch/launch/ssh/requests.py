@@ -1,6 +1,6 @@
 """What `anabranch attach` asks of a launcher, and the files by which it reaches one in another terminal.
 
-The folder `requests/` has `ID.txt` until the launcher takes it. `ID.answers` then gets a line for each `Answer`.
+The folder `requests/` has `ID.txt` until the launcher takes it. `ID.answers` then gets a line for each answer.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ _FOLDER = "requests"
 _ANSWERS = ".answers"
 
 
-class Answer(NamedTuple):
+class AttachAnswer(NamedTuple):
     text: str
     status: int | None  # The last answer has the command's exit status.
 
 
 @dataclass(frozen=True)
-class Request:
+class AttachRequest:
     action: str
     machines: tuple[str, ...] = ()
     answers: Path | None = None  # unless the launcher's own command has asked
@@ -54,10 +54,10 @@ class Request:
     def answer(self, text: str, status: int | None = None) -> None:
         if self.answers is not None:
             with suppress(OSError), self.answers.open("a", encoding="ascii") as file:  # The launcher shows it too.
-                file.write(json.dumps(Answer(text, status)) + "\n")
+                file.write(json.dumps(AttachAnswer(text, status)) + "\n")
 
 
-def send(launch_folder: LaunchFolder, request: Request) -> Path:
+def send(launch_folder: LaunchFolder, request: AttachRequest) -> Path:
     """Wait until the running launcher has taken a request, and return the file for `read_answers`."""
     folder = RunDirectory(launch_folder.path / _FOLDER)
     file = folder.path / f"{secrets.token_hex(8)}.txt"
@@ -71,16 +71,16 @@ def send(launch_folder: LaunchFolder, request: Request) -> Path:
     return file.with_suffix(_ANSWERS)
 
 
-def take(launch_folder: LaunchFolder) -> Iterator[Request]:
+def take(launch_folder: LaunchFolder) -> Iterator[AttachRequest]:
     """Yield the waiting requests. Each is deleted once the caller asks for the next."""
     for file in sorted((launch_folder.path / _FOLDER).glob("*.txt")):
         with suppress(FileNotFoundError):
             action, _, machines = file.read_text().strip().partition(" ")
-            yield Request(action, tuple(machines.split(",")), file.with_suffix(_ANSWERS))
+            yield AttachRequest(action, tuple(machines.split(",")), file.with_suffix(_ANSWERS))
             file.unlink()
 
 
-def read_answers(launch_folder: LaunchFolder, file: Path) -> Iterator[Answer]:
+def read_answers(launch_folder: LaunchFolder, file: Path) -> Iterator[AttachAnswer]:
     """Yield the answers as they come, until the launcher has ended."""
     count = 0
     has_launcher = True
@@ -90,5 +90,5 @@ def read_answers(launch_folder: LaunchFolder, file: Path) -> Iterator[Answer]:
         with suppress(FileNotFoundError):
             *lines, _ = file.read_text(encoding="ascii").split("\n")
             for line in lines[count:]:
-                yield Answer(*json.loads(line))
+                yield AttachAnswer(*json.loads(line))
             count = len(lines)

@@ -14,7 +14,7 @@ from redis.asyncio import Redis
 
 from anabranch.errors import PayloadError
 from anabranch.queue.client.retries import REPLY_S, Outages, persist
-from anabranch.queue.past.messages import MAX_PIECE_BYTES, TTL_S, Reply, Request, parse
+from anabranch.queue.past.messages import MAX_PIECE_BYTES, TTL_S, SnapshotReply, SnapshotRequest, parse
 from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.messages import pack
@@ -52,10 +52,10 @@ class SnapshotClient:
     async def offers(self, are_enough: Callable[[Offers], bool]) -> Offers:
         """Ask all holders what they have, until their answers `are_enough`."""
 
-        def offers_in(replies: dict[str, Reply]) -> Offers:
+        def offers_in(replies: dict[str, SnapshotReply]) -> Offers:
             return {holder: dict(reply.sizes) for holder, reply in replies.items()}
 
-        return offers_in(await self._ask(Request(id=""), lambda replies: are_enough(offers_in(replies))))
+        return offers_in(await self._ask(SnapshotRequest(id=""), lambda replies: are_enough(offers_in(replies))))
 
     async def download(
         self, holder: str, position: int, into: memoryview, is_link_shared: Callable[[], bool]
@@ -67,13 +67,15 @@ class SnapshotClient:
             if is_link_shared():
                 await asyncio.sleep(max(0.0, self._rest_until - time.monotonic()))
             count = min(self._piece_bytes, len(into) - start)
-            piece = await self._piece(Request(id="", holder=holder, position=position, start=start, count=count))
+            piece = await self._piece(
+                SnapshotRequest(id="", holder=holder, position=position, start=start, count=count)
+            )
             into[start : start + len(piece)] = piece
             start += len(piece)
             failures = 0 if piece else failures + 1
         return start == len(into)
 
-    async def _piece(self, request: Request) -> memoryview:
+    async def _piece(self, request: SnapshotRequest) -> memoryview:
         asked_at = time.monotonic()
         reply = (await self._ask(request, bool)).get(request.holder)
         if reply is None or reply.piece is None:
@@ -93,8 +95,10 @@ class SnapshotClient:
             self._piece_bytes = min(MAX_PIECE_BYTES, 2 * self._piece_bytes)
         return piece
 
-    async def _ask(self, request: Request, are_enough: Callable[[dict[str, Reply]], bool]) -> dict[str, Reply]:
-        replies: dict[str, Reply] = {}
+    async def _ask(
+        self, request: SnapshotRequest, are_enough: Callable[[dict[str, SnapshotReply]], bool]
+    ) -> dict[str, SnapshotReply]:
+        replies: dict[str, SnapshotReply] = {}
         deadline = await self._send(request)
         while True:
             polled_at = time.monotonic()
@@ -102,7 +106,7 @@ class SnapshotClient:
             awaited = [one for one in self._holders() if request.holder in ("", one) and one not in replies]
             for holder in awaited:
                 key = self._keys.snapshot_reply(holder, self._name)
-                reply = parse(Reply, await self._persist(partial(self._redis.get, key)))
+                reply = parse(SnapshotReply, await self._persist(partial(self._redis.get, key)))
                 if reply is not None:
                     self._silent.discard(holder)
                 if reply is not None and reply.id == request.id:
@@ -116,7 +120,7 @@ class SnapshotClient:
                 self._silent |= missing
                 return replies
 
-    async def _send(self, request: Request) -> float:
+    async def _send(self, request: SnapshotRequest) -> float:
         """Return the deadline for the replies."""
         request.id = secrets.token_hex(8)
         key = self._keys.snapshot_request(self._name)

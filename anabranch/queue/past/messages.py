@@ -1,7 +1,7 @@
 """What holders and late workers tell each other.
 
-A late worker puts a `Request` into a key of its own, and a holder answers in one of its own. Both are among the
-payloads' keys, which is all that an invitation may write.
+A late worker puts a `SnapshotRequest` into a key of its own, and a holder answers in one of its own. Both are among
+the payloads' keys, which is all that an invitation may write.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def position_of(fact: str) -> int | None:
     return int(found[1]) if found else None
 
 
-class Request(BaseModel):
+class SnapshotRequest(BaseModel):
     """Asks one holder for a piece of a snapshot. Without a `holder`, it asks all of them what they have."""
 
     id: str
@@ -42,7 +42,7 @@ class Request(BaseModel):
     count: int = Field(default=0, ge=0, le=MAX_PIECE_BYTES)
 
 
-class Reply(BaseModel):
+class SnapshotReply(BaseModel):
     id: str
     sizes: list[tuple[int, int]] = []  # the position and the bytes of each snapshot
     piece: Claim | None = None

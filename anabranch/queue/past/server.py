@@ -15,7 +15,7 @@ from anabranch._util import compat
 from anabranch._util.loops import in_daemon_thread
 from anabranch.errors import AnabranchError
 from anabranch.queue.client.retries import LONGEST_S, REPLY_S, STALL
-from anabranch.queue.past.messages import TTL_S, Reply, Request, parse
+from anabranch.queue.past.messages import TTL_S, SnapshotReply, SnapshotRequest, parse
 from anabranch.queue.past.store import SnapshotStore
 from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol.keys import Keys
@@ -63,14 +63,14 @@ class SnapshotServer:
 
     async def _answer(self, worker: str, blobs: RedisBlobs) -> None:
         async with compat.timeout(REPLY_S):
-            request = parse(Request, await self.redis.get(self.keys.snapshot_request(worker)))
+            request = parse(SnapshotRequest, await self.redis.get(self.keys.snapshot_request(worker)))
             if request is None or self._answered.get(worker) == request.id:
                 return
             if worker in self._pieces:
                 await blobs.delete(self._pieces.pop(worker))
         if request.holder not in ("", self.name):
             return
-        reply = Reply(id=request.id)
+        reply = SnapshotReply(id=request.id)
         if not request.holder:
             reply.sizes = sorted(self.store.sizes().items())
         elif data := await self._read(request):
@@ -81,7 +81,7 @@ class SnapshotServer:
         self._answered[worker] = request.id
         self._active_until = time.monotonic() + ACTIVE_S
 
-    async def _read(self, request: Request) -> bytes:
+    async def _read(self, request: SnapshotRequest) -> bytes:
         data = await in_daemon_thread(partial(self.store.read, request.position, request.start, request.count))
         deadline = time.monotonic() + MAX_YIELD_S
         while len(data) > SMALL_BYTES and self.is_merge_awaited() and time.monotonic() < deadline:  # noqa: ASYNC110

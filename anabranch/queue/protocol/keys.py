@@ -29,8 +29,8 @@ one slot of a Redis Cluster), s is the shard. Type and content of each:
 | `announcements` | pub/sub channel | `launch --on` | `<name>:<id>` of an announcement that has changed |
 | `answer:<name>:<id>` | string, TTL | `anabranch up` | JSON: the `Answer` to that visit |
 | `blob:<owner>:<id>:<n>` | string | owner | one chunk of a payload |
-| `blob:<worker>:past` | string, TTL | a late worker | msgpack: a `Request` for snapshots (`queue/past/`) |
-| `blob:<holder>:past:<worker>` | string, TTL | that holder | msgpack: its `Reply` |
+| `blob:<worker>:past` | string, TTL | a late worker | msgpack: a `SnapshotRequest` (`queue/past/`) |
+| `blob:<holder>:past:<worker>` | string, TTL | that holder | msgpack: its `SnapshotReply` |
 | `blob:_data:manifest` | string | `anabranch share` | JSON: the shared archives (`shared_data.py`) |
 | `blob:_data:<digest>` | string | `anabranch share` | one chunk of an archive |
 

@@ -18,7 +18,7 @@ COPYING_SHARE = 0.01  # and this share of the job's time.
 MEMORY_SHARE = 0.2  # of the free memory, for one snapshot
 
 
-class Pause(NamedTuple):
+class RecordedPause(NamedTuple):
     """The weights with which a pause has begun.
 
     Attributes:
@@ -48,7 +48,7 @@ def fits_in_memory(size_bytes: int) -> bool:
     return size_bytes <= MEMORY_SHARE * available_bytes()
 
 
-class History:
+class PauseHistory:
     """The facts outlast the host, because the workers carry them to the next one."""
 
     def __init__(self, admitted: Admitted, weights: SnapshotWeights, store: SnapshotStore) -> None:
@@ -58,7 +58,7 @@ class History:
         self._weights = weights
         self._store = store
         self._positions: list[int] = []
-        self._unconfirmed: dict[int, Pause] = {}
+        self._unconfirmed: dict[int, RecordedPause] = {}
         self._counted_facts = 0
         self._began = time.monotonic()
         self._copying_s = 0.0
@@ -74,9 +74,9 @@ class History:
         if has_time and self._store.accepts(position, size) and fits_in_memory(size):
             self._store.add(position, size, self._weights.read(copies))
             self._copying_s += time.monotonic() - began
-        self._report(position, Pause(checksum, is_merged, copies))
+        self._report(position, RecordedPause(checksum, is_merged, copies))
 
-    def _report(self, position: int, pause: Pause) -> None:
+    def _report(self, position: int, pause: RecordedPause) -> None:
         """An earlier report may have been lost in an outage. The host's model has moved on since."""
         self._unconfirmed = {at: one for at, one in self._unconfirmed.items() if self.pause_at(at) is None}
         for at, earlier in self._unconfirmed.items():
@@ -92,9 +92,9 @@ class History:
         if self._link.status.part and self._facts.known(key) is None:
             self._facts.propose(key, value)
 
-    def pause_at(self, position: int, within_s: float = 0.0) -> Pause | None:
+    def pause_at(self, position: int, within_s: float = 0.0) -> RecordedPause | None:
         fields = self._facts.awaited(pause_fact(position), within_s)
-        return None if fields is None else Pause(*fields)
+        return None if fields is None else RecordedPause(*fields)
 
     def actions_at(self, position: int) -> Actions | None:
         fields = self._facts.known(_actions_fact(position))

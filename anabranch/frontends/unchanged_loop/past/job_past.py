@@ -11,7 +11,7 @@ from anabranch.frontends.unchanged_loop.membership.course import Course
 from anabranch.frontends.unchanged_loop.membership.pauses import Pauses, writing_weights
 from anabranch.frontends.unchanged_loop.past.copies import ModelCopy
 from anabranch.frontends.unchanged_loop.past.exchange import SnapshotExchange
-from anabranch.frontends.unchanged_loop.past.history import Actions, History
+from anabranch.frontends.unchanged_loop.past.history import Actions, PauseHistory
 from anabranch.frontends.unchanged_loop.past.retracing import Retracing
 from anabranch.frontends.unchanged_loop.past.weights import SnapshotWeights
 from anabranch.launch.hook.options import launched
@@ -46,7 +46,7 @@ class JobPast:
         self._catch_up = catch_up
         self._course = course
         self._weights = SnapshotWeights(admitted.controls, copies)
-        self._history = History(admitted, self._weights, store)
+        self._history = PauseHistory(admitted, self._weights, store)
         self._exchange = SnapshotExchange(admitted, store, self._weights.size_bytes())
         stack.callback(self._exchange.close)
         self.retracing = Retracing(

@@ -15,7 +15,7 @@ from functools import cache
 from anabranch.frontends.unchanged_loop.membership.admission import Admitted
 from anabranch.frontends.unchanged_loop.past.budget import DownloadBudget
 from anabranch.frontends.unchanged_loop.past.exchange import Snapshot, SnapshotExchange, Wanted
-from anabranch.frontends.unchanged_loop.past.history import History, fits_in_memory
+from anabranch.frontends.unchanged_loop.past.history import PauseHistory, fits_in_memory
 from anabranch.frontends.unchanged_loop.past.weights import SnapshotWeights
 
 log = logging.getLogger("anabranch.worker")
@@ -34,7 +34,7 @@ class Retracing:
     def __init__(
         self,
         admitted: Admitted,
-        history: History,
+        history: PauseHistory,
         weights: SnapshotWeights,
         exchange: SnapshotExchange,
         show_base: Callable[[], None],

@@ -39,7 +39,7 @@ class Origin(NamedTuple):
     has_gap: bool
 
 
-class Version(BaseModel):
+class FileVersion(BaseModel):
     """One worker's version of a file. It is stored, so its fields and those of its `file` keep their names."""
 
     worker: str
@@ -52,10 +52,10 @@ class Version(BaseModel):
     def origin(self) -> Origin:
         return Origin(self.worker, self.file.start_ns, self.file.has_gap)
 
-    def is_same(self, other: Version) -> bool:
+    def is_same(self, other: FileVersion) -> bool:
         return self.file.size == other.file.size and is_same_time(self.file.mtime_ns, other.file.mtime_ns)
 
-    def is_original_of(self, other: Version, *, is_final: bool) -> bool:
+    def is_original_of(self, other: FileVersion, *, is_final: bool) -> bool:
         """Whether both are from the same point of the script, and this one is at least as true."""
         if self.origin == other.origin or self.file.has_gap or not 0 < other.file.writes == self.file.writes:
             return False
@@ -64,18 +64,20 @@ class Version(BaseModel):
         is_comparable = not (is_final or self.file.is_replayed or other.file.has_gap)
         return is_comparable and abs(self.saved_at - other.saved_at) < SAME_SAVE_S
 
-    def is_newer_than(self, other: Version) -> bool:
+    def is_newer_than(self, other: FileVersion) -> bool:
         if self.origin == other.origin:
             return self.file.mtime_ns > other.file.mtime_ns and self.saved_at > other.saved_at + SAME_SAVE_S
         return self.saved_at > other.saved_at and not other.is_original_of(self, is_final=True)
 
 
-def versions_of(worker: str, described: Mapping[str, dict[str, Any]]) -> dict[str, Version]:
+def versions_of(worker: str, described: Mapping[str, dict[str, Any]]) -> dict[str, FileVersion]:
     """Date the files that a worker has just described."""
     now = time.time()
     files = {name: WrittenFile(**fields) for name, fields in described.items()}
     return {
-        name: Version(worker=worker, file=file, saved_at=0.0 if file.is_behind or file.is_early else now - file.age_s)
+        name: FileVersion(
+            worker=worker, file=file, saved_at=0.0 if file.is_behind or file.is_early else now - file.age_s
+        )
         for name, file in files.items()
     }
 
@@ -89,23 +91,25 @@ class Choice(NamedTuple):
     torn: set[str]
 
 
-class Arrivals(BaseModel):
+class ArrivalRecord(BaseModel):
     """The content of `arrivals.json`, which outlasts the launcher."""
 
     format: Literal[1] = 1
-    versions: dict[str, Version] = {}
+    versions: dict[str, FileVersion] = {}
     origins: list[Origin] = []  # that have a folder in `others/`
     before_gap: dict[str, str] = {}  # the files that a worker with a gap has replaced, each with that folder
 
     @classmethod
-    def read(cls, launch_folder: LaunchFolder) -> Arrivals:
+    def read(cls, launch_folder: LaunchFolder) -> ArrivalRecord:
         """A file of which nothing is known, as from an earlier release, has an origin of its own."""
         arrivals = cls()
         with suppress(OSError, ValueError, ValidationError):
             arrivals = cls.model_validate(json.loads((launch_folder.path / _FILE).read_bytes()))
         for name, (size, mtime_ns, _) in launch_folder.delivered().items():
             if name not in arrivals.versions:
-                arrivals.versions[name] = Version(worker="earlier", file=WrittenFile(size, mtime_ns, 0.0, mtime_ns))
+                arrivals.versions[name] = FileVersion(
+                    worker="earlier", file=WrittenFile(size, mtime_ns, 0.0, mtime_ns)
+                )
         return arrivals
 
     def store(self, launch_folder: LaunchFolder) -> None:
@@ -120,13 +124,13 @@ class Arrivals(BaseModel):
         return f"others/{origin.worker}" + (f"-start{index + 1}" if index else "")
 
 
-def at_home(launch_folder: LaunchFolder, names: Iterable[str] | None = None) -> dict[str, Version]:
+def at_home(launch_folder: LaunchFolder, names: Iterable[str] | None = None) -> dict[str, FileVersion]:
     """Return the versions of the files that are still as this launch has delivered them."""
-    versions = Arrivals.read(launch_folder).versions
+    versions = ArrivalRecord.read(launch_folder).versions
     return {name: versions[name] for name in launch_folder.untouched(versions if names is None else names)}
 
 
-def choose(home: Mapping[str, Version], offered: Mapping[str, Version], *, is_final: bool = False) -> Choice:
+def choose(home: Mapping[str, FileVersion], offered: Mapping[str, FileVersion], *, is_final: bool = False) -> Choice:
     """Sort a worker's files. With `is_final`, its script has run to the job's end."""
     choice = Choice(set(), set(), set(), set())
     repeated = {name for name in offered.keys() & home if home[name].is_original_of(offered[name], is_final=is_final)}
@@ -165,7 +169,7 @@ async def accept_new_metadata(launch_folder: LaunchFolder, edited: dict[str, lis
     `edited` gets the stamps of those with another content, so that a further call does not read them again.
     """
     delivered = launch_folder.delivered()
-    versions = Arrivals.read(launch_folder).versions
+    versions = ArrivalRecord.read(launch_folder).versions
     equal = {}
     for name in delivered.keys() - launch_folder.untouched(delivered):
         with suppress(OSError):

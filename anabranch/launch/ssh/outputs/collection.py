@@ -18,7 +18,7 @@ from anabranch.launch.hook.catch_up_files import STALE_SUFFIX
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.subprocesses import last_line
-from anabranch.launch.ssh.outputs.arrivals import Version, versions_of
+from anabranch.launch.ssh.outputs.arrivals import FileVersion, versions_of
 from anabranch.launch.ssh.outputs.room import NoRoomHere
 from anabranch.launch.ssh.phrases import counted
 from anabranch.launch.ssh.plan.command import paths_in
@@ -31,7 +31,7 @@ SPARE_BYTES = 1e6  # of this machine's disk, for the launch's own record
 class Inventory:
     """What a worker's script has left. `remote/inventory.py` sends the fields under these names."""
 
-    files: Mapping[str, Version]
+    files: Mapping[str, FileVersion]
     outside: list[str]  # the absolute paths of the files outside the project
     borrowed: Mapping[str, list[str]]  # by another worker, the paths whose links lead into that one's tree
     has_joined: bool  # in any start of this launch

@@ -15,7 +15,7 @@ from anabranch.launch.hook.file_stamps import copy_with_time, stamp
 from anabranch.launch.hook.machine_paths import is_weights
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.outputs import arrivals, results, room, swap
-from anabranch.launch.ssh.outputs.arrivals import Arrivals, Version
+from anabranch.launch.ssh.outputs.arrivals import ArrivalRecord, FileVersion
 from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.plan.project import MAX_COPIED_FILE_BYTES, Project
 from anabranch.launch.ssh.remote.store import digest_of
@@ -27,7 +27,7 @@ Occasion = Literal["running", "ended", "final"]
 class Delivery:
     """The delivery of some files of one worker. After `run`, its lists say what has become of each."""
 
-    def __init__(self, launch: LaunchContext, offered: Mapping[str, Version], fetched: room.Staging) -> None:
+    def __init__(self, launch: LaunchContext, offered: Mapping[str, FileVersion], fetched: room.Staging) -> None:
         self.moved: list[str] = []
         self.unchanged: list[str] = []  # They were here already, with that content.
         self.older: list[str] = []  # Later versions have arrived while these were on their way.
@@ -51,7 +51,7 @@ class Delivery:
         choice = arrivals.choose(home, offered, is_final=occasion == "final")
         self.older = sorted(choice.older)
         self._sort(sorted(choice.due), home)
-        record = Arrivals.read(self._folder)
+        record = ArrivalRecord.read(self._folder)
         placeholders = set(self._launch.project.placeholders)
         moves = [self._plan(name, home.get(name), record, occasion, name in placeholders) for name in self.moved]
         for name in home.keys() & self.unchanged:  # It now belongs to a later save.
@@ -66,7 +66,7 @@ class Delivery:
         for folder in sorted({move.kept_in for move in moves} - {"", results.REPLACED}):
             self._note_kept([move.name for move in moves if move.kept_in == folder], folder)
 
-    def _read(self, offered: Mapping[str, Version]) -> None:
+    def _read(self, offered: Mapping[str, FileVersion]) -> None:
         for name, version in offered.items():
             path = self._fetched.path_of(name)
             if not path.is_symlink():
@@ -74,7 +74,7 @@ class Delivery:
                     results.restore_paths(path, self._launch.plan.trees)
                 version.digest = digest_of(path, path.stat().st_size)
 
-    def _sort(self, names: list[str], home: Mapping[str, Version]) -> None:
+    def _sort(self, names: list[str], home: Mapping[str, FileVersion]) -> None:
         changed = set()
         rest = []
         for name in names:
@@ -96,7 +96,7 @@ class Delivery:
         return os.path.dirname(name), self._offered[name].file.save_ns
 
     def _plan(
-        self, name: str, here: Version | None, record: Arrivals, occasion: Occasion, is_placeholder: bool
+        self, name: str, here: FileVersion | None, record: ArrivalRecord, occasion: Occasion, is_placeholder: bool
     ) -> swap.Move:
         version = self._offered[name]
         target = self._folder.root / name
@@ -153,10 +153,10 @@ def set_aside(launch: LaunchContext, names: Collection[str], fetched: room.Stagi
         room.keep(launch.folder, fetched.path_of(name), launch.folder.path / folder / Project.nested(name))
 
 
-def keep_apart(launch: LaunchContext, offered: Mapping[str, Version], fetched: room.Staging) -> None:
+def keep_apart(launch: LaunchContext, offered: Mapping[str, FileVersion], fetched: room.Staging) -> None:
     """Keep the fetched files whose places belong to another worker's."""
     for origin in sorted({version.origin for version in offered.values()}):
-        record = Arrivals.read(launch.folder)
+        record = ArrivalRecord.read(launch.folder)
         folder = record.folder_of(origin)
         with suppress(UsageError):  # Moving the files needs no room.
             record.store(launch.folder)
@@ -164,9 +164,9 @@ def keep_apart(launch: LaunchContext, offered: Mapping[str, Version], fetched: r
         launch.screen.notify(f"the other files of {origin.worker} are in {launch.folder}/{folder}")
 
 
-def extend_logs(launch: LaunchContext, offered: Mapping[str, Version], fetched: room.Staging) -> None:
+def extend_logs(launch: LaunchContext, offered: Mapping[str, FileVersion], fetched: room.Staging) -> None:
     """Append the fetched ends of logs. TensorBoard and `tail -f` keep such a file open, so it is not replaced."""
-    record = Arrivals.read(launch.folder)
+    record = ArrivalRecord.read(launch.folder)
     extended = []
     for name in launch.folder.untouched(offered):
         version = offered[name]
@@ -181,14 +181,14 @@ def extend_logs(launch: LaunchContext, offered: Mapping[str, Version], fetched: 
             arrivals.note_delivered(launch.folder, extended)
 
 
-def _append(end: Path, path: Path, version: Version) -> None:
+def _append(end: Path, path: Path, version: FileVersion) -> None:
     with end.open("rb") as source, path.open("ab") as target:
         shutil.copyfileobj(source, target)
     os.utime(path, ns=(version.file.mtime_ns,) * 2)
     version.digest = digest_of(path, version.file.size)
 
 
-def deleted_by(launch: LaunchContext, files: Mapping[str, Version]) -> dict[str, Version]:
+def deleted_by(launch: LaunchContext, files: Mapping[str, FileVersion]) -> dict[str, FileVersion]:
     """Return the delivered files that a script has deleted, as to keep only a few checkpoints. It has these now."""
     origins = [version.origin for version in files.values() if not version.file.is_leftover]
     current = max(origins, default=None)

@@ -24,7 +24,7 @@ from anabranch.launch.ssh.background_transfers import TransferPacer
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines.subprocesses import read_report, write
 from anabranch.launch.ssh.outputs import arrivals, delivery, mirror_order, results, swap
-from anabranch.launch.ssh.outputs.arrivals import Version
+from anabranch.launch.ssh.outputs.arrivals import FileVersion
 from anabranch.launch.ssh.outputs.room import Staging
 from anabranch.launch.ssh.phrases import list_some, printable
 from anabranch.launch.ssh.remote import finished_files
@@ -52,12 +52,12 @@ class Mirror:
     def __init__(self, launch: LaunchContext) -> None:
         self.worker: RemoteWorker | None = None  # whose files are mirrored
         self._launch = launch
-        self._files: dict[str, Version] = {}  # by its latest survey
+        self._files: dict[str, FileVersion] = {}  # by its latest survey
         self._surveyed_at = 0.0
         self._arrived: set[str] = set()  # those of them that are here
         self._deleted: set[str] = set()  # the delivered files that were missing in the survey before
-        self._equal: dict[str, Version] = {}  # the versions whose content was here already
-        self._held_back: dict[str, Version] = {}  # the versions whose places the user has taken
+        self._equal: dict[str, FileVersion] = {}  # the versions whose content was here already
+        self._held_back: dict[str, FileVersion] = {}  # the versions whose places the user has taken
         self._edited: dict[str, list[int]] = {}
         self._overwritten: set[str] = set()  # These have changed during a transfer, so they need a copy.
         self._pacer = TransferPacer(LINK_SHARE, _MAX_TURN_BYTES, launch.merge_waits)
@@ -150,7 +150,7 @@ class Mirror:
         self._surveyed_at = time.monotonic()
         return worker
 
-    async def _wanted(self, versions: Mapping[str, Version]) -> dict[str, Version]:
+    async def _wanted(self, versions: Mapping[str, FileVersion]) -> dict[str, FileVersion]:
         written = {name: (version.file.size, version.file.is_early) for name, version in versions.items()}
         names, _ = await asyncio.to_thread(results.select, written, self._launch.folder.root, self._launch.project)
         return {name: versions[name] for name in names if not name.endswith(EARLIER_SUFFIX)}
@@ -158,7 +158,7 @@ class Mirror:
     def _absent(self) -> set[str]:
         """Note which files have arrived, and return those that should."""
 
-        def still(versions: Mapping[str, Version]) -> set[str]:
+        def still(versions: Mapping[str, FileVersion]) -> set[str]:
             return {name for name in versions.keys() & self._files if versions[name].is_same(self._files[name])}
 
         choice = arrivals.choose(arrivals.at_home(self._launch.folder, self._files), self._files)
@@ -208,7 +208,7 @@ class Mirror:
             await self._deliver(worker, offered, arriving)
         return True
 
-    async def _deliver(self, worker: RemoteWorker, offered: Mapping[str, Version], arriving: Staging) -> None:
+    async def _deliver(self, worker: RemoteWorker, offered: Mapping[str, FileVersion], arriving: Staging) -> None:
         await arrivals.accept_new_metadata(self._launch.folder, self._edited)
         placing = delivery.Delivery(self._launch, offered, arriving)
         await placing.run("running")

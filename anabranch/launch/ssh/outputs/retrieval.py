@@ -28,7 +28,7 @@ from anabranch.launch.ssh.inputs import check, remedy
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.remote_process import MAX_RESTARTS, SETTLE_S
 from anabranch.launch.ssh.outputs import arrivals, collection, delivery, results, similar_files, swap
-from anabranch.launch.ssh.outputs.arrivals import SAME_SAVE_S, Choice, Version
+from anabranch.launch.ssh.outputs.arrivals import SAME_SAVE_S, Choice, FileVersion
 from anabranch.launch.ssh.outputs.collection import Inventory
 from anabranch.launch.ssh.outputs.room import NoRoomHere, Staging
 from anabranch.launch.ssh.phrases import list_some
@@ -164,7 +164,7 @@ class Retrieval:
                 fetched |= {name: ages_s[name] for name in later if not later[name].file.is_torn}
 
     async def _empty(
-        self, holding: MachineHolding, found: Inventory, offered: Mapping[str, Version], *, takes_places: bool
+        self, holding: MachineHolding, found: Inventory, offered: Mapping[str, FileVersion], *, takes_places: bool
     ) -> bool:
         """Fetch the files of a script without the job's result, remove its entry, and return whether that is done.
 
@@ -205,7 +205,7 @@ class Retrieval:
         return not self._plan.missing_inputs and await self._try(holding, look) and not self._plan.missing_inputs
 
     async def _fetch_absent(
-        self, holding: MachineHolding, offered: Mapping[str, Version], *, is_final: bool
+        self, holding: MachineHolding, offered: Mapping[str, FileVersion], *, is_final: bool
     ) -> Choice | None:
         """Fetch the files that are not here, and put away those that are not due. Returns None after a failure."""
         choice = arrivals.choose(arrivals.at_home(self._launch.folder, offered), offered, is_final=is_final)
@@ -225,7 +225,7 @@ class Retrieval:
     async def _deliver(
         self,
         holding: MachineHolding,
-        due: Mapping[str, Version],
+        due: Mapping[str, FileVersion],
         occasion: delivery.Occasion,
         present: Collection[str] = (),
     ) -> list[str]:
@@ -296,7 +296,7 @@ class Retrieval:
             held_back += await self._deliver(holding, {name: offered[name] for name in choice.due}, "final")
         return held_back
 
-    async def _fetch_originals(self, late: MachineHolding, results_offered: Mapping[str, Version]) -> None:
+    async def _fetch_originals(self, late: MachineHolding, results_offered: Mapping[str, FileVersion]) -> None:
         """A replayed checkpoint lacks the optimizer's true state, so take its original from a worker that has it."""
         replayed = {name: one for name, one in results_offered.items() if one.file.is_replayed and is_weights(name)}
         for holding in self._launch.held("files"):
@@ -350,7 +350,7 @@ class Retrieval:
             self._plan.state = "training"
         self._launch.store_plan()
 
-    def _select(self, holding: MachineHolding, found: Inventory, *, is_final: bool) -> dict[str, Version]:
+    def _select(self, holding: MachineHolding, found: Inventory, *, is_final: bool) -> dict[str, FileVersion]:
         """Return the files to fetch, and say which downloads stay on the machine."""
         written = {name: (version.file.size, version.file.is_early) for name, version in found.files.items()}
         if not (is_final or found.has_joined or self._plan.at_end):  # It has ended before its training.

@@ -25,7 +25,7 @@ from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.hook.file_stamps import is_unchanged
 from anabranch.launch.ssh.launch_folder import LaunchFolder
 from anabranch.launch.ssh.outputs import arrivals, results, room
-from anabranch.launch.ssh.outputs.arrivals import Arrivals, Version
+from anabranch.launch.ssh.outputs.arrivals import ArrivalRecord, FileVersion
 from anabranch.launch.ssh.plan.project import OURS, Project
 
 _FILE = "swap.json"
@@ -35,7 +35,7 @@ class Move(BaseModel):
     """What happens to one file."""
 
     name: str
-    version: Version
+    version: FileVersion
     earlier: list[int] | None = None  # the stamp of the file that has its place
     kept_in: str = ""  # the folder, within the launch's, to which that one goes
     token: str = Field(default_factory=lambda: secrets.token_hex(6))
@@ -127,7 +127,7 @@ def _dispose(launch_folder: LaunchFolder, moves: list[Move]) -> None:
 
 def _record(launch_folder: LaunchFolder, moves: list[Move]) -> None:
     decided_ns = (launch_folder.path / _FILE).stat().st_mtime_ns
-    record = Arrivals.read(launch_folder)
+    record = ArrivalRecord.read(launch_folder)
     names = []
     for move in moves:
         with suppress(FileNotFoundError):

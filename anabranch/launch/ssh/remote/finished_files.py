@@ -27,7 +27,7 @@ from anabranch.launch.hook.file_layout import FileLayout
 from anabranch.launch.hook.file_stamps import is_unchanged
 from anabranch.launch.ssh.remote import folder, manifest, written_files
 from anabranch.launch.ssh.remote.store import digest_of, pieces, report
-from anabranch.launch.ssh.remote.written_files import History, WrittenFile
+from anabranch.launch.ssh.remote.written_files import WriteHistory, WrittenFile
 
 SILENT_S = 600  # after which the launcher counts as gone
 STEP_WAIT_S = 10.0  # for the step that ends a save
@@ -36,7 +36,7 @@ LARGE_BYTES = 1 << 24  # A smaller file is always copied.
 ROOM_FACTOR = 3  # The copy must leave room for the script's next checkpoints.
 
 
-def _list(place: str, history: History) -> dict[str, WrittenFile]:
+def _list(place: str, history: WriteHistory) -> dict[str, WrittenFile]:
     changed = folder.changed_files(FileLayout.read(place), folder.read_state(Path(place)))
     regular = {name: status for name, status in changed.items() if stat.S_ISREG(status.st_mode)}
     linked = {name for name, status in regular.items() if status.st_nlink > 1}
@@ -47,7 +47,7 @@ def _list(place: str, history: History) -> dict[str, WrittenFile]:
 
 def survey(place: str) -> dict[str, Any]:
     """Describe the files that the script has written, and say for how long it has made no step."""
-    history = History(place)
+    history = WriteHistory(place)
     return {
         "files": {name: vars(file) for name, file in _list(place, history).items()},
         "idle_s": time.time() - max(history.boundaries_ns, default=0) / 1e9,
@@ -81,7 +81,7 @@ class Parcel:
         """
         give_up_at = time.monotonic() + STEP_WAIT_S
         while True:
-            history = History(self._place)
+            history = WriteHistory(self._place)
             files = _list(self._place, history)
             group = _current_group(files, wanted)
             if all(file.is_finished for file in group.values()):

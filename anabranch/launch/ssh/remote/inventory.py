@@ -47,7 +47,7 @@ def take(place: str, launch: str, subfolder: str, named_paths: list[str]) -> dic
             outside[layout.path_of(name)] = status
     end = keeper.last_exit(place, launch)
     has_succeeded = end.get("status") == 0 and not end.get("was_stopped")
-    files = written_files.describe(place, changed, written_files.History(place, has_failed=not has_succeeded))
+    files = written_files.describe(place, changed, written_files.WriteHistory(place, has_failed=not has_succeeded))
     return {
         "files": {name: vars(file) for name, file in files.items()},
         "outside": _without_downloads(outside, marks.first_joined_at(place)),

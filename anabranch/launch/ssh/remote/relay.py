@@ -23,7 +23,7 @@ _LOOPBACK = "127.0.0.1"
 _PIECE_BYTES = 1 << 18
 
 
-class Relay:
+class HostRelay:
     """One port that leads to one host."""
 
     def __init__(self, address: str) -> None:
@@ -88,7 +88,7 @@ class Relays:
     """A keeper's relays. Each host gets its own, because a script must not meet another host at a known address."""
 
     def __init__(self) -> None:
-        self._relays: dict[int, Relay] = {}
+        self._relays: dict[int, HostRelay] = {}
         Path(_SOCKET).unlink(missing_ok=True)
         self.requests = socket.socket(socket.AF_UNIX)
         self.requests.bind(_SOCKET)
@@ -100,7 +100,7 @@ class Relays:
             caller.settimeout(CONNECT_S)
             host_number, target, address = json.loads(lines.readline())
             if address and host_number not in self._relays:
-                self._relays[host_number] = Relay(address)
+                self._relays[host_number] = HostRelay(address)
             relay = self._relays.get(host_number)
             if relay is not None:
                 relay.lead_to(tuple(target))

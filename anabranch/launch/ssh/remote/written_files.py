@@ -58,7 +58,7 @@ class WrittenFile:
     is_behind: bool = False  # That replay has not ended, so the job has later versions.
 
 
-class History:
+class WriteHistory:
     """A worker's timeline. It must be read before the files are listed, so that its steps vouch for them."""
 
     def __init__(self, place: str, *, has_failed: bool = False) -> None:
@@ -94,7 +94,7 @@ class History:
         return self.boundaries_ns[index] if index < len(self.boundaries_ns) else math.inf
 
 
-def describe(place: str, changed: Mapping[str, os.stat_result], history: History) -> dict[str, WrittenFile]:
+def describe(place: str, changed: Mapping[str, os.stat_result], history: WriteHistory) -> dict[str, WrittenFile]:
     """Describe those of the new or changed files that may come back."""
     layout = FileLayout.read(place)
     early = marks.stamps_at_first_join(place) or {}
@@ -128,7 +128,7 @@ def describe(place: str, changed: Mapping[str, os.stat_result], history: History
     return files
 
 
-def _add_origin(name: str, file: WrittenFile, at_ns: int, history: History) -> None:
+def _add_origin(name: str, file: WrittenFile, at_ns: int, history: WriteHistory) -> None:
     file.start_ns = max(history.before(marks.RUNNING, at_ns), 0)
     end_ns = history.after(marks.RUNNING, at_ns + 1)
     file.is_leftover = end_ns < math.inf
@@ -146,7 +146,7 @@ def _add_origin(name: str, file: WrittenFile, at_ns: int, history: History) -> N
         file.is_false = at_ns < false_until_ns <= history.after(timeline.WERE_TRUE, doubt_ns)
 
 
-def _group(files: Mapping[str, WrittenFile], history: History) -> list[list[str]]:
+def _group(files: Mapping[str, WrittenFile], history: WriteHistory) -> list[list[str]]:
     """Return the saves and their files, both in the order of writing."""
     saves: list[list[str]] = []
     previous = None
@@ -161,14 +161,14 @@ def _group(files: Mapping[str, WrittenFile], history: History) -> list[list[str]
     return saves
 
 
-def _are_apart(previous: WrittenFile, file: WrittenFile, history: History) -> bool:
+def _are_apart(previous: WrittenFile, file: WrittenFile, history: WriteHistory) -> bool:
     pause_s = (file.mtime_ns - previous.mtime_ns) / 1e9 - file.size / SLOW_DISK_BYTES_PER_S
     has_stepped = history.next_boundary(previous.mtime_ns) < file.mtime_ns
     return has_stepped or pause_s >= QUIET_S or previous.is_early != file.is_early
 
 
 def _find_torn(
-    layout: FileLayout, files: Mapping[str, WrittenFile], saves: list[list[str]], history: History
+    layout: FileLayout, files: Mapping[str, WrittenFile], saves: list[list[str]], history: WriteHistory
 ) -> None:
     """Mark each start's last save if it is incomplete, and the rest of the save that it has begun to overwrite."""
     for save in {files[save[-1]].start_ns: save for save in saves}.values():
@@ -189,7 +189,7 @@ def _find_torn(
             file.is_torn |= name in members or (is_rest and not file.is_log)
 
 
-def _overwritten_save(name: str, history: History) -> float | None:
+def _overwritten_save(name: str, history: WriteHistory) -> float | None:
     """Return the boundary behind the save whose version of a file the latest one has destroyed."""
     first_writes: dict[float, str] = {}
     for event in history.writes.get(name, ()):
