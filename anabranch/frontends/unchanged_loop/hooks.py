@@ -137,7 +137,7 @@ class _UnchangedLoop:
         worker = self._current()
         if worker is None:
             return nullcontext()
-        return worker.draws.in_common()
+        return worker.parts.draws.in_common()
 
     def begin_pass(self, source: LoaderPass, seed: int) -> int:
         """Each worker draws its own augmentations, but a loader that prepares or evaluates data keeps its seed."""
@@ -223,7 +223,7 @@ class _UnchangedLoop:
     def gradients(self, compute: Callable[[], Any], outputs: list[torch.Tensor], inputs: list[torch.Tensor]) -> Any:
         worker = self._current()
         if worker is not None:
-            return worker.replay.gradients(compute, outputs, inputs)
+            return worker.parts.replay.gradients(compute, outputs, inputs)
         if self._is_watching:
             with self._handling():
                 self._check_other_optimizer(outputs)
@@ -256,11 +256,11 @@ class _UnchangedLoop:
         worker = self._worker
         if worker is not None and worker.optimizers.knows(optimizer):
             worker.before_step(optimizer)
-            return worker.must_restart
+            return worker.member.must_restart
         if self._registry.is_for_a_model(optimizer):
             return True
         if worker is not None and not worker.mode.is_evaluating:
-            worker.optimizer_checks.note_other_optimizer(optimizer, worker.steps)
+            worker.parts.optimizer_checks.note_other_optimizer(optimizer, worker.member.steps)
         return False
 
     def suppresses(self, optimizer: torch.optim.Optimizer) -> bool:
@@ -292,7 +292,8 @@ class _UnchangedLoop:
 
     def _begin_job(self, optimizer: torch.optim.Optimizer) -> None:
         from anabranch.frontends.unchanged_loop.membership.admission import admit
-        from anabranch.frontends.unchanged_loop.worker import LoopSetup, LoopWorker
+        from anabranch.frontends.unchanged_loop.parts import LoopSetup
+        from anabranch.frontends.unchanged_loop.worker import LoopWorker
         from anabranch.queue.protocol.messages import ScriptPace
 
         batches = self._batches
@@ -338,7 +339,7 @@ class _UnchangedLoop:
         worker = self._worker
         if worker is None:
             return
-        self._short_jobs = self._short_jobs + 1 if worker.steps < SHORT_JOB_STEPS else 0
+        self._short_jobs = self._short_jobs + 1 if worker.member.steps < SHORT_JOB_STEPS else 0
         if self._short_jobs >= MAX_SHORT_JOBS:
             raise UsageError(
                 "the script keeps making new optimizers or loading other weights, as in meta-learning. Each of these "
@@ -369,7 +370,9 @@ class _UnchangedLoop:
         reason = worker.ending.signal_name or self._failures.reason(worker.thread)
         try:
             if self._failure is not None or reason:
-                worker.abandon(reason or type(self._failure).__name__, may_be_misled=self._failures.may_be_misled)
+                worker.member.abandon(
+                    reason or type(self._failure).__name__, may_be_misled=self._failures.may_be_misled
+                )
             else:
                 worker.finish(continues=False)
         except SystemExit:

@@ -1,0 +1,108 @@
+"""Builds the parts that follow and change a script's batches and steps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import NamedTuple
+
+import torch
+
+from anabranch.frontends.unchanged_loop.evidence.examination import Examination
+from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence, Obstacle
+from anabranch.frontends.unchanged_loop.evidence.optimizer_checks import OptimizerChecks
+from anabranch.frontends.unchanged_loop.guards import Guards
+from anabranch.frontends.unchanged_loop.membership.admission import Admitted
+from anabranch.frontends.unchanged_loop.membership.catching_up import CatchUp
+from anabranch.frontends.unchanged_loop.repetition.replay import Replay
+from anabranch.frontends.unchanged_loop.slicing.choice import SliceChoice
+from anabranch.frontends.unchanged_loop.slicing.slice_check import SliceCheck, SliceObstacle
+from anabranch.frontends.unchanged_loop.stepping.gradient_hooks import GradientHooks
+from anabranch.frontends.unchanged_loop.stepping.passes import BackwardPasses
+from anabranch.frontends.unchanged_loop.stepping.steps import ScaledSteps
+from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
+from anabranch.frontends.unchanged_loop.tracking.modes import ScriptMode
+from anabranch.frontends.unchanged_loop.tracking.registry import Trained, parameters_of
+from anabranch.frontends.unchanged_loop.turns.draws import RandomStates
+from anabranch.frontends.unchanged_loop.turns.running_statistics import RunningStatistics
+from anabranch.frontends.unchanged_loop.turns.turn_taking import TurnTaking
+from anabranch.launch.hook.options import launched
+
+
+class LoopSetup(NamedTuple):
+    """What is known about a loop at its first step.
+
+    Attributes:
+        loss: "mean" or "sum" if its batches may be sliced, and otherwise "".
+        is_known_tool: Whether that comes from `tools.py`, and not from the user.
+        accumulated_passes: The independent backward passes of that step, or 0.
+        is_first_job: Whether the script has had no other.
+        modules: Returns all modules of the script.
+    """
+
+    trained: Trained
+    batches: BatchTracker
+    catch_up: CatchUp
+    loss: str
+    is_known_tool: bool
+    accumulated_passes: int
+    is_first_job: bool
+    modules: Callable[[], list[torch.nn.Module]]
+
+
+class LoopParts:
+    """They stay attached until `stack` closes. `LoopWorker` drives them, and `LoopMember` reads them."""
+
+    def __init__(self, admitted: Admitted, loop: LoopSetup, on_inference: Callable[[], None]) -> None:
+        """`on_inference` is called before a trained module runs without gradients."""
+        assert admitted.controls.store is not None
+        self.store = admitted.controls.store
+        self.stack = ExitStack()
+        self.evidence = Evidence()
+        self.mode = ScriptMode(loop.trained.roots, loop.batches)
+        self._attach_to_steps(admitted, loop)
+        self._prepare_turns(admitted, loop, on_inference)
+        self._prepare_slices(admitted, loop)
+        options = launched()
+        if options is not None and options.obstacle:
+            self.evidence.refuse(Obstacle[options.obstacle])
+
+    def _attach_to_steps(self, admitted: Admitted, loop: LoopSetup) -> None:
+        optimizers = loop.trained.optimizers
+        optimized = [one for optimizer in optimizers for one in parameters_of(optimizer)]
+        self.optimizers = ScaledSteps(
+            optimizers,
+            admitted.responses,
+            self.store.parameters,
+            self.stack,
+            scales_clipping=admitted.scales_clipping,
+        )
+        self.draws = RandomStates(admitted.seed, admitted.session.data_seed, self.stack, self.store.accelerators)
+        self.examination = Examination(self.evidence, optimized, admitted.limits.batch, self.stack)
+        self.optimizer_checks = OptimizerChecks(self.evidence)
+        self.gradient_hooks = GradientHooks(self.evidence, optimized)
+        self.passes = BackwardPasses(optimizers, self.optimizers, self.examination, loop.loss)
+
+    def _prepare_turns(self, admitted: Admitted, loop: LoopSetup, on_inference: Callable[[], None]) -> None:
+        trained = set(map(id, loop.trained.parts))
+        self.replay = Replay(self.draws, self.examination, trained, self.mode.may_train_now, on_inference, self.stack)
+        statistics = RunningStatistics(loop.trained.model)
+        self.stack.callback(statistics.restore)
+        self.turns = TurnTaking(
+            admitted.link,
+            loop.batches,
+            self.mode,
+            self.replay,
+            self.examination,
+            statistics,
+            accumulated_passes=loop.accumulated_passes,
+        )
+
+    def _prepare_slices(self, admitted: Admitted, loop: LoopSetup) -> None:
+        loss = loop.loss if admitted.limits.least < admitted.limits.batch else ""
+        self.guards = Guards(admitted.facts, loop.batches, loss)
+        check = SliceCheck(admitted.facts, loop.trained.model, loss, is_known_tool=loop.is_known_tool)
+        self.slices = SliceChoice(admitted.limits, check, loop.batches, self.examination)
+        self.watches_saves = bool(loss) and not loop.is_known_tool  # These tools choose by their validations.
+        if loop.trained.has_plateau_scheduler and not loop.is_known_tool:
+            check.refuse(SliceObstacle.PLATEAU_SCHEDULER)
