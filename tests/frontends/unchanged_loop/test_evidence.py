@@ -165,14 +165,16 @@ class Changing(nn.Module):
         super().__init__()
         self.change = change
         self.count = 0
+        self.last = 0
         self.history = []
         self.schedule = SimpleNamespace(step=0)
         self.teacher = nn.Parameter(torch.zeros(4), requires_grad=False)
         self.register_buffer("codebook", torch.zeros(4))
 
     def forward(self, inputs):
+        earlier = self.last + self.codebook + self.teacher
         self.change(self, inputs)
-        return inputs.tanh()
+        return inputs.tanh() + earlier
 
 
 CHANGES = {
@@ -213,9 +215,8 @@ def test_repetitions_end_once_they_have_saved_nothing():
 def test_repetitions_go_on_while_they_save_half_of_the_calls(changing_calls, obstacle):
     def body(model):
         inputs, labels, _ = worker.data
-        scales = [1] + [1 + 1e-6 * (1 + worker.position)] * changing_calls
-        for scale in scales:
-            mse_loss(model(inputs, scale), labels).backward()
+        for copies in [1] + [2 + worker.position] * changing_calls:
+            mse_loss(model(inputs.repeat(copies, 1))[:BATCH], labels).backward()
 
     with ExitStack() as stack:
         worker = TurnTaker(stack)

@@ -5,12 +5,13 @@ import itertools
 import pickle
 import weakref
 from contextlib import ExitStack, nullcontext
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import torch
 from torch import nn
-from torch.utils.checkpoint import checkpoint
+from torch.utils.checkpoint import checkpoint, checkpoint_sequential
 from torch.utils.data import DataLoader
 
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Obstacle
@@ -23,7 +24,7 @@ from anabranch.frontends.unchanged_loop.tracking.accumulation import Accumulatio
 from anabranch.frontends.unchanged_loop.turns.dealing import Dealer, further_indices, turns_of
 from anabranch.frontends.unchanged_loop.turns.running_statistics import RunningStatistics
 from anabranch.job.optimizer.transient_signal import MIN_SHARE, TransientSignal
-from tests.support.training.turn_taker import Counted, TurnTaker
+from tests.support.training.turn_taker import TURNS, Counted, TurnTaker
 
 
 @pytest.fixture
@@ -51,10 +52,6 @@ def penalized_loss(model):
     inputs = INPUTS.clone().requires_grad_()
     [slope] = torch.autograd.grad(model(inputs).sum(), inputs, create_graph=True)
     return backward(slope.square().sum())
-
-
-def checkpointed_loss(model):
-    return backward(checkpoint(model, INPUTS.clone().requires_grad_(), use_reentrant=False).square().sum())
 
 
 class Gaussian(nn.Module):
@@ -147,10 +144,21 @@ def test_a_module_whose_hooks_collect_activations_always_runs(stack):
     assert worker.model.calls == 3
 
 
-def test_a_module_that_a_checkpoint_computes_again_always_runs(stack):
-    worker = TurnTaker(stack)
-    worker.run(checkpointed_loss, [1, 0, 0])
-    assert worker.model.calls == 2 * 3
+@pytest.mark.parametrize("is_reentrant", [False, True])
+@pytest.mark.parametrize("is_sequential", [False, True])
+def test_a_checkpoint_in_the_loop_is_repeated_in_both_of_its_runs(stack, is_reentrant, is_sequential):
+    layers = [Counted(nn.Linear(4, 4)), nn.Tanh(), Counted(nn.Linear(4, 4)), nn.Linear(4, 4)]
+    worker = TurnTaker(stack, nn.Sequential(*layers))
+
+    def body(model):
+        inputs = worker.data[0].clone().requires_grad_()
+        if is_sequential:
+            return backward(checkpoint_sequential(model, 2, inputs, use_reentrant=is_reentrant).sum())
+        return backward(checkpoint(lambda x: model(x).cos(), inputs, use_reentrant=is_reentrant).sum())
+
+    losses = worker.run(body, TURNS)
+    assert losses[-1] == losses[-2] != losses[-3]
+    assert (layers[0].calls, worker.evidence.obstacle) == (2 * sum(TURNS), None)
 
 
 def test_a_real_call_gets_its_backward_pass_through_a_repeated_one(stack):
@@ -173,13 +181,6 @@ def test_a_record_keeps_none_of_the_scripts_tensors(stack):
         return storage()
 
     assert TurnTaker(stack).run(body, [1, 0, 1]) == [None] * 3
-
-
-@pytest.mark.parametrize(("criterion", "calls"), [(nn.MSELoss(), 2), (nn.functional.mse_loss, 4)])
-def test_without_a_loader_an_old_output_never_meets_new_labels(stack, criterion, calls):
-    worker = TurnTaker(stack, has_own_data=True)
-    worker.run(lambda model: backward(criterion(model(worker.data[0]), worker.data[1])), [1, 1, 0, 0])
-    assert worker.model.calls == calls
 
 
 def test_a_loop_that_draws_the_same_batch_again_gets_a_real_output_for_any_other(stack):
@@ -219,11 +220,51 @@ def test_an_output_that_a_batch_computes_twice_is_not_a_carried_one(stack):
     assert worker.evidence.obstacle is None
 
 
-def test_labels_that_do_not_repeat_are_noticed(stack):
+def test_labels_that_do_not_repeat_are_noticed(stack, capfd):
     worker = TurnTaker(stack)
     labels = itertools.count(0, 10)
     worker.run(lambda model: backward((model(INPUTS) - next(labels)).square().mean()), [1, 0, 0])
-    assert worker.evidence.obstacle is Obstacle.OTHER_LOSS
+    assert (worker.evidence.obstacle, worker.evidence.has_other_data) == (None, True)
+    assert "may therefore be false (its loss)" in capfd.readouterr().err
+
+
+def fail(*_, **__):
+    raise TypeError("no such thing")
+
+
+@pytest.mark.parametrize(
+    "part",
+    [
+        "repetition.recorded_calls.RecordedCall._keep",
+        "repetition.recorded_calls.RecordedCall.output",
+        "repetition.records.CallRecords.confirm",
+        "repetition.replay.inputs_of",
+        "evidence.module_checks.ModuleState",
+        "evidence.tracing.Tracer.on_call",
+        "evidence.examination._are_indices",
+        "turns.draws.RandomStates.borrow",
+    ],
+)
+def test_a_failure_of_our_own_falls_back_and_says_why(stack, monkeypatch, capfd, part):
+    monkeypatch.setattr(f"anabranch.frontends.unchanged_loop.{part}", fail)
+    worker = TurnTaker(stack)
+    worker.run(noisy_loss, [*TURNS, 1])
+    worker.evidence.exchange(SimpleNamespace(agree=lambda *_: None), can_slice=False)
+    assert worker.evidence.obstacle is Obstacle.OWN_FAILURE
+    assert worker.model[0].weight.grad is not None
+    assert "raised TypeError: no such thing" in capfd.readouterr().err
+
+
+def test_a_batch_whose_second_copy_fails_still_reaches_the_script():
+    class CopiedOnce:
+        def __deepcopy__(self, _):
+            return SimpleNamespace(__deepcopy__=fail)
+
+    stand_in = StandIn()
+    assert stand_in.keep({"inputs": INPUTS, "other": CopiedOnce()})
+    for _ in range(2):
+        assert torch.equal(stand_in.copy().pop("inputs"), INPUTS)
+    assert (type(stand_in.failure), stand_in.is_ready) == (TypeError, False)
 
 
 class SkipsOddBatches:

@@ -5,7 +5,7 @@ from collections import Counter
 import torch
 from torch import nn
 
-from anabranch.frontends.unchanged_loop.evidence.examination import Examination
+from anabranch.frontends.unchanged_loop.evidence.examination import WINDOW_BATCHES, Examination
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence
 from anabranch.frontends.unchanged_loop.patches.backward import watch_backward
 from anabranch.frontends.unchanged_loop.patches.operations import unobserved
@@ -15,6 +15,7 @@ from anabranch.frontends.unchanged_loop.states import TrackedBatch
 from anabranch.frontends.unchanged_loop.turns.draws import RandomStates
 
 BATCH = 3
+TURNS = [1] * WINDOW_BATCHES + [1, 0] * 12  # So many repetitions show whether they save anything.
 _calls = Counter()  # A module that counted them itself would never be repeated.
 
 
@@ -29,19 +30,21 @@ class Counted(nn.Sequential):
 
 
 class TurnTaker:
-    """`data` has the inputs, labels and indices of the current batch."""
+    """`data` has the inputs, labels and indices of the current batch, or whatever `draw` returns."""
 
-    def __init__(self, stack, model=None, *, has_own_data=False):
+    def __init__(self, stack, model=None, *, has_own_data=False, draw=None):
         self.model = model or Counted(nn.Linear(4, 8), nn.Dropout(0.5), nn.Linear(8, 4))
         self.evidence = Evidence()
         self.examination = Examination(self.evidence, list(self.model.parameters()), BATCH, stack)
         draws = RandomStates(1, 2, stack)
-        self.replay = Replay(draws, self.examination, {id(self.model)}, torch.is_grad_enabled, lambda: None, stack)
+        parts = {id(part) for part in self.model.modules() if any(one.requires_grad for one in part.parameters())}
+        self.replay = Replay(draws, self.examination, parts, torch.is_grad_enabled, lambda: None, stack)
         self.gradients = self.replay.gradients
         self.has_own_data = has_own_data
         self.is_own = True
         self.data = None
         self.position = 0
+        self._draw = draw
         self._stand_in = StandIn()
         self._generator = torch.Generator().manual_seed(0)
         watch_backward(self, stack)
@@ -72,9 +75,11 @@ class TurnTaker:
         batch = TrackedBatch(BATCH, BATCH, indices=list(range(self.position * BATCH, (self.position + 1) * BATCH)))
         if self.is_own or self.has_own_data:
             values = [torch.randn(BATCH, 4, generator=self._generator) for _ in range(2)]
-            self.data = [*values, torch.tensor(batch.indices)]
+            self.data = self._draw() if self._draw else [*values, torch.tensor(batch.indices)]
             if self.examination.is_complete:
                 self._stand_in.keep(self.data)
+        elif self._draw and self._stand_in.is_ready:
+            self.data = self._stand_in.copy()
         if not self.has_own_data:
             self.examination.receive(batch, self.data)
         self.examination.begin_batch(batch)

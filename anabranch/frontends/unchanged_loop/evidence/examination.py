@@ -8,13 +8,14 @@ batches is traced throughout, since it may train on them at any time.
 from __future__ import annotations
 
 import gc
-from collections import Counter
+from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
 import torch
 
-from anabranch.frontends.unchanged_loop.evidence.module_state import ModuleState
+from anabranch.frontends.unchanged_loop.evidence.effects import OperationEffects, following
+from anabranch.frontends.unchanged_loop.evidence.module_checks import ModuleChecks
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence, Obstacle
 from anabranch.frontends.unchanged_loop.evidence.origins import (
     NO_SOURCES,
@@ -28,7 +29,7 @@ from anabranch.frontends.unchanged_loop.evidence.origins import (
 from anabranch.frontends.unchanged_loop.evidence.tracing import Tracer
 from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass
 from anabranch.frontends.unchanged_loop.patches.module_calls import Interceptor
-from anabranch.frontends.unchanged_loop.patches.operations import observe_operations
+from anabranch.frontends.unchanged_loop.patches.operations import observe_operations, unobserved
 from anabranch.frontends.unchanged_loop.states import Shortcuts, TrackedBatch
 from anabranch.frontends.unchanged_loop.tracking.graphs import leaves_of
 from anabranch.frontends.unchanged_loop.tracking.structures import is_dense, tensors_in
@@ -41,7 +42,6 @@ KEPT_AGE = 2  # The script's variables may still hold a tensor for so many batch
 MIN_INTERVAL = 48  # A new pass begins a window after so many batches. The second pass always does.
 MAX_INTERVAL = 256  # After so many, one begins anywhere.
 MAX_RECEIVED = 64  # The script may read so many batches ahead, from all of its loaders.
-MAX_CHANGES = 3  # A cache may grow in a few calls, but not in so many in a row.
 
 
 class Examination:
@@ -50,12 +50,15 @@ class Examination:
     Attributes:
         is_complete: Whether the first batches have been watched.
         passes_gradients_on: Whether a backward pass starts from the gradients of an earlier one.
+        keeps_outputs: Whether the script holds on to tensors that it has computed from earlier batches' outputs.
     """
 
     def __init__(self, evidence: Evidence, parameters: list[torch.Tensor], batch_size: int, stack: ExitStack) -> None:
         self.evidence = evidence
         self.is_complete = False
         self.passes_gradients_on = False
+        self.keeps_outputs = False
+        self.modules = ModuleChecks(evidence)
         self._parameters = parameters
         self._origins = Origins(batch_size)
         self._tracer = Tracer(self._origins, evidence)
@@ -68,11 +71,12 @@ class Examination:
         self._upcoming: list[tuple[TrackedBatch, Period]] = []  # The script has got these, and not begun them.
         self._gradients = Period()
         self._exported_inputs: set[Period] = set()
-        self._changes: Counter[Interceptor] = Counter()  # the calls in a row that have changed each module
-        self._checked: Counter[Interceptor] = Counter()  # the calls of each in this window
+        self._noting: set[Interceptor] = set()  # These modules have left tensors behind.
+        self._followers: tuple[Callable[[OperationEffects], None], ...] = ()
         self._has_shown_pool = False
         self._tracer.note_weights(parameters)
-        stack.callback(observe_operations, None)
+        self._is_open = True
+        stack.callback(self._close)
 
     @property
     def is_tracing(self) -> bool:
@@ -90,7 +94,26 @@ class Examination:
         """
         return [batch for batch, period in self._upcoming if period in self._tracer.forwarded]
 
+    def share_operations(self, *followers: Callable[[OperationEffects], None]) -> None:
+        """These get the script's operations from now on, also while it is not traced."""
+        self._followers = followers
+        self._observe()
+
+    def _observe(self) -> None:
+        followers = [self._tracer.follow, *self._followers] if self.is_tracing else self._followers
+        self._tracer.may_wait = self.is_in_window
+        observe_operations(following(self.evidence, *followers) if followers and self._is_open else None)
+
+    def _close(self) -> None:
+        self._is_open = False
+        self._observe()
+
     # --- batches ------------------------------------------------------------------------------------------
+
+    def extend(self) -> None:
+        """Begin the first window again, unless it is complete."""
+        if not self.is_complete:
+            self._window = (self._batches, self._steps)
 
     def begin_pass(self) -> None:
         self._passes += 1
@@ -100,7 +123,7 @@ class Examination:
         is_due = self._window is None and self._batches - self._last_window >= interval
         if is_due and self.evidence.repetitions and self.evidence.obstacle is None:
             self._window = (self._batches, self._steps)
-            self._checked.clear()
+            self.modules.open_window()
             self._exported_inputs.clear()
             self._tracer.note_weights(self._parameters)
 
@@ -110,67 +133,67 @@ class Examination:
             return
         period = Period()
         self._upcoming = [*self._upcoming[-MAX_RECEIVED:], (batch, period)]
-        tensors = sorted(tensors_in(data), key=lambda tensor: -tensor.numel())
-        for tensor in reversed(tensors):
-            kind = SourceKind.INPUTS if tensor is tensors[0] else SourceKind.LABELS
-            if _are_indices(tensor, batch.indices):
-                kind = SourceKind.INDICES
-            self._origins.set(tensor, frozenset([TensorSource(kind, period)]))
-        observe_operations(self._tracer.on_operation)
+        with self.evidence.guarding("examining a batch"):
+            tensors = sorted(tensors_in(data), key=lambda tensor: -tensor.numel())
+            for tensor in reversed(tensors):
+                kind = SourceKind.INPUTS if tensor is tensors[0] else SourceKind.LABELS
+                if _are_indices(tensor, batch.indices):
+                    kind = SourceKind.INDICES
+                self._origins.set(tensor, frozenset([TensorSource(kind, period)]))
+        self._observe()
 
     def begin_batch(self, batch: TrackedBatch) -> None:
         period = next((period for upcoming, period in self._upcoming if upcoming is batch), None)
         self._batches += 1
         self._tracer.period.end = self._batches
         self._tracer.has_marked_data = period is not None
-        self._tracer.begin_batch(period or Period())
+        with self.evidence.guarding("examining a batch"), unobserved():
+            self._tracer.begin_batch(period or Period())
         self._open_window(MAX_INTERVAL)
-        observe_operations(self._tracer.on_operation if self.is_tracing else None)
+        self._observe()
 
     # --- calls of modules ---------------------------------------------------------------------------------
 
-    def state_before(self, token: Interceptor, module: torch.nn.Module) -> ModuleState | None:
-        """Call this before a real call in a training batch, and pass any result to `is_unchanged` afterwards."""
-        due_calls = MAX_CHANGES if self.evidence.shortcuts is Shortcuts.UNPROVEN else 1
-        is_due = self._checked[token] < due_calls or 0 < self._changes[token] < MAX_CHANGES
-        if not is_due or self.evidence.obstacle is not None:
-            return None
-        self._checked[token] += 1
-        return ModuleState(module)
-
-    def is_unchanged(self, token: Interceptor, module: torch.nn.Module, before: ModuleState, *, trains: bool) -> bool:
-        """A changing module that takes no part in the training, such as a metric, just runs for every batch.
-
-        So does a loss that only counts. A queue or a table within a loss would fill with repeated examples.
-        """
-        changes = ModuleState(module).changes_since(before)
-        self._changes[token] = self._changes[token] + 1 if changes else 0
-        if self._changes[token] >= MAX_CHANGES:
-            token.has_side_effects = True
-            if trains and (token.size or before.vectors.intersection(changes)):
-                self.evidence.refuse(Obstacle.CHANGING_MODULE, f"`{changes[0]}`")
-        return not changes
-
-    def after_call(self, token: Interceptor | None, arguments: Any, output: Any, nodes: range) -> None:
+    def after_call(
+        self,
+        token: Interceptor | None,
+        inputs: list[torch.Tensor],
+        outputs: list[torch.Tensor],
+        nodes: range,
+        *,
+        is_checkpointed: bool = False,
+    ) -> None:
         if self.is_tracing:
-            self._tracer.on_call(token, tensors_in(arguments), tensors_in(output), nodes)
+            self._tracer.on_call(token, inputs, outputs, nodes, is_checkpointed=is_checkpointed)
+
+    def note_left(self, token: Interceptor, tensors: list[torch.Tensor]) -> None:
+        """The script can reach these tensors of a call, although they are not its outputs."""
+        if self.is_tracing and tensors:
+            self._noting.add(token)
+            self._tracer.on_notes(tensors)
 
     # --- backward passes and steps ------------------------------------------------------------------------
 
     def before_backward(self, backward: BackwardPass) -> None:
-        if not self.is_tracing:
-            return
+        if self.is_tracing:
+            with self.evidence.guarding("examining a loss"):
+                self._examine_loss(backward)
+
+    def _examine_loss(self, backward: BackwardPass) -> None:
+        self._tracer.settle([*backward.roots, *tensors_in(backward.gradients)])
         given = NO_SOURCES.union(*map(self._origins.of, tensors_in(backward.gradients)))
         self.passes_gradients_on |= SourceKind.GRADIENTS in kinds_of(given)
-        self._tracer.check_leaks(backward.roots)
         sources = given.union(*map(self._origins.of, backward.roots))
+        if SourceKind.NOTES in kinds_of(sources):
+            for token in self._noting:
+                token.has_side_effects = True
         if ended(sources):
             self._note_carried(kinds_of(ended(sources)), is_paired=SourceKind.PAIRING in kinds_of(sources))
 
     def _note_carried(self, kinds: set[SourceKind], *, is_paired: bool) -> None:
         """The loss depends on tensors of an earlier batch."""
         evidence = self.evidence
-        is_data = not kinds & {SourceKind.OUTPUTS, SourceKind.GRADIENTS}
+        is_data = not kinds & {SourceKind.OUTPUTS, SourceKind.NOTES, SourceKind.GRADIENTS}
         if is_data and not evidence.repetitions:
             self._note_stored_batches()
         elif not evidence.repetitions:
@@ -206,6 +229,7 @@ class Examination:
 
     def end_batch(self) -> None:
         self._tracer.has_marked_data = False
+        self.modules.end_batch()
         if self._window is None:
             return
         exported = self._tracer.exported
@@ -233,10 +257,12 @@ class Examination:
 
     def _close_window(self) -> None:
         self._origins.forget({SourceKind.GRADIENTS})
-        ends = {source.period.end or 0 for source in ended(self._origins.alive())}
-        self._keeps_tensors |= self._tracer.exports_outputs or any(end <= self._batches - KEPT_AGE for end in ends)
+        kept = [one for one in ended(self._origins.alive()) if (one.period.end or 0) <= self._batches - KEPT_AGE]
+        self.keeps_outputs |= SourceKind.OUTPUTS in kinds_of(kept)
+        self._keeps_tensors |= self._tracer.exports_outputs or bool(kept)
         if not self._keeps_tensors:
             self._origins.forget(set(SourceKind))
+            self._tracer.raw_memory.forget()
         self._window = None
         self._last_window = self._batches
 

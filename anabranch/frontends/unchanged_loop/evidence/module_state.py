@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import weakref
 from collections import defaultdict, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from itertools import islice
 from types import ModuleType
 from typing import Any
@@ -14,27 +16,66 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parameter import is_lazy
 from torch.nn.utils.parametrizations import _SpectralNorm
 
-from anabranch.frontends.unchanged_loop.repetition.recorded_calls import PLAIN
-from anabranch.frontends.unchanged_loop.tracking.structures import is_dense, version_of
+from anabranch.frontends.unchanged_loop.tracking.structures import PLAIN, is_dense, tensors_in, version_of
 
 MAX_ITEMS = 16  # of one container
+MAX_COMPARED_ELEMENTS = 1024  # A larger tensor has changed as soon as it was written or replaced.
 MAX_SUMMED_TENSORS = 256
 MAX_SUMMED_INTEGERS = 1 << 16  # Larger tensors of integers are quantized weights.
+_WITHOUT_FIELDS = (*PLAIN, torch.Tensor, torch.nn.Module, type, ModuleType, dict, list, tuple, deque)
 _OF_EVERY_MODULE = frozenset(vars(torch.nn.Module())) | {"_compiled_call_impl"}
+
+
+@dataclass(frozen=True, eq=False)
+class ModuleAttribute:
+    """An attribute of a module, or a field of an object in one. Those of one `kind` are used by the same code."""
+
+    name: str
+    module: weakref.ref[torch.nn.Module]
+    path: tuple[str, ...]
+
+    @property
+    def kind(self) -> tuple[type, tuple[str, ...]]:
+        return type(self.module()), self.path
+
+    @property
+    def owner(self) -> Any:
+        return _stored(self.module(), self.path[0]) if len(self.path) > 1 else self.module()
+
+    @property
+    def value(self) -> Any:
+        return _stored(self.owner, self.path[-1])
+
+    @property
+    def tensors(self) -> list[torch.Tensor]:
+        return tensors_in(self.value)
+
+    @property
+    def is_vector(self) -> bool:
+        return isinstance(self.value, torch.Tensor) and self.value.numel() > 1
+
+
+def _stored(owner: Any, name: str) -> Any:
+    """This bypasses an `AttributeWatch`."""
+    fields = getattr(owner, "__dict__", {})
+    holders = (fields, fields.get("_buffers", {}), fields.get("_parameters", {}))
+    return next((holder[name] for holder in holders if name in holder), None)
 
 
 class ModuleState:
     """Reading it waits for the device, because torch does not count a write through `.data`."""
 
     def __init__(self, module: torch.nn.Module) -> None:
+        self.attributes: dict[str, ModuleAttribute] = {}
         self._marks: dict[str, Any] = {}
         tensors = {}
-        for name, value in _attributes(module):
+        for attribute, value in _attributes(module):
+            self.attributes[attribute.name] = attribute
             if not isinstance(value, torch.nn.Parameter):  # Offloading replaces and rewrites those.
-                self._marks[name] = _mark(value, depth=2)
-            if _can_be_summed(value):
-                tensors[name] = value
-        self.vectors = {name for name, tensor in tensors.items() if tensor.numel() > 1}
+                depth = 2 if len(attribute.path) == 1 else 0
+                self._marks[attribute.name] = _mark(value, depth, _tensor_mark)
+            if _can_be_summed(value) and len(attribute.path) == 1:
+                tensors[attribute.name] = value
         self._sums = _sums(tensors)
 
     def changes_since(self, earlier: ModuleState) -> list[str]:
@@ -43,36 +84,63 @@ class ModuleState:
         return names + [key[0] for key, total in self._sums.items() if earlier._sums.get(key, total) != total]
 
 
-def _attributes(module: torch.nn.Module) -> Iterator[tuple[str, Any]]:
+def _attributes(module: torch.nn.Module) -> Iterator[tuple[ModuleAttribute, Any]]:
     """Leave out normalizations, whose statistics follow the weights, and the wrapper of a compiled module."""
+    is_model = next(module.parameters(), None) is not None and not _is_metric(module)
+    expanded: set[int] = set()  # Most layers of a model may share one configuration.
     for path, inner in module.named_modules(prefix=type(module).__name__):
         if isinstance(inner, _NormBase | _SpectralNorm) or type(inner).__module__.startswith("torch._dynamo."):
+            continue
+        if is_model and _is_metric(inner):
             continue
         # Torch's weight norm, spectral norm and pruning compute a weight anew before each call.
         hooks = inner._forward_pre_hooks.values()
         derives_weights = any(type(hook).__module__.startswith("torch.nn.utils.") for hook in hooks)
         frozen = {name: one for name, one in inner.named_parameters(recurse=False) if not one.requires_grad}
         for name, value in (vars(inner) | dict(inner.named_buffers(recurse=False)) | frozen).items():
-            if name not in _OF_EVERY_MODULE and not (derives_weights and isinstance(value, torch.Tensor)):
-                yield f"{path}.{name}", value
+            if name in _OF_EVERY_MODULE or (derives_weights and isinstance(value, torch.Tensor)):
+                continue
+            if isinstance(value, _WITHOUT_FIELDS) or not hasattr(value, "__dict__"):
+                yield ModuleAttribute(f"{path}.{name}", weakref.ref(inner), (name,)), value
+            elif id(value) not in expanded:
+                expanded.add(id(value))
+                for field, held in list(vars(value).items())[: 4 * MAX_ITEMS]:
+                    yield ModuleAttribute(f"{path}.{name}.{field}", weakref.ref(inner), (name, field)), held
 
 
-def _mark(value: Any, depth: int) -> Any:
+def _is_metric(module: torch.nn.Module) -> bool:
+    """By the contract of torchmetrics, the result of a call depends only on its own batch."""
+    return any(kind.__module__.startswith("torchmetrics.") for kind in type(module).__mro__)
+
+
+def plain_part(value: Any) -> Any:
+    """Return something that is equal for as long as nothing but the value's tensors changes."""
+    return None if value is None else _mark(value, 2, lambda _: "a tensor")
+
+
+def _mark(value: Any, depth: int, of_tensor: Callable[[torch.Tensor], Any]) -> Any:
     """Return something that is equal for as long as the value stays the same."""
     if isinstance(value, PLAIN):
         return repr(value)  # NaN is unequal to itself.
     if isinstance(value, torch.nn.Parameter | torch.nn.Module | type | ModuleType) or is_lazy(value):
         return None
     if isinstance(value, torch.Tensor):
-        return (id(value), version_of(value))
+        return of_tensor(value)
     if not depth:
         return None
     if isinstance(value, dict):
         value = list(value.values())
     if isinstance(value, list | tuple | deque):
-        return (len(value), [_mark(item, depth - 1) for item in islice(reversed(value), MAX_ITEMS)])
+        return (len(value), [_mark(item, depth - 1, of_tensor) for item in islice(reversed(value), MAX_ITEMS)])
     fields = getattr(value, "__dict__", {}).values()
-    return [_mark(field, 0) for field in islice(fields, 4 * MAX_ITEMS)]
+    return [_mark(field, 0, of_tensor) for field in islice(fields, 4 * MAX_ITEMS)]
+
+
+def _tensor_mark(tensor: torch.Tensor) -> Any:
+    if _can_be_summed(tensor) and tensor.numel() <= MAX_COMPARED_ELEMENTS and not tensor.requires_grad:
+        with suppress(RuntimeError, TypeError):  # A subclass may have no values of its own.
+            return (tensor.shape, tensor.cpu().double().numpy().tobytes())
+    return (id(tensor), version_of(tensor))
 
 
 def _can_be_summed(value: Any) -> bool:

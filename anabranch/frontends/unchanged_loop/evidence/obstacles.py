@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import Enum
 
 from anabranch.frontends.unchanged_loop.states import LoopEvent, Shortcuts, after
 from anabranch.job.facts import JobFacts
 from anabranch.workers.common.notes import show
+
+log = logging.getLogger("anabranch.worker")
 
 _FACT = "reason against repetitions"
 
@@ -21,13 +26,19 @@ class Obstacle(Enum):
     CHANGING_MODULE = "has a module that changes its own state in each call"
     OWN_SCHEDULE = "has an optimizer that sets its own learning rate in each step"
     SIDE_EFFECTS = "needs more from its model's calls than their outputs, as through hooks or a list of penalties"
-    OTHER_INPUTS = "calls its model with other arguments when its last batch is repeated"
+    OTHER_INPUTS = "calls its model with ever new shapes or options when its last batch is repeated"
     NO_CALLS = "calls no module outside a compiled function before a backward pass"
-    OTHER_LOSS = "computes another loss when its last batch is repeated"
+    OTHER_LOSS = "may act on false values, because it compares a repeated output with other data"
     OTHER_COURSE = "has ended or failed when its last batch was repeated"
     PLATEAU = "gives ReduceLROnPlateau a value that depends on the worker, such as its training loss"
     UNKNOWN = "uses tensors that Anabranch cannot follow"
     UNEVEN_STEPS = "skips or repeats batches so unevenly that a worker's steps do not add up to its share"
+    HIDDEN_EVALUATION = "evaluates its model just as it trains it, and has got a training batch's outputs for that"
+    OWN_FAILURE = "does something that Anabranch has failed to repeat"
+
+    @property
+    def remedy(self) -> str:
+        return _REMEDIES[self]
 
     @property
     def allows_slices(self) -> bool:
@@ -43,6 +54,29 @@ class Obstacle(Enum):
         return dict(enumerate(cls)).get(number, cls.UNKNOWN)
 
 
+#: Each completes "To divide it, …".
+_REMEDIES = {
+    Obstacle.CARRIED_STATE: "begin each batch with a fresh state, if the model can do without the earlier one",
+    Obstacle.STATE_PER_EXAMPLE: "compute those outputs in a pass of their own, under `torch.no_grad()`",
+    Obstacle.KEPT_GRADIENTS: "move that code into the optimizer's `step`",
+    Obstacle.OWN_UPDATES: "put every trained tensor into a module, and change it only in an optimizer's `step`",
+    Obstacle.CHANGING_MODULE: "freeze that state, or set it from the loop if it only follows the step",
+    Obstacle.OWN_SCHEDULE: "set the rate from the loop, as a scheduler does",
+    Obstacle.SIDE_EFFECTS: "return those values from `forward`",
+    Obstacle.OTHER_INPUTS: "take each whole batch from one DataLoader, or keep to a few shapes and options",
+    Obstacle.NO_CALLS: "call the model as `model(inputs)`, and compile it with `torch.compile(model)`",
+    Obstacle.OTHER_LOSS: "take each whole batch from one DataLoader, or compute those values in an evaluation",
+    Obstacle.OTHER_COURSE: "let it accept the same loss twice in a row, and use only what `forward` returns",
+    Obstacle.PLATEAU: "give the scheduler the result of a validation after `model.eval()`",
+    Obstacle.UNKNOWN: "move that operation into a module's `forward`",
+    Obstacle.UNEVEN_STEPS: (
+        "filter in the dataset or the sampler. If a GPU lacks memory, use a smaller batch or leave that GPU out"
+    ),
+    Obstacle.HIDDEN_EVALUATION: "evaluate under `torch.no_grad()`",
+    Obstacle.OWN_FAILURE: "keep batches and outputs to plain tensors in tuples, lists or dicts",
+}
+
+
 class Evidence:
     """What this worker knows about the script.
 
@@ -52,7 +86,6 @@ class Evidence:
         repetitions: The batches that this worker has repeated.
         stores_batches: Whether the script keeps its inputs, and so must get all of its real ones.
         has_other_data: Whether a repetition on a copy has met other data too, as from a cache or an own generator.
-        mixes_outputs: Whether it combines a module's output with other tensors, such as labels, outside any module.
     """
 
     def __init__(self) -> None:
@@ -62,7 +95,6 @@ class Evidence:
         self.repetitions = 0
         self.stores_batches = False
         self.has_other_data = False
-        self.mixes_outputs = False
         self._place = ""
         self._is_shared = False
 
@@ -80,6 +112,18 @@ class Evidence:
         self._place = place and f" ({place})"
         self._is_shared = False
 
+    def note_failure(self, action: str, error: Exception) -> None:
+        log.debug("%s has failed", action, exc_info=error)
+        self.refuse(Obstacle.OWN_FAILURE, failure_of(action, error))
+
+    @contextmanager
+    def guarding(self, action: str) -> Iterator[None]:
+        """Fall back if our own code fails, since the script runs without it. None of the script's belongs in here."""
+        try:
+            yield
+        except Exception as error:
+            self.note_failure(action, error)
+
     @property
     def allows_slices(self) -> bool:
         return self.obstacle is None or self.obstacle.allows_slices
@@ -95,4 +139,12 @@ class Evidence:
         outcome = "One worker trains it as it is, and any others are spares. They cannot finish it sooner"
         if can_slice and self.allows_slices:
             outcome = "They can only train slices of each batch"
-        show(f"the script {self.obstacle.value}{self._place}, so workers cannot take its batches in turn. {outcome}")
+        show(
+            f"the script {self.obstacle.value}{self._place}, so workers cannot take its batches in turn. {outcome}. "
+            f"To divide it, {self.obstacle.remedy}"
+        )
+
+
+def failure_of(action: str, error: Exception) -> str:
+    first_line = str(error).partition("\n")[0]
+    return f"{action} raised {type(error).__name__}: {first_line[:200]}"

@@ -10,6 +10,7 @@ again, which leaves their averages as they are.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
@@ -19,6 +20,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from anabranch.workers.model.kept_tensors import memory_of
 
+MAX_SEARCHED = 4096  # So many of the newest tensors are searched for an address.
 MAX_SUMMARY = 8  # A vector of so many elements may list the terms of a loss.
 
 
@@ -27,6 +29,7 @@ class SourceKind(Enum):
     LABELS = auto()  # any other
     INDICES = auto()  # the numbers of its examples
     OUTPUTS = auto()  # of a call that needs a gradient
+    NOTES = auto()  # what a call has left in its module, or has shown to a hook
     GRADIENTS = auto()
     PAIRING = auto()  # An earlier batch's values have met the current batch's, so their rows must correspond.
 
@@ -93,6 +96,19 @@ class Origins:
             self._sources[memory_of(tensor)] = sources
         else:
             self._sources.pop(memory_of(tensor), None)  # type: ignore[no-untyped-call]
+
+    def add(self, memory: object, sources: Sources) -> None:
+        if sources:
+            self._sources[memory] = combined([sources, self._sources.get(memory, NO_SOURCES)])  # type: ignore[no-untyped-call]
+
+    def around(self, memory: torch.UntypedStorage) -> Sources:
+        """Return the sources of the memory within which this one lies, as after `from_dlpack` or `from_numpy`."""
+        for other, sources in list(self._sources.items())[-MAX_SEARCHED:]:  # type: ignore[no-untyped-call]
+            with suppress(RuntimeError):  # The memory of a wrapper has no address.
+                is_near = isinstance(other, torch.UntypedStorage) and other.device == memory.device
+                if is_near and 0 <= memory.data_ptr() - other.data_ptr() < other.nbytes():
+                    return frozenset(sources)
+        return NO_SOURCES
 
     def _can_have(self, tensor: torch.Tensor, sources: Sources) -> bool:
         return tensor.requires_grad or not self.is_summary(tensor) or kinds_of(sources) == {SourceKind.INDICES}

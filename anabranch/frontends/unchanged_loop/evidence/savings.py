@@ -37,5 +37,8 @@ class Savings:
             self._evidence.refuse(Obstacle.NO_CALLS)
             return
         largest = max(self._real, key=lambda token: token.size)
+        if largest.failure:
+            self._evidence.refuse(Obstacle.OWN_FAILURE, largest.failure)
+            return
         obstacle = Obstacle.SIDE_EFFECTS if largest.has_side_effects else Obstacle.OTHER_INPUTS
         self._evidence.refuse(obstacle, f"`{type(largest.module()).__name__}`")

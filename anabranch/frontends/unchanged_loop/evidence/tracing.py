@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Any
 
 import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
+from anabranch.frontends.unchanged_loop.evidence.effects import (
+    EXPORTS,
+    EXPOSURES,
+    KERNEL,
+    OperationEffects,
+    apart_from,
+    fills_its_memory,
+)
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence, Obstacle
 from anabranch.frontends.unchanged_loop.evidence.origins import (
     DATA,
@@ -23,18 +30,17 @@ from anabranch.frontends.unchanged_loop.evidence.origins import (
     ended,
     kinds_of,
 )
+from anabranch.frontends.unchanged_loop.evidence.raw_memory import RawMemory
 from anabranch.frontends.unchanged_loop.patches.module_calls import Interceptor
+from anabranch.frontends.unchanged_loop.patches.operations import is_in_kernel
 from anabranch.frontends.unchanged_loop.states import Shortcuts
-from anabranch.workers.model.dataflow import OVERWRITES, SHAPED_BY_ANOTHER, selects_all, tensors_among
+from anabranch.workers.model.dataflow import OVERWRITES, tensors_among
 from anabranch.workers.model.kept_tensors import memory_of
 
-log = logging.getLogger("anabranch.worker")
-
-#: By these, values leave torch, and so cannot be followed.
-_EXPORTS = frozenset({"numpy", "tolist", "item", "__array__", "__index__", "__int__", "__reduce_ex__"})
 REGULAR_EXPORTS = 3  # An output that leaves torch in so many of the first batches may be kept, and come back.
 _JOINS = frozenset({"cat", "concat", "stack"})
-_IN_PLACE = frozenset({"__setitem__", "__ior__", "__iand__"})
+_BLANKS = frozenset({"empty", "empty_like", "empty_strided", "new_empty"})
+_IMPORTS = frozenset({"tensor", "as_tensor", "asarray", "new_tensor"})
 
 
 class Tracer:
@@ -43,6 +49,7 @@ class Tracer:
     Attributes:
         period: That of the current batch.
         has_marked_data: Whether the batches have sources. Otherwise any tensor without one may be data.
+        may_wait: Whether it may wait for a device, to find what was written through a pointer.
         exported: The sources of the values that have left torch during the current batch.
         forwarded: The periods whose data has reached a call that needs a gradient during the current batch.
     """
@@ -50,6 +57,8 @@ class Tracer:
     def __init__(self, origins: Origins, evidence: Evidence) -> None:
         self.period = Period()
         self.has_marked_data = False
+        self.may_wait = True
+        self.raw_memory = RawMemory(origins)
         self.exported: set[TensorSource] = set()
         self.forwarded: set[Period] = set()
         self._exported_shapes: set[torch.Size] = set()  # of the outputs among those
@@ -58,6 +67,11 @@ class Tracer:
         self._evidence = evidence
         self._weights = WeakIdKeyDictionary()
         self._calls: list[tuple[range, Interceptor]] = []  # with the numbers of the autograd nodes that each has made
+        self._nodes: dict[int, Sources] = {}  # of the results in the current batch, by the numbers of their nodes
+        self._first_node = 0
+        self._of_last_call = NO_SOURCES
+        self._of_kernel = NO_SOURCES  # whatever the running autograd function has used
+        self._has_had_marked_data = False
 
     def note_weights(self, parameters: Iterable[torch.Tensor]) -> None:
         self._weights.update({memory_of(parameter): True for parameter in parameters})
@@ -74,65 +88,114 @@ class Tracer:
         self.exported.clear()
         self.forwarded.clear()
         self._calls.clear()
-
-    def on_operation(self, function: Any, args: Sequence[Any], named: dict[str, Any], result: Any) -> None:
-        name = getattr(function, "__name__", "")
-        if name == "__get__":
-            return
-        try:
-            with torch._C.DisableTorchFunctionSubclass():  # A subclass of Tensor may refuse our questions.
-                if name == "__set__":
-                    self._on_assignment(function.__self__.__name__, *args)
-                else:
-                    self._follow(name, args, named, result)
-        except Exception:  # The script's operation has succeeded, and must not fail because of us.
-            log.debug("cannot follow %s", name, exc_info=True)
-            self._evidence.refuse(Obstacle.UNKNOWN, name)
+        self._nodes.clear()
+        self._first_node = torch._C._autograd._get_sequence_nr()
+        self._of_last_call = NO_SOURCES
+        self._of_kernel = NO_SOURCES
+        self._has_had_marked_data |= self.has_marked_data
+        self.raw_memory.begin_batch()
 
     def on_call(
-        self, token: Interceptor | None, inputs: list[torch.Tensor], outputs: list[torch.Tensor], nodes: range
+        self,
+        token: Interceptor | None,
+        inputs: list[torch.Tensor],
+        outputs: list[torch.Tensor],
+        nodes: range,
+        *,
+        is_checkpointed: bool,
     ) -> None:
-        self.check_leaks(inputs)
+        """The outputs of a call that `is_checkpointed` get their graph only afterwards."""
+        self.settle(inputs)
         sources = self._of_result(inputs, may_pair=True)
-        if any(output.requires_grad for output in outputs):
+        if is_checkpointed or any(output.requires_grad for output in outputs):
             given = NO_SOURCES.union(*map(self._origins.of, inputs))
             self.forwarded |= {source.period for source in given if source.kind in DATA}
-            earlier = [source for source in sources if source.has_ended or source.kind is SourceKind.PAIRING]
-            sources = frozenset([*earlier, TensorSource(SourceKind.OUTPUTS, self.period)])
-        self._set_new(outputs, inputs, sources)
+            lasting = [one for one in sources if one.has_ended or one.kind in (SourceKind.PAIRING, SourceKind.NOTES)]
+            sources = frozenset([*lasting, TensorSource(SourceKind.OUTPUTS, self.period)])
+        self._of_last_call = sources
+        if is_in_kernel():
+            self._of_kernel |= sources
+        self._set_all(apart_from(inputs, outputs), sources)
+        self._note_nodes(outputs)
         if token is not None and nodes:
             self._calls.append((nodes, token))
 
-    def check_leaks(self, tensors: list[torch.Tensor]) -> None:
-        """Find a tensor that a module has computed, and has handed over otherwise than as its output."""
-        for tensor in tensors:
-            if tensor.requires_grad and not self._origins.of(tensor) and tensor.grad_fn is not None:
-                number = tensor.grad_fn._sequence_nr()
-                for nodes, token in self._calls:
-                    token.has_side_effects |= number in nodes
+    def on_notes(self, tensors: list[torch.Tensor]) -> None:
+        """The last call has left these tensors behind. Any with a batch's data in them keep their sources."""
+        notes = [tensor for tensor in tensors if not kinds_of(self._origins.of(tensor)) & DATA]
+        self._set_all(notes, frozenset([TensorSource(SourceKind.NOTES, self.period)]))
 
-    def _follow(self, name: str, args: Sequence[Any], named: dict[str, Any], result: Any) -> None:
-        inputs = list(tensors_among([*args, *named.values()]))
-        if name.endswith("_like") or name.startswith("new_"):
-            inputs = inputs[1:]
-        elif name in SHAPED_BY_ANOTHER:
-            inputs = inputs[:1]
-        self.check_leaks(inputs)
-        if not any(map(self._origins.of, inputs)):
-            return
-        if name in _EXPORTS:
-            self._on_export(inputs[0])
-        elif name in _IN_PLACE or (name.endswith("_") and not name.endswith("__")):
-            self._on_write(name, args, inputs)
-        elif named.get("out") is not None:
-            self._on_write("copy_", [named["out"]], inputs)
-        elif outputs := list(tensors_among([result])):
-            self._check_mixing(inputs)
-            self._set_new(outputs, inputs, self._of_result(inputs, may_pair=name not in _JOINS))
+    def settle(self, tensors: list[torch.Tensor]) -> None:
+        """Find the sources of tensors that no reported operation has made or filled."""
+        for tensor in tensors:
+            self.raw_memory.settle(tensor)
+            if tensor.requires_grad and not self._origins.of(tensor) and tensor.grad_fn is not None:
+                self._set_all([tensor], self._behind(tensor.grad_fn))
+            if self._exports and self._may_have_returned(tensor):
+                self._origins.set(tensor, frozenset([TensorSource(SourceKind.OUTPUTS, Period(end=0))]))
+
+    def _behind(self, start: Any) -> Sources:
+        """Follow a graph to known results. One that leads into a call has left it otherwise than as its output."""
+        sources = NO_SOURCES
+        waiting = [start]
+        seen = {start, None}
+        while waiting:
+            node = waiting.pop()
+            number = node._sequence_nr()
+            if number in self._nodes:
+                sources |= self._nodes[number]
+            elif tokens := [token for nodes, token in self._calls if number in nodes]:
+                tokens[0].has_side_effects = True
+            elif number >= self._first_node:
+                earlier = {earlier for earlier, _ in node.next_functions} - seen
+                seen |= earlier
+                waiting += earlier
+        return sources
+
+    def _note_nodes(self, results: list[torch.Tensor]) -> None:
+        for tensor in results:
+            if torch.is_grad_enabled() and tensor.grad_fn is not None:
+                self._nodes[tensor.grad_fn._sequence_nr()] = self._origins.of(tensor)
+
+    def follow(self, operation: OperationEffects) -> None:
+        name = operation.name
+        inputs = operation.inputs
+        made = operation.made
+        for target in operation.targets:
+            self.raw_memory.note_write(target)
+        has_results = bool(made or operation.targets)
+        self.settle(inputs if has_results else [tensor for tensor in inputs if tensor.requires_grad])
+        self._follow_raw_memory(operation)
+        if is_in_kernel() and (has_results or name in EXPORTS | EXPOSURES):
+            self._of_kernel = self._of_kernel.union(*map(self._origins.of, inputs))
+        if name == "set data" and isinstance(operation.args[0], torch.nn.Parameter):
+            self._check_update(self._origins.of(operation.args[1]))
+        elif any(map(self._origins.of, inputs)):
+            if name in EXPORTS and not is_in_kernel():
+                self._on_export(inputs[0])
+            if made:
+                self._set_all(made, self._of_result(inputs, may_pair=name not in _JOINS))
+            if operation.targets:
+                self._on_write(operation)
+        if name == KERNEL and not is_in_kernel():
+            for tensor in made:
+                self._set_all([tensor], combined([self._of_kernel, self._origins.of(tensor)]))
+            self._of_kernel = NO_SOURCES
+        self._note_nodes(operation.outputs)
+
+    def _follow_raw_memory(self, operation: OperationEffects) -> None:
+        name = operation.name
+        if name in EXPOSURES and memory_of(operation.inputs[0]) not in self._weights:
+            self.raw_memory.expose(operation.inputs[0], is_lent=name == "__dlpack__", may_wait=self.may_wait)
+        elif name in _BLANKS and operation.outputs[0].numel():
+            of_template = NO_SOURCES.union(*map(self._origins.of, tensors_among(operation.args[:1])))
+            current = frozenset(source for source in of_template if not source.has_ended)
+            self.raw_memory.note_blank(operation.outputs[0], current | self._of_last_call)
+        for tensor in operation.made:
+            is_import = any(map(self.raw_memory.is_import, operation.inputs[:1]))
+            self.raw_memory.note_made(tensor, is_import=is_import or (name in _IMPORTS and not operation.inputs))
 
     def _of_result(self, inputs: list[torch.Tensor], *, may_pair: bool) -> Sources:
-        if self.has_marked_data and self.exports_outputs:
-            self._mark_returned_outputs(inputs)
         sources = combined([self._origins.of(tensor) for tensor in inputs])
         if len(inputs) > 1:  # What the script looks up by the indices is no index.
             sources = frozenset(source for source in sources if source.kind is not SourceKind.INDICES)
@@ -145,28 +208,24 @@ class Tracer:
                 sources |= {TensorSource(SourceKind.PAIRING, self.period)}
         return sources
 
-    def _mark_returned_outputs(self, inputs: list[torch.Tensor]) -> None:
-        """A tensor that has the shape of such outputs and comes from no batch may have been made from them."""
-        for tensor in inputs:
-            is_alike = tensor.is_floating_point() and self._exports[tensor.shape] >= REGULAR_EXPORTS
-            if is_alike and self._has_rows(tensor) and not self._origins.of(tensor):
-                self._origins.set(tensor, frozenset([TensorSource(SourceKind.OUTPUTS, Period(end=0))]))
+    def _may_have_returned(self, tensor: torch.Tensor) -> bool:
+        """An import that has the shape of exported outputs and comes from no batch may have been made from them."""
+        is_alike = tensor.is_floating_point() and not tensor.is_nested and tensor.shape in self._exports
+        if not is_alike or not self._has_rows(tensor) or self._origins.of(tensor):
+            return False
+        if self.has_marked_data:
+            is_import = self.raw_memory.may_be_import(tensor)
+        else:
+            is_import = not self._has_had_marked_data and self.raw_memory.is_import(tensor)
+        return is_import and self._exports[tensor.shape] >= REGULAR_EXPORTS
 
     def _has_rows(self, tensor: torch.Tensor) -> bool:
         return not self._origins.is_summary(tensor) and memory_of(tensor) not in self._weights
 
-    def _set_new(self, outputs: list[torch.Tensor], inputs: list[torch.Tensor], sources: Sources) -> None:
-        """A view keeps the sources that its memory has."""
-        of_inputs = [memory_of(tensor) for tensor in inputs]
-        known = set(map(id, of_inputs))
-        for output in outputs:
-            if id(memory_of(output)) not in known and memory_of(output) not in self._weights:
-                self._origins.set(output, sources)
-
-    def _check_mixing(self, inputs: list[torch.Tensor]) -> None:
-        if not self._evidence.mixes_outputs:
-            kinds = [kinds_of(self._origins.of(tensor)) for tensor in inputs if self._has_rows(tensor)]
-            self._evidence.mixes_outputs = len({SourceKind.OUTPUTS in one for one in kinds}) > 1
+    def _set_all(self, tensors: list[torch.Tensor], sources: Sources) -> None:
+        for tensor in tensors:
+            if memory_of(tensor) not in self._weights:
+                self._origins.set(tensor, sources)
 
     def _on_export(self, tensor: torch.Tensor) -> None:
         if tensor.requires_grad and self._origins.is_summary(tensor):
@@ -175,39 +234,26 @@ class Tracer:
         if SourceKind.OUTPUTS in kinds_of(self._origins.of(tensor)) and tensor.is_floating_point():
             self._exported_shapes.add(tensor.shape)
         kinds = kinds_of(source for source in self.exported if source.period is self.period)
-        self._evidence.mixes_outputs |= SourceKind.OUTPUTS in kinds
         if {SourceKind.INDICES, SourceKind.OUTPUTS} <= kinds:
             self._evidence.refuse(Obstacle.STATE_PER_EXAMPLE)
 
-    def _on_write(self, name: str, args: Sequence[Any], inputs: list[torch.Tensor]) -> None:
-        targets = list(tensors_among(args[:1]))
-        written = set(map(id, targets))
-        values = [tensor for tensor in inputs if id(tensor) not in written]
+    def _on_write(self, operation: OperationEffects) -> None:
+        values = operation.values
+        overwrites = operation.overwrites
         of_values = NO_SOURCES.union(*map(self._origins.of, values))
         if {SourceKind.INDICES, SourceKind.OUTPUTS} <= kinds_of(of_values):
             self._evidence.refuse(Obstacle.STATE_PER_EXAMPLE)
-        self._check_mixing(inputs)
-        overwrites = name.removeprefix("_foreach_") in OVERWRITES and (name != "__setitem__" or selects_all(args[1]))
-        mixed = self._of_result(values if overwrites else inputs, may_pair=name not in OVERWRITES)
-        for target in targets:
+        mixed = self._of_result(values if overwrites else operation.inputs, may_pair=operation.name not in OVERWRITES)
+        for target in operation.targets:
             if memory_of(target) in self._weights:
                 self._check_update(of_values)
-            elif overwrites and _fills_its_memory(target):
+            elif overwrites and fills_its_memory(target):
                 self._origins.set(target, mixed)
             elif of_values and self._has_rows(target):
                 self._origins.set(target, combined([mixed, self._origins.of(target)]))
             elif of_values and target.requires_grad:
                 self._origins.set(target, mixed)
 
-    def _on_assignment(self, attribute: str, target: torch.Tensor, value: Any) -> None:
-        if attribute == "data" and isinstance(target, torch.nn.Parameter):
-            self._check_update(self._origins.of(value))
-
     def _check_update(self, sources: Sources) -> None:
         if sources:
             self._evidence.refuse(Obstacle.OWN_UPDATES)
-
-
-def _fills_its_memory(tensor: torch.Tensor) -> bool:
-    memory = memory_of(tensor)
-    return not isinstance(memory, torch.UntypedStorage) or tensor.numel() * tensor.element_size() == memory.nbytes()

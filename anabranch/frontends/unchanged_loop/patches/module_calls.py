@@ -34,6 +34,10 @@ class Interceptor:
     Attributes:
         size: The number of the module's parameters, which stands for the cost of a call.
         has_side_effects: Whether the script needs more from a call than its output, so that it must always run.
+        hooks: The number of the script's forward hooks within the module, as of the last search.
+        checked_hooks: Their number when a call was last watched for what they collect.
+        is_inner: Whether another intercepted module calls this one too.
+        failure: Why its last call could not be recorded.
     """
 
     def __init__(self, module: torch.nn.Module, dispatch: Callable[..., Any]) -> None:
@@ -41,6 +45,10 @@ class Interceptor:
         self.compiled = vars(module).get(_SLOT)
         self.size = sum(parameter.numel() for parameter in module.parameters() if not is_lazy(parameter))
         self.has_side_effects = False
+        self.hooks = 0
+        self.checked_hooks = 0
+        self.is_inner = False
+        self.failure = ""
         self._dispatch = dispatch
 
     def __call__(self, *args: Any, **named: Any) -> Any:
@@ -59,13 +67,16 @@ class Interceptor:
 class ModuleCalls:
     """Passes each outermost call in the current thread to `on_call`, once `search` has found its module.
 
+    A call within a backward pass, as by an activation checkpoint, goes to `on_recomputation`.
+
     Attributes:
         is_inside: Whether such a call is running.
     """
 
-    def __init__(self, on_call: OnCall, stack: ExitStack) -> None:
+    def __init__(self, on_call: OnCall, on_recomputation: OnCall, stack: ExitStack) -> None:
         self.is_inside = False
         self._on_call = on_call
+        self._on_recomputation = on_recomputation
         self._thread = script_thread().ident
         self._interceptors: list[Interceptor] = []
         self._usual_call: Any = None  # `Module.__call__`, during a search
@@ -109,14 +120,14 @@ class ModuleCalls:
             interceptor = Interceptor(module, self._dispatch_eagerly)
             vars(module)[_SLOT] = interceptor
             self._interceptors = [*(one for one in self._interceptors if one.module() is not None), interceptor]
-        if _has_hooks_of_the_script(module):  # They may collect activations.
-            vars(module)[_SLOT].has_side_effects = True
+        vars(module)[_SLOT].hooks = len(_hooks_of_the_script(module))
 
     def _dispatch(
         self, token: Interceptor, module: torch.nn.Module, call: Callable[..., Any], args: Any, named: Any
     ) -> Any:
-        if is_in_backward():  # An activation checkpoint expects the tensors that the first call has saved.
-            token.has_side_effects = True
+        if is_in_backward():
+            return self._on_recomputation(token, module, partial(call, *args, **named), (args, named))
+        token.is_inner |= self.is_inside
         if not self._is_outermost() or torch._C._are_functorch_transforms_active():
             return call(*args, **named)
         self.is_inside = True
@@ -134,7 +145,32 @@ class ModuleCalls:
                 vars(module)[_SLOT] = interceptor.compiled
 
 
-def _has_hooks_of_the_script(module: torch.nn.Module) -> bool:
-    hooks = (hook for inner in module.modules() for hook in inner._forward_hooks.values())
-    packages = (getattr(getattr(hook, "func", hook), "__module__", None) or "" for hook in hooks)
-    return not all(package.startswith(_HARMLESS_HOOKS) for package in packages)
+def is_compiled(module: torch.nn.Module) -> bool:
+    """Whether the module or a part of it is."""
+    for inner in module.modules():
+        call = vars(inner).get(_SLOT)
+        compiled = call.compiled if isinstance(call, Interceptor) else call
+        if compiled is not None or hasattr(inner.forward, "_torchdynamo_orig_callable"):
+            return True
+    return False
+
+
+def wrap_hooks(module: torch.nn.Module, run: Callable[..., Any], stack: ExitStack) -> None:
+    """Until `stack` closes, `run` gets each of the script's forward hooks, followed by its arguments."""
+
+    def restore(hooks: dict[int, Any], key: int, hook: Any) -> None:
+        if key in hooks:  # A hook may remove itself.
+            hooks[key] = hook
+
+    for hooks, key in _hooks_of_the_script(module):
+        stack.callback(restore, hooks, key, hooks[key])
+        hooks[key] = partial(run, hooks[key])
+
+
+def _hooks_of_the_script(module: torch.nn.Module) -> list[tuple[dict[int, Any], int]]:
+    return [
+        (inner._forward_hooks, key)
+        for inner in module.modules()
+        for key, hook in inner._forward_hooks.items()
+        if not (getattr(getattr(hook, "func", hook), "__module__", None) or "").startswith(_HARMLESS_HOOKS)
+    ]

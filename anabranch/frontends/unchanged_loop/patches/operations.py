@@ -8,17 +8,26 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable, Sequence
-from contextlib import ContextDecorator
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ContextDecorator, ExitStack, contextmanager
+from typing import Any, NamedTuple
 
 import torch
 from torch.overrides import TorchFunctionMode
 
 from anabranch.frontends.unchanged_loop.patches.eager import is_in_backward, outside_graphs
+from anabranch.frontends.unchanged_loop.patches.kernels import watch_kernels
+from anabranch.frontends.unchanged_loop.tracking.structures import version_of
+from anabranch.workers.model.dataflow import tensors_among
 
 #: It gets the function, its positional and its named arguments, and its result.
 OnOperation = Callable[[Any, Sequence[Any], dict[str, Any], Any], None]
+
+
+class OpaqueKernel(NamedTuple):
+    """An observer gets this as the function after a kernel, all of whose results may depend on all of its inputs."""
+
+    written: list[torch.Tensor]
 
 
 class _ThreadState(threading.local):
@@ -26,26 +35,76 @@ class _ThreadState(threading.local):
     depth = 0  # of `unobserved`
     is_on_stack = False
     is_in_operation = False  # Torch has taken the mode off its stack, and will put it back.
+    functions = 0  # the autograd functions that are running
 
 
 _thread = _ThreadState()
+_observing_threads: set[int] = set()
+_kernel_patches = ExitStack()  # These last while any thread has an observer.
 
 
 @outside_graphs
 def _run_and_report(function: Any, args: Sequence[Any], named: dict[str, Any]) -> Any:
+    if _thread.is_in_operation:  # It is a part of a graph.
+        return function(*args, **named)
     _thread.is_in_operation = True
     try:
         result = function(*args, **named)
+    finally:
+        _thread.is_in_operation = False
+    _report(function, args, named, result)
+    return result
+
+
+def _report(function: Any, args: Sequence[Any], named: dict[str, Any], result: Any) -> None:
+    _thread.is_in_operation = True
+    try:
         if _thread.observer is not None:
             _thread.observer(function, args, named, result)
-        return result
     finally:
         _thread.is_in_operation = False
 
 
+_report_eagerly = outside_graphs(_report)
+
+
+def _run_function(function: Any, args: Sequence[Any], named: dict[str, Any]) -> Any:
+    """Its own operations are reported too, since they may use other tensors than its arguments."""
+    _thread.functions += 1
+    try:
+        result = function(*args, **named)
+    finally:
+        _thread.functions -= 1
+    _report_eagerly(OpaqueKernel([]), args, named, result)
+    return result
+
+
+def _run_graph(graph: Any, args: Sequence[Any], named: dict[str, Any]) -> Any:
+    _thread.is_in_operation = True
+    try:
+        versions = [(tensor, version_of(tensor)) for tensor in tensors_among(args)]
+        result = graph(*args, **named)
+        written = [tensor for tensor, version in versions if version_of(tensor) != version]
+    finally:
+        _thread.is_in_operation = False
+    _report(OpaqueKernel(written), args, named, result)
+    return result
+
+
+@outside_graphs
+def _is_observing() -> bool:
+    return _thread.is_on_stack and not _thread.is_in_operation
+
+
+def is_in_kernel() -> bool:
+    """Whether the reported operation is a part of an autograd function, which will be reported afterwards."""
+    return _thread.functions > 0
+
+
 class _ReportingMode(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
-        if torch.compiler.is_compiling():
+        # Most calls only read an attribute, such as each parameter's gradient.
+        if torch.compiler.is_compiling() or getattr(func, "__name__", "") == "__get__":
             return func(*args, **kwargs or {})
         return _run_and_report(func, args, kwargs or {})
 
@@ -56,7 +115,35 @@ _MODE = _ReportingMode()
 def observe_operations(observer: OnOperation | None) -> None:
     """Report this thread's operations to the observer from now on, or to nobody."""
     _thread.observer = observer
+    if observer is None:
+        _observing_threads.discard(threading.get_ident())
+        if not _observing_threads:
+            _kernel_patches.close()
+    else:
+        if not _observing_threads:
+            watch_kernels(_is_observing, outside_graphs(_run_function, recursive=False), _run_graph, _kernel_patches)
+        _observing_threads.add(threading.get_ident())
     _update_stack()
+
+
+@contextmanager
+def observed_by(observer: OnOperation) -> Iterator[None]:
+    """Report to this observer too, even within `unobserved`."""
+    outer = _thread.observer
+    depth = _thread.depth
+
+    def report(*operation: Any) -> None:
+        observer(*operation)
+        if outer is not None and depth <= 0:
+            outer(*operation)
+
+    _thread.depth = 0
+    try:
+        observe_operations(report)
+        yield
+    finally:
+        _thread.depth = depth
+        observe_operations(outer if _thread.observer is report else _thread.observer)
 
 
 class _Depth(ContextDecorator):

@@ -14,13 +14,16 @@ from anabranch._version import VERSION
 from anabranch.errors import UsageError
 
 PRIVATE_NAMES = {
-    "torch": "_C _GLOBAL_DEVICE_CONTEXT _compile _foreach_mul _foreach_mul_ _foreach_norm _foreach_zero_",
+    "torch": "_C _GLOBAL_DEVICE_CONTEXT _compile _dynamo _foreach_mul _foreach_mul_ _foreach_norm _foreach_zero_",
     "torch._C": """
-        _are_functorch_transforms_active _autograd _current_graph_task_id _len_torch_function_stack
-        _pop_torch_function_stack _push_on_torch_function_stack
+        _are_functorch_transforms_active _autograd _current_autograd_node _current_graph_task_id
+        _is_fwd_grad_enabled _len_torch_function_stack _pop_torch_function_stack _push_on_torch_function_stack
     """,
     "torch._C._autograd": "_get_sequence_nr",
     "torch._compile": "_disable_dynamo",
+    "torch._dynamo.output_graph:OutputGraph": "call_user_compiler",
+    "torch:ops.aten.relu.default": "_schema",
+    "torch.autograd.function": "_SingleLevelFunction",
     "torch:Tensor": "_post_accumulate_grad_hooks _version",
     "torch.autograd.grad_mode": "_unsafe_preserve_version_counter",
     "torch.nn:Module": "_call_impl _compiled_call_impl",

@@ -10,12 +10,11 @@ import numpy as np
 import torch
 from torch.utils._pytree import tree_leaves
 
-from anabranch.frontends.unchanged_loop.tracking.structures import is_dense, tensors_in, with_tensors
+from anabranch.frontends.unchanged_loop.tracking.structures import PLAIN, is_dense, tensors_in, with_tensors
 from anabranch.frontends.unchanged_loop.turns.draws import RandomState
 
 MAX_DEVICE_ELEMENTS = 128  # A GPU's smallest allocation holds so many.
 ANCHOR = "_anabranch_anchor"  # This attribute marks the leaf that stands for the weights behind a repeated output.
-PLAIN = (int, float, str, bytes, type(None), Enum, np.generic, torch.dtype, torch.device)
 
 
 class CallSignature(NamedTuple):
@@ -26,7 +25,12 @@ class CallSignature(NamedTuple):
     has_gradients: bool
     names: tuple[str, ...]
     shapes: tuple[Any, ...]
-    plain_arguments: tuple[Any, ...]
+    options: tuple[Any, ...]
+    numbers: tuple[Any, ...]
+
+    @property
+    def without_numbers(self) -> CallSignature:
+        return self._replace(numbers=())
 
 
 class CallInputs(NamedTuple):
@@ -41,10 +45,16 @@ def inputs_of(function: object, is_training: bool, arguments: tuple[Any, dict[st
     leaves = tree_leaves(arguments)
     tensors = tensors_in(arguments)
     shapes = tuple((tensor.shape, tensor.dtype, tensor.device) for tensor in tensors if not tensor.is_nested)
-    plain = tuple(leaf for leaf in leaves if isinstance(leaf, PLAIN))
-    signature = CallSignature(function, is_training, torch.is_grad_enabled(), tuple(arguments[1]), shapes, plain)
+    options = tuple(float if _is_number(leaf) else leaf for leaf in leaves if isinstance(leaf, PLAIN))
+    numbers = tuple(filter(_is_number, leaves))
+    names = tuple(arguments[1])
+    signature = CallSignature(function, is_training, torch.is_grad_enabled(), names, shapes, options, numbers)
     are_known = bool(tensors) and all(is_dense(leaf) or isinstance(leaf, PLAIN) for leaf in leaves)
     return CallInputs(signature, tensors, are_known)
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(value, int | float | np.number) and not isinstance(value, bool | Enum)
 
 
 class RecordedCall:
@@ -52,15 +62,26 @@ class RecordedCall:
 
     Attributes:
         is_frozen: Whether the output is data, which the script may be preparing for a later batch.
+        key: It is the same for the calls at the same place in different batches.
+        has_reached_loss: Whether the output was seen to reach a backward pass.
     """
 
     def __init__(
-        self, inputs: CallInputs, output: Any, random_state: RandomState, *, is_frozen: bool, keeps_inputs: bool
+        self,
+        inputs: CallInputs,
+        key: int,
+        output: Any,
+        random_state: RandomState,
+        *,
+        is_frozen: bool,
+        keeps_inputs: bool,
     ) -> None:
         """Raises whatever `copy.deepcopy` does for an output that cannot be copied."""
         self.signature = inputs.signature
         self.random_state = random_state
         self.is_frozen = is_frozen
+        self.key = key
+        self.has_reached_loss = False
         self.bytes = 0
         self._originals: dict[int, tuple[torch.device, bool]] = {}  # the device, and whether it needs a gradient
         self._output = with_tensors(output, self._keep)
@@ -80,12 +101,13 @@ class RecordedCall:
         pairs = zip(inputs.tensors, self._inputs, strict=True)
         return all(torch.equal(tensor, kept.to(tensor.device)) for tensor, kept in pairs)
 
-    def output(self, behind: list[torch.Tensor]) -> Any:
+    def output(self, behind: list[torch.Tensor], *, adds_graph: bool = False) -> Any:
         """Return a new copy, since the script may change it in place. Its graph leads to the tensors `behind`."""
         link = cache(partial(link_to, behind))
 
         def restored(kept: torch.Tensor) -> torch.Tensor:
             device, needs_gradient = self._originals.get(id(kept), (kept.device, False))
+            needs_gradient |= adds_graph and kept.is_floating_point()
             copy = _copied(kept, device)
             return attached(copy, link()) if needs_gradient else copy
 
@@ -127,7 +149,3 @@ def attached(tensor: torch.Tensor, *others: torch.Tensor) -> torch.Tensor:
     with torch.enable_grad():
         result: torch.Tensor = _ZeroGradient.apply([tensor], *others)  # type: ignore[no-untyped-call]
     return result
-
-
-def needs_gradient(output: Any) -> bool:
-    return any(tensor.requires_grad for tensor in tensors_in(output))

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from contextlib import suppress
 from typing import Any
 
 import torch
+from torch.utils._pytree import tree_map
 
 from anabranch.frontends.unchanged_loop.tracking.structures import is_dense, tensors_in, version_of, with_tensors
-
-log = logging.getLogger("anabranch.worker")
 
 WATCHED_BATCHES = 2  # A script that reads ahead changes a batch only after it has got the next one.
 
@@ -20,16 +18,20 @@ class StandIn:
     """Call `keep` with a real batch, and `copy` for each batch that it stands in for.
 
     A copy has new containers. It shares the tensors' memory, unless the script was seen to write into a batch.
+
+    Attributes:
+        failure: Why a batch could not be copied. Neither method raises it.
     """
 
     def __init__(self) -> None:
+        self.failure: Exception | None = None
         self._batch: Any = None
         self._is_written = False
         self._watched: deque[list[tuple[torch.Tensor, int]]] = deque(maxlen=WATCHED_BATCHES)  # with their versions
 
     @property
     def is_ready(self) -> bool:
-        return self._batch is not None
+        return self._batch is not None and self.failure is None
 
     def keep(self, batch: Any) -> bool:
         """Return whether the batch can be copied."""
@@ -37,14 +39,21 @@ class StandIn:
             return False
         try:
             self._batch = self._copied(batch)
+            self._watched.append([(_version_holder(one), version_of(one)) for one in tensors_in(self._batch)])
         except Exception as error:  # A batch may hold anything.
-            log.debug("cannot copy a batch: %r", error)
+            self.failure = error.with_traceback(None)
             return False
-        self._watched.append([(_version_holder(tensor), version_of(tensor)) for tensor in tensors_in(self._batch)])
         return True
 
     def copy(self) -> Any:
-        return self._copied(self._batch)
+        """The loader may have skipped the real batch, so the script must get something even after a failure."""
+        try:
+            return self._copied(self._batch)
+        except Exception as error:
+            self.failure = error.with_traceback(None)
+        with suppress(Exception):
+            return tree_map(lambda leaf: leaf, self._batch)
+        return self._batch
 
     def _copied(self, batch: Any) -> Any:
         self._is_written |= any(version_of(tensor) != version for one in self._watched for tensor, version in one)

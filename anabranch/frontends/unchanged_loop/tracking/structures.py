@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import copy
+from collections import deque
 from collections.abc import Callable, Iterable
+from enum import Enum
+from itertools import islice
 from types import ModuleType
 from typing import Any
 
+import numpy as np
 import torch
 
+PLAIN = (int, float, str, bytes, type(None), Enum, np.generic, torch.dtype, torch.device)
 MAX_DEPTH = 8
 MAX_VISITED = 1 << 14  # An argument may refer to the script's whole trainer.
 
@@ -16,6 +21,10 @@ MAX_VISITED = 1 << 14  # An argument may refer to the script's whole trainer.
 def tensors_in(value: Any) -> list[torch.Tensor]:
     """Return each tensor once, in a fixed order. Those within modules are left out."""
     return [part for part in _parts_of(value) if isinstance(part, torch.Tensor)]
+
+
+def dicts_in(value: Any) -> list[dict[Any, Any]]:
+    return [part for part in _parts_of(value) if isinstance(part, dict)]
 
 
 def with_tensors(value: Any, replacement: Callable[[torch.Tensor], torch.Tensor]) -> Any:
@@ -53,8 +62,8 @@ def _parts_of(value: Any) -> Iterable[Any]:
 def _children(value: Any) -> Iterable[Any]:
     if isinstance(value, torch.Tensor | torch.nn.Module | type | ModuleType):
         return ()
-    if isinstance(value, list | tuple):
-        return value[:MAX_VISITED]
+    if isinstance(value, list | tuple | deque):
+        return list(islice(value, MAX_VISITED))
     if isinstance(value, dict):
         return list(value.values())
     return list(getattr(value, "__dict__", {}).values())
