@@ -13,11 +13,13 @@ from anabranch.frontends.unchanged_loop.membership.admission import Admitted
 from anabranch.frontends.unchanged_loop.membership.catching_up import CatchUp
 from anabranch.frontends.unchanged_loop.membership.course import Course
 from anabranch.frontends.unchanged_loop.membership.pauses import Pauses
+from anabranch.frontends.unchanged_loop.membership.tracked_job import TrackedLoop
 from anabranch.frontends.unchanged_loop.states import TrackedBatch
 from anabranch.frontends.unchanged_loop.tracking.interruptions import Interruptions
 from anabranch.job.departure import UNFINISHED
 from anabranch.job.selection import note_finish
 from anabranch.launch.hook.options import ask_to_start_again, note_about_files, note_lead, note_unfinished
+from anabranch.launch.hook.trackers.runs import script_runs
 from anabranch.workers.common.notes import show
 from anabranch.workers.model.comparison import ALLOW_VARIABLE, allowed
 
@@ -57,6 +59,7 @@ class JobEnding:
         self._follow_host = follow_host
         self._stack = stack
         self.interruptions = Interruptions(admitted.session.notice, stack)
+        stack.enter_context(script_runs.shared_in(TrackedLoop(admitted)))
 
     @property
     def signal_name(self) -> str | None:
@@ -126,6 +129,7 @@ class JobEnding:
                 return True
             if not link.status.is_lead:
                 return False
+            script_runs.follow_lead()
             doubt = self._doubt(is_at_repetition=is_at_repetition)
             if not doubt and course.have_all_ended() and time.monotonic() - asked_at > ASK_AGAIN_S:
                 self._facts.propose(_LAST_WEIGHTS_FACT, checksum)

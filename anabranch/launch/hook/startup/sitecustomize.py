@@ -26,6 +26,7 @@ TORCH_USERS = ".torch"  # ends the name of the file that lists the processes whi
 GENERATORS = ("numpy.random", "torch")
 TRAINERS = ("transformers.trainer", "pytorch_lightning.trainer.trainer", "lightning.pytorch.trainer.trainer")
 OPTIMIZERS = "torch.optim.optimizer"
+TRACKERS = {"wandb": "wandb_runs", "mlflow.tracking._tracking_service.client": "mlflow_runs"}  # in `trackers/`
 SETTINGS = (".json", ".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf", ".gin", ".env", ".txt", ".py")
 LIBRARIES = ("site-packages", "dist-packages", ".cache", os.path.dirname(os.__file__))
 MAX_SETTINGS_FILES = 64
@@ -196,6 +197,7 @@ class Finder:
         self.after_import: dict[str, Callable[[Any], None]] = {OPTIMIZERS: self._watch_optimizers}
         self.after_import.update(dict.fromkeys(GENERATORS, _seed))
         self.after_import.update(dict.fromkeys(TRAINERS, self._attach))
+        self.after_import.update(dict.fromkeys(TRACKERS, self._watch_tracker))
         self.after_import["torch"] = self._seed_and_attach
 
     def add(self, name: str, action: Callable[[Any], None]) -> None:
@@ -219,7 +221,8 @@ class Finder:
                 continue
             spec = finder.find_spec(name, path, target)
             if spec is not None:
-                spec.loader = _Loader(spec.loader, self.after_import[name])  # type: ignore[assignment]
+                if spec.loader is not None:  # A plain folder has none, such as that of W&B's logs.
+                    spec.loader = _Loader(spec.loader, self.after_import[name])  # type: ignore[assignment]
                 return spec
         return None
 
@@ -227,6 +230,10 @@ class Finder:
         if self._launch and _has_anabranch():
             is_declared = bool(self._launch.get("loss"))
             importlib.import_module("anabranch.launch.hook.unjoined").watch(module, is_declared=is_declared)
+
+    def _watch_tracker(self, module: Any) -> None:
+        if self._launch and sys.version_info[:2] >= OLDEST_PYTHON and _has_anabranch():
+            importlib.import_module(f"anabranch.launch.hook.trackers.{TRACKERS[module.__name__]}").watch(module)
 
     def _seed_and_attach(self, module: Any) -> None:
         _seed(module)
@@ -256,7 +263,7 @@ class _Loader:
 
     def exec_module(self, module: Any) -> None:
         self._loader.exec_module(module)
-        if module.__name__ in (*GENERATORS, "numpy"):
+        if module.__name__ in (*GENERATORS, *TRACKERS, "numpy"):
             module.__loader__ = self._loader
             module.__spec__.loader = self._loader
         self._after_import(module)

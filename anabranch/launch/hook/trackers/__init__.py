@@ -1,0 +1,1 @@
+"""Makes the job of an unchanged loop one run in W&B or MLflow."""
