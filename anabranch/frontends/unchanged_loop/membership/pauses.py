@@ -213,17 +213,20 @@ class Pauses:
             """A spare on a slow link would fall further behind if it waited for weights that no longer count."""
             return not link.status.part and link.status.position > position
 
+        def is_cut_off() -> bool:
+            return link.is_host_lost or link.is_drained
+
         def is_left_alone() -> bool:
             return may_keep_own and link.status.own_weights and link.pauses_without_merge
 
         link.wait(lambda: is_merged_or_futile() or is_left_alone())
-        if is_left_alone() or link.is_host_lost or link.is_drained:
+        if is_left_alone() or is_cut_off():
             return
         if link.has_unmerged_work or not link.has_weights:
             log.warning("the run has not merged the last steps, so the script continues with its own weights")
             return
         link.wait(lambda: link.has_versions(latest.versions) or is_passed() or is_silent())
-        if link.is_host_lost or link.is_drained:
+        if is_cut_off():
             return
         self.is_missed |= not link.status.part and not link.has_versions(latest.versions)
         self.show_base()
