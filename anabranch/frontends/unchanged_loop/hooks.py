@@ -198,7 +198,7 @@ class _UnchangedLoop:
         worker = self._current()
         with self._handling():
             if worker is not None:
-                worker.end_failed_step()
+                worker.prepare_backward(backward)
             loaded = self._batches.use() if backward.loss is not None or self._batches.awaits_first_pass else []
             if worker is not None:
                 return worker.before_backward(backward, loaded)

@@ -14,9 +14,11 @@ from anabranch.frontends.unchanged_loop.evidence.optimizer_checks import Optimiz
 from anabranch.frontends.unchanged_loop.guards import Guards
 from anabranch.frontends.unchanged_loop.membership.admission import Admitted
 from anabranch.frontends.unchanged_loop.membership.catching_up import CatchUp
+from anabranch.frontends.unchanged_loop.patches.memory_errors import MemoryErrors
 from anabranch.frontends.unchanged_loop.repetition.replay import Replay
 from anabranch.frontends.unchanged_loop.slicing.choice import SliceChoice
 from anabranch.frontends.unchanged_loop.slicing.slice_check import SliceCheck, SliceObstacle
+from anabranch.frontends.unchanged_loop.stepping.accounts import StepAccounts
 from anabranch.frontends.unchanged_loop.stepping.gradient_hooks import GradientHooks
 from anabranch.frontends.unchanged_loop.stepping.passes import BackwardPasses
 from anabranch.frontends.unchanged_loop.stepping.steps import ScaledSteps
@@ -25,6 +27,7 @@ from anabranch.frontends.unchanged_loop.tracking.modes import ScriptMode
 from anabranch.frontends.unchanged_loop.tracking.registry import Trained, parameters_of
 from anabranch.frontends.unchanged_loop.turns.draws import RandomStates
 from anabranch.frontends.unchanged_loop.turns.running_statistics import RunningStatistics
+from anabranch.frontends.unchanged_loop.turns.skipped_turns import SkippedTurns
 from anabranch.frontends.unchanged_loop.turns.turn_taking import TurnTaking
 from anabranch.launch.hook.options import launched
 
@@ -81,6 +84,7 @@ class LoopParts:
         self.examination = Examination(self.evidence, optimized, admitted.limits.batch, self.stack)
         self.optimizer_checks = OptimizerChecks(self.evidence)
         self.gradient_hooks = GradientHooks(self.evidence, optimized)
+        self.accounts = StepAccounts(optimized, self.evidence)
         self.passes = BackwardPasses(optimizers, self.optimizers, self.examination, loop.loss)
 
     def _prepare_turns(self, admitted: Admitted, loop: LoopSetup, on_inference: Callable[[], None]) -> None:
@@ -95,6 +99,8 @@ class LoopParts:
             self.replay,
             self.examination,
             statistics,
+            self.accounts,
+            SkippedTurns(admitted.link, admitted.facts, loop.batches, MemoryErrors(self.stack)),
             accumulated_passes=loop.accumulated_passes,
         )
 

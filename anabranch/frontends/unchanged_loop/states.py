@@ -55,7 +55,6 @@ TRANSITIONS: dict[tuple[Enum, LoopEvent], Enum] = {
     (BatchState.UNDEALT, LoopEvent.LEAVE): BatchState.FOREIGN,
     (BatchState.OWN, LoopEvent.TAKE): BatchState.OWN,  # The turns have ended since it was dealt.
     (BatchState.FOREIGN, LoopEvent.TAKE): BatchState.OWN,  # The same holds here.
-    (BatchState.OWN, LoopEvent.LEAVE): BatchState.FOREIGN,  # The script has mixed a copy into it.
     (BatchState.OWN, LoopEvent.BACKWARD): BatchState.TRAINED,
     (BatchState.TRAINED, LoopEvent.BACKWARD): BatchState.TRAINED,
     (BatchState.FOREIGN, LoopEvent.BACKWARD): BatchState.PASSED,
@@ -99,8 +98,9 @@ class TrackedBatch:
     Attributes:
         whole: The examples that the script has alone.
         size: The examples that this worker has got, which are fewer in a slice.
-        share: The share of all batches that this worker was training when it took this one.
+        share: The share of all batches that this worker was training when this one was dealt.
         indices: Those of its examples, from their draw until the script gets them.
+        step: The number of the step with which it was dealt, if the workers take whole steps in turn.
     """
 
     whole: int
@@ -109,6 +109,7 @@ class TrackedBatch:
     content: BatchContent = BatchContent.LOADED
     share: float = 1.0
     indices: Any = field(default=None, compare=False)
+    step: int | None = None
 
     @property
     def is_own(self) -> bool:
@@ -127,3 +128,9 @@ class TrackedBatch:
 
     def note_backward(self) -> None:
         self.state = after(self.state, LoopEvent.BACKWARD)
+
+
+def count_turns(batches: list[TrackedBatch]) -> int:
+    """Batches that were dealt together count as one."""
+    steps = [batch.step for batch in batches]
+    return steps.count(None) + len(set(steps) - {None})

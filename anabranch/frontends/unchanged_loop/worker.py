@@ -22,7 +22,7 @@ from anabranch.frontends.unchanged_loop.patches.eager import is_in_backward
 from anabranch.frontends.unchanged_loop.patches.loaders import LoaderPass
 from anabranch.frontends.unchanged_loop.patches.operations import unobserved
 from anabranch.frontends.unchanged_loop.patches.triggers import SyncTrigger, watch_triggers
-from anabranch.frontends.unchanged_loop.states import LoopEvent, StepState, TrackedBatch
+from anabranch.frontends.unchanged_loop.states import LoopEvent, StepState, TrackedBatch, count_turns
 
 MAX_HELD_STEPS = 16  # Updates are exchanged after so many steps, even if the script may still hold a graph.
 
@@ -32,7 +32,7 @@ class LoopWorker:
 
     1. `before_batch`, `deliver` and `after_batch`, when the script takes a batch from a loader. `choose` has seen its
        indices then or earlier.
-    2. `before_backward`, `complete_backward` and `after_backward`, once or several times.
+    2. `prepare_backward`, `before_backward`, `complete_backward` and `after_backward`, once or several times.
     3. `before_step` and `after_step`, for each optimizer. The step then ends, and updates are exchanged. A script
        with several steps per batch, such as a GAN, may still hold a graph, so that waits for its next batch.
 
@@ -77,7 +77,11 @@ class LoopWorker:
 
     def before_batch(self, source: LoaderPass) -> None:
         self.optimizers.end_failed_step()
-        if not self._batches.is_for_training(source) or not self.mode.may_train_now():
+        is_for_training = self._batches.is_for_training(source)
+        if not is_for_training and source in self._batches.further_sources and self.mode.may_train_now():
+            self._end_pending_step()
+            return
+        if not is_for_training or not self.mode.may_train_now():
             self.member.evaluation.before_batch(source)
             self.on_trigger(SyncTrigger.OTHER_LOADER)
             return
@@ -93,6 +97,10 @@ class LoopWorker:
     def deliver(self, source: LoaderPass, batch: TrackedBatch, data: Any) -> Any:
         """Return what the script gets for a batch."""
         self._link.set_loading(is_loading=False)
+        if self._batches.is_for_training(source):
+            self._batches.further_sources.note_training_batch()
+        elif self.mode.may_train_now():
+            self._batches.further_sources.note_other_batch(source)
         if not self.mode.is_training_batch(source):
             return data
         return self._turns.deliver(source, batch, data)
@@ -115,10 +123,13 @@ class LoopWorker:
 
     # --- backward passes ------------------------------------------------------------------------------------
 
-    def end_failed_step(self) -> None:
-        """Call this before a backward pass is counted. On other workers, that step was suppressed and has ended."""
+    def prepare_backward(self, backward: BackwardPass) -> None:
+        """Call this before a backward pass is matched with its batch."""
+        # On other workers, a step that has failed here was suppressed and has ended.
         if self.optimizers.end_failed_step() and self.optimizers.is_complete:
             self._end_step(is_between_batches=False, holds_graph=True)
+        self._batches.further_sources.before_backward(backward.roots)
+        self._turns.observe_read_ahead()
 
     def before_backward(self, backward: BackwardPass, loaded: list[TrackedBatch]) -> float:
         """Return the factor on the loss. `loaded` has the batches that it uses first."""
@@ -134,6 +145,8 @@ class LoopWorker:
         if batch.is_own:
             self.parts.slices.check.before_backward(batch, backward, is_first=is_first)
         factor = self.parts.passes.begin(backward, batch, is_first=is_first, begins_step=begins_step)
+        if batch.is_own and self._link.status.turns is not None and self._turns.divides_steps:
+            self.parts.accounts.before_backward(is_first=is_first)
         self.member.act_on_harm()
         return factor
 
@@ -147,6 +160,7 @@ class LoopWorker:
         has_stepped = self.parts.gradient_hooks.end_pass()
         if self.mode.is_evaluating or batch is None:
             return
+        self.parts.accounts.after_backward()
         may_be_repeated = self._turns.needs_record or not self.parts.examination.is_complete
         self.parts.passes.end(backward, batch, may_be_repeated=may_be_repeated, has_stepped=has_stepped)
         self._turns.after_backward()
@@ -178,12 +192,21 @@ class LoopWorker:
                 self._end_step(is_between_batches=False)
         if event is LoopEvent.REHEARSE:
             self.member.before_rehearsal()
+        repayment = self._enter_in_accounts(optimizer, batches)
         if trained is None or event is not LoopEvent.TRAIN:
             self.optimizers.leave_out(event)
             return
         if self.optimizers.state is StepState.EMPTY:
             self.optimizers.begin(trained)
-        self.optimizers.set_stride(optimizer, trained.share, len(batches))
+        self.optimizers.set_stride(optimizer, trained.share, count_turns(batches), repayment)
+
+    def _enter_in_accounts(self, optimizer: torch.optim.Optimizer, batches: list[TrackedBatch]) -> float:
+        """Return the factor on the stride. A batch that was dealt to a spare is no debt."""
+        share = batches[-1].share
+        if self._link.status.turns is None or not 0 < share < 1 or batches[0].share != share:
+            return 1.0
+        own = [batch for batch in batches if batch.is_own]
+        return self.parts.accounts.note_step(optimizer, share, count_turns(batches), count_turns(own))
 
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
         self.optimizers.strides.after_step(optimizer)
@@ -204,7 +227,7 @@ class LoopWorker:
         self._has_several_steps_per_batch |= not has_new_batch
         batches = self._turns.end_step()
         has_trained = self.optimizers.state is StepState.TRAINING
-        self.optimizers.end(len(batches))
+        self.optimizers.end(count_turns(batches))
         self._link.set_loading(is_loading=False)  # Another thread may read the loader.
         self.member.steps += has_new_batch
         holds_weights = holds_graph or self._may_hold_graph(is_between_batches=is_between_batches)

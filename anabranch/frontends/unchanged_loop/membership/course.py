@@ -13,6 +13,7 @@ import time
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Obstacle
 from anabranch.frontends.unchanged_loop.membership.link import RunLink
 from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
+from anabranch.frontends.unchanged_loop.turns.skipped_turns import SKIPS_FACT
 from anabranch.job.facts import JobFacts
 
 YOUNG_S = 300.0  # Starting again costs at most so much training.
@@ -24,7 +25,7 @@ _SKIPS_FACT = "skipped batches"
 _END_FACT = "end of worker"
 _MISSED_FACT = "missed pauses of worker"
 NAME_FACT = "name of worker"
-WORKER_FACTS = (_END_FACT, _MISSED_FACT, NAME_FACT)  # An incarnation's number follows these.
+WORKER_FACTS = (_END_FACT, _MISSED_FACT, NAME_FACT, SKIPS_FACT)  # An incarnation's number follows these.
 
 
 class Course:

@@ -208,6 +208,9 @@ class LoopMember:
     def _exchange_findings(self) -> None:
         self._parts.slices.exchange()
         self._evidence.exchange(self._admitted.facts, can_slice=self._parts.slices.is_allowed)
+        self._parts.accounts.exchange(self._admitted.facts)
+        if problem := self._parts.turns.make_up_for_skipped():
+            self._leave(problem)
         self._course.after_step()
         self.ending.start_again_if_asked()
         self._parts.guards.stop_if_harmed()
@@ -270,6 +273,7 @@ class LoopMember:
     def pause_if_due(self, trigger: SyncTrigger) -> None:
         if self._trigger_filter.counts(trigger, self.steps) and not self.ending.signal_name:
             if not self._pauses.is_paused:
+                self._batches.count_skipped_rest()
                 self._await_spares(self._batches.position)
             if self.evaluation.is_continued_by(trigger) and (self._pauses.is_merged or self._pauses.is_retraced):
                 self._parts.mode.note_pause()
@@ -352,6 +356,7 @@ class LoopMember:
 
     def finish(self, *, continues: bool) -> None:
         self._parts.guards.check_skipped_slices(is_last_chance=True)
+        self._batches.count_skipped_rest()
         has_seen_result = self.has_paused or continues
         if continues or self._evidence.obstacle is not None:
             self._await_spares(self._batches.position)

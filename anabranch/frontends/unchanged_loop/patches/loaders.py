@@ -46,6 +46,8 @@ class LoaderPass:
         unused: Those that the script has received, and that have had no backward pass.
         used: The others.
         read_ahead: How many batches the script holds beyond the one that it trains, or None if that is not known yet.
+        is_read_ahead_observed: Whether a forward pass has shown that. Otherwise the script may have skipped them.
+        is_rest_counted: Whether the position includes the batches that the script has skipped at its end.
         thread: The thread that has asked for the last batch.
     """
 
@@ -71,6 +73,8 @@ class LoaderPass:
         self.unused: deque[TrackedBatch] = deque(maxlen=MAX_REMEMBERED)
         self.used: deque[TrackedBatch] = deque(maxlen=MAX_REMEMBERED)
         self.read_ahead: int | None = None
+        self.is_read_ahead_observed = False
+        self.is_rest_counted = False
         self.thread = 0
         self.is_exhausted = False
 

@@ -62,10 +62,10 @@ class ScaledSteps:
         self.state = after(self.state, LoopEvent.TRAIN)
         self._step.begin(self.strides.begin(batch.share, batch.size, batch.whole))
 
-    def set_stride(self, optimizer: torch.optim.Optimizer, share: float, batches: int) -> None:
+    def set_stride(self, optimizer: torch.optim.Optimizer, share: float, batches: int, repayment: float) -> None:
         """Call this before an optimizer's step, when the number of its batches is known."""
         if share != 1:
-            self._step.set_factors(self.strides.before_step(optimizer, share, batches))
+            self._step.set_factors(self.strides.before_step(optimizer, share, batches, repayment))
 
     def leave_out(self, event: LoopEvent) -> None:
         """Suppress or rehearse the current step, which then has no factors and does not count as work."""

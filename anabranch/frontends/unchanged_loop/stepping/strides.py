@@ -100,9 +100,16 @@ class Strides:
         self._part = BatchPart(items, whole, factors=factors)
         return self._part
 
-    def before_step(self, optimizer: torch.optim.Optimizer, share: float, batches: int) -> list[Factors]:
-        """Correct the gradients now that the number of the step's batches is known, and return the final factors."""
+    def before_step(
+        self, optimizer: torch.optim.Optimizer, share: float, batches: int, repayment: float = 1.0
+    ) -> list[Factors]:
+        """Correct the gradients now that the number of the step's batches is known, and return the final factors.
+
+        The `repayment` moves from the gradient's factor to the stride (`accounts.py`), which plain SGD cannot notice.
+        """
         gradient_factor = min(1 / share, batches)
+        if self._part.factors:
+            gradient_factor /= repayment
         gradients = [parameter.grad for parameter in parameters_of(optimizer) if parameter.grad is not None]
         if gradients and gradient_factor != self.gradient_factor(share):
             with torch.no_grad():

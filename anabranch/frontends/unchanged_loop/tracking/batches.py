@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
 from typing import Any
 from weakref import WeakSet
@@ -10,13 +11,15 @@ import torch
 
 from anabranch.frontends.unchanged_loop.patches.loaders import LoaderPass
 from anabranch.frontends.unchanged_loop.states import TrackedBatch
+from anabranch.frontends.unchanged_loop.tracking.further_sources import FurtherSources
 
-MAX_READ_AHEAD = 2  # Accelerate and the usual prefetchers hold one batch. A longer run of them was skipped.
+MAX_READ_AHEAD = 2  # Accelerate and the usual prefetchers hold one batch.
 MAX_STEPS_PER_BATCH = 16  # After so many steps without a new batch, the script has left its loader behind.
 SEVERAL_STEPS = 4  # Fewer steps in a row with several batches for one pass have merely skipped some.
 SHORT_PASS = 16  # batches
 TRUSTED_PASSES = 3
 MIXED_BATCHES = 2  # So many in a row show that the script combines loaders, and has not merely looked at another.
+INTERLEAVED_USES = 16  # A script that turns to another loader twice within so many batches reads them side by side.
 
 
 class BatchTracker:
@@ -37,6 +40,7 @@ class BatchTracker:
         self.position = 0
         self.uses = 0
         self.skipped = 0
+        self.last_step_batches = 1
         self._newest_pass: LoaderPass | None = None  # over the training data
         self._trained_passes = 0  # in a row
         self.source: LoaderPass | None = None
@@ -51,11 +55,15 @@ class BatchTracker:
         self._training_loaders: WeakSet[Any] = WeakSet()
         self._trained_data: tuple[object, int | None] = (None, None)  # the dataset and batch size of the last step
         self._mixed = 0
-        self._has_ever_mixed = False
+        self._lacks_main_loader = False
         self._received_slices = 0
         self._has_used_a_slice = False
-        self._largest_use = 0  # the most batches that a backward pass of this step has been the first to use
-        self._took_several = 0  # the steps in a row in which one has used several
+        self._smallest_use = 0  # the fewest batches that a backward pass of this step has been the first to use
+        self._took_several = 0  # the steps in a row in which each one has used several
+        self._switched_at = -INTERLEAVED_USES  # the last use that has involved another running pass
+        self._interleaves_until = 0
+        self._has_skipped_first = False  # More batches have preceded the first backward pass than any script holds.
+        self.further_sources = FurtherSources()
         self._steps_without_batch = 0
 
     def is_for_training(self, source: LoaderPass) -> bool:
@@ -87,12 +95,38 @@ class BatchTracker:
         return is_in_this_thread and self.has_loader and not self.replayed
 
     @property
+    def counts_skipped_batches(self) -> bool:
+        """Whether the position advances by a batch that has no backward pass."""
+        return self.has_batch_boundaries and not self._lacks_main_loader
+
+    @property
     def takes_one_at_a_time(self) -> bool:
         """Whether it is certain which of its loader's batches the script is processing."""
         source = self.source
         if source is None or not self.has_loader or source.thread != threading.get_ident() or not source.is_in_order:
             return False
-        return not (self._took_several >= SEVERAL_STEPS or self._largest_use > 1 or self.replayed or self._mixed)
+        if self._mixed or self.uses < self._interleaves_until:
+            return False
+        return not (self._took_several >= SEVERAL_STEPS or self._smallest_use > 1 or self.replayed)
+
+    def observe_read_ahead(self, source: LoaderPass, forwarded: list[TrackedBatch], *, is_last_chance: bool) -> bool:
+        """Correct the estimate by the batches that have reached a forward pass. Return whether the
+        examination has watched too few of the right batches.
+
+        Counting cannot tell a script that reads one batch ahead from one that has skipped its first. All workers must
+        call this at the same batches, because it moves the position.
+        """
+        if source.read_ahead is None or source.is_exhausted or source.is_read_ahead_observed:
+            return False
+        estimate = source.read_ahead
+        held = itertools.islice(reversed(source.unused), estimate + 1)
+        ahead = next((number for number, batch in enumerate(held) if any(batch is one for one in forwarded)), None)
+        if ahead is not None:
+            source.read_ahead = ahead
+            source.is_read_ahead_observed = True
+        elif is_last_chance and self._has_skipped_first:
+            source.read_ahead = 0
+        return source.read_ahead != estimate or ahead == MAX_READ_AHEAD
 
     def place_of_current(self, source: LoaderPass) -> int | None:
         """Return the index in `source.unused` of the batch that the script takes now, or None.
@@ -114,6 +148,7 @@ class BatchTracker:
         last = self.source
         if last is not None and last.dataset is source.dataset and last.batch_size == source.batch_size:
             source.read_ahead = last.read_ahead
+            source.is_read_ahead_observed = last.is_read_ahead_observed
             source.stand_in = last.stand_in
             self._trained_passes = self._trained_passes + 1 if (self._newest_pass or last).used else 0
             self._newest_pass = source
@@ -176,37 +211,63 @@ class BatchTracker:
         if not batches:
             return []
         self.uses += 1
-        self._largest_use = max(self._largest_use, len(batches))
+        self._smallest_use = min(self._smallest_use or len(batches), len(batches))
         # An augmentation may read a loader of its own at random, and so take other numbers of batches on each worker.
-        self.position += 1 if self._has_ever_mixed else len(batches)
-        self.skipped += 0 if self._has_ever_mixed else len(batches) - 1
+        self.position += 1 if self._lacks_main_loader else len(batches)
+        self.skipped += 0 if self._lacks_main_loader else len(batches) - 1
         self.batch = batches[-1]
         self._step.append(self.batch)
         self._has_used_a_slice |= self.batch.size < self.batch.whole
         return batches
 
     def _take_delivered(self, candidates: list[LoaderPass]) -> list[TrackedBatch]:
+        if self.source is not None and _is_read_across(self.source, candidates[-1]):
+            return self._take(self.source, 1)
         running = [source for source in candidates if not source.is_exhausted]
         if len(running) > 1:
             self._mixed += 1
-            self._has_ever_mixed = True
+            self._lacks_main_loader |= sum(map(self.is_for_training, running)) != 1
         elif running and not self.combines_loaders:
             self._mixed = 0
         if running:
-            candidates = [source for source in candidates if not _was_only_scored(source)]
+            candidates = [source for source in candidates if not _is_left_behind(source)]
         source = max(reversed(candidates), key=lambda source: (self.is_for_training(source), not source.is_exhausted))
         if self.source is not None and source.dataset is not self.source.dataset:
             self._step.clear()  # Those were the gradients of an evaluation, or of another part of the model.
+        if len(running) > 1 or (source is not self.source and source.used):
+            self._note_switch()
+        if source is not self.source:
+            self.count_skipped_rest()
         self.source = source
         self.replayed = 0
         waiting = len(source.unused)
         if source.is_exhausted or source.thread != threading.get_ident():
             return self._take(source, 1)
         if source.read_ahead is None:
-            held = waiting - 1
-            source.read_ahead = held if held <= MAX_READ_AHEAD else 0
+            self._has_skipped_first = waiting - 1 > MAX_READ_AHEAD
+            is_examined = not self.uses
+            source.read_ahead = 0 if self._has_skipped_first and not is_examined else MAX_READ_AHEAD
         source.read_ahead = min(source.read_ahead, waiting - 1)  # An earlier pass may only have skipped its first.
         return self._take(source, waiting - source.read_ahead)
+
+    def _note_switch(self) -> None:
+        if self.uses - self._switched_at < INTERLEAVED_USES:
+            self._interleaves_until = self.uses + 2 * INTERLEAVED_USES
+        self._switched_at = self.uses
+
+    def count_skipped_rest(self) -> None:
+        """Count the last batches of a pass that has ended, since the script may have skipped them only here.
+
+        All workers skip a short last batch alike.
+        """
+        source = self.source
+        if source is None or not source.is_exhausted or source.is_rest_counted or source.read_ahead is None:
+            return
+        source.is_rest_counted = True
+        if not self._lacks_main_loader:
+            skipped = sum(source.batch_size in (None, batch.whole) for batch in source.unused)
+            self.position += skipped
+            self.skipped += skipped
 
     def _take_kept(self, source: LoaderPass) -> list[TrackedBatch]:
         """Without a new batch, a backward pass belongs to the last one, unless the script has a store of them."""
@@ -234,12 +295,14 @@ class BatchTracker:
         batches = self._step
         self._step = []
         self._has_stepped = True
+        self.further_sources.end_step()
         if batches:
+            self.last_step_batches = len(batches)
             self._steps_without_batch = 0
-            self._took_several = self._took_several + 1 if self._largest_use > 1 else 0
+            self._took_several = self._took_several + 1 if self._smallest_use > 1 else 0
             if self.uses == len(batches):  # The first step sets the expectation.
                 self._took_several *= SEVERAL_STEPS
-            self._largest_use = 0
+            self._smallest_use = 0
         else:
             self._steps_without_batch += 1
         if not self.has_loader:
@@ -251,6 +314,19 @@ class BatchTracker:
             if loader is not None:
                 self._training_loaders.add(loader)
         return batches
+
+
+def _is_read_across(ended: LoaderPass, following: LoaderPass) -> bool:
+    """Whether the script trains the rest of one pass while it reads ahead in the next."""
+    if following is ended or not (ended.is_exhausted and ended.unused and ended.is_read_ahead_observed):
+        return False
+    return not ended.is_rest_counted and len(following.unused) <= (ended.read_ahead or 0)
+
+
+def _is_left_behind(source: LoaderPass) -> bool:
+    """Whether the script will not train the remaining batches of a pass."""
+    has_skipped_them = source.is_rest_counted or (source.is_exhausted and source.read_ahead == 0)
+    return has_skipped_them or _was_only_scored(source)
 
 
 def _was_only_scored(source: LoaderPass) -> bool:

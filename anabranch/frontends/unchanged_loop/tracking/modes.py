@@ -68,7 +68,8 @@ class ScriptMode:
         if not self.is_evaluating:
             return False
         batches = self._batches
-        if batches.source is not None and batches.step_batches and not batches.is_for_training(batches.source):
+        source = batches.source if batches.step_batches else None
+        if source is not None and not batches.is_for_training(source) and source not in batches.further_sources:
             return True
         if not self._trains_in_eval_mode and not self._is_in_train_mode:
             return True

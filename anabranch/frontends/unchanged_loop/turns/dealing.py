@@ -47,19 +47,26 @@ class DealtBatch(NamedTuple):
 
 
 class Dealer:
-    """Decides about successive batches."""
+    """Decides about successive batches. `owed` counts the further turns that this worker has yet to take."""
 
     def __init__(self) -> None:
-        self._owed = 0.5  # the further batches that this worker has yet to take
+        self.owed = 0.5
+        self._last_step: tuple[int, DealtBatch] | None = None
+
+    def step_turn(self, turns: Turns, step: int) -> DealtBatch:
+        """Give all batches of a step the same answer."""
+        if self._last_step is None or self._last_step[0] != step:
+            self._last_step = (step, self.turn(turns, step))
+        return self._last_step[1]
 
     def turn(self, turns: Turns, index: int) -> DealtBatch:
         length = len(turns.cycle)
         if turns.cycle[(index + index // (CYCLES_PER_SHIFT * length)) % length]:
             return DealtBatch(turns.share)
-        self._owed += (turns.share - turns.own_share) / (1 - turns.own_share)
-        if self._owed < 1:
+        self.owed += (turns.share - turns.own_share) / (1 - turns.own_share)
+        if self.owed < 1:
             return DealtBatch(0.0)
-        self._owed -= 1
+        self.owed -= 1
         return DealtBatch(turns.share, is_further=True)
 
 

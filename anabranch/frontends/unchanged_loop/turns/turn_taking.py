@@ -4,31 +4,36 @@ There are three ways to tell where a batch begins:
 
 - Usually the script takes one batch at a time from a loader. Another worker's batch is then not loaded, and the
   script gets a copy of this worker's last one.
-- Otherwise, or if it stores its batches, the script gets its own data.
-  If its steps accumulate independent backward passes, each is a batch.
+- If it reads several loaders or stores its batches, or if a copy might be taken for another batch, the script
+  gets its own data. If its steps accumulate independent backward passes, each is a batch.
 - In any other loop, each whole step counts as a batch.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from contextlib import suppress
 from typing import Any
 
 import torch
 
-from anabranch.frontends.unchanged_loop.evidence.examination import Examination
+from anabranch.frontends.unchanged_loop.evidence.examination import WINDOW_BATCHES, Examination
 from anabranch.frontends.unchanged_loop.membership.link import RunLink
 from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass
 from anabranch.frontends.unchanged_loop.patches.loaders import LoaderPass
 from anabranch.frontends.unchanged_loop.repetition.replay import Replay
 from anabranch.frontends.unchanged_loop.repetition.stand_ins import cloned
 from anabranch.frontends.unchanged_loop.states import BatchContent, BatchState, Shortcuts, TrackedBatch
+from anabranch.frontends.unchanged_loop.stepping.accounts import StepAccounts
 from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
 from anabranch.frontends.unchanged_loop.tracking.modes import ScriptMode
 from anabranch.frontends.unchanged_loop.tracking.structures import with_tensors
 from anabranch.frontends.unchanged_loop.turns.dealing import Dealer, DealtBatch, further_indices
 from anabranch.frontends.unchanged_loop.turns.running_statistics import RunningStatistics
+from anabranch.frontends.unchanged_loop.turns.skipped_turns import SkippedTurns
 from anabranch.workers.sampling.examples import leaves
+
+REMEMBERED_STEPS = 4  # An epoch's last step may be shorter than the others.
 
 
 class TurnTaking:
@@ -47,6 +52,8 @@ class TurnTaking:
         replay: Replay,
         examination: Examination,
         statistics: RunningStatistics,
+        accounts: StepAccounts,
+        skipped_turns: SkippedTurns,
         *,
         accumulated_passes: int,
     ) -> None:
@@ -60,7 +67,15 @@ class TurnTaking:
         self._dealer = Dealer()
         self._statistics = statistics
         self._accumulation = accumulated_passes
-        self._index = 0  # Where no loader counts the batches, this does.
+        self._accounts = accounts
+        self._skipped_turns = skipped_turns
+        self._skips_batches = False  # other than its first ones
+        self._is_in_backward = False
+        self._begun_batches = 0
+        self._used_batches = 0  # Where no loader counts the turns, this or the next does.
+        self._steps = 0
+        self._step_position = tracker.position  # at which the current step has begun
+        self._step_lengths: deque[int] = deque([1], maxlen=REMEMBERED_STEPS)
         self._follows_loader = tracker.takes_one_at_a_time
         first = tracker.step_batches
         if not self._follows_loader:
@@ -78,13 +93,25 @@ class TurnTaking:
     def _may_repeat(self) -> bool:
         return self._evidence.shortcuts is Shortcuts.ALLOWED
 
+    @property
+    def divides_steps(self) -> bool:
+        """Whether the batches of one step go to different workers."""
+        return max(self._step_lengths) > 1 and not self._accounts.needs_whole_steps
+
     def _deal(self, batch: TrackedBatch, index: int | None) -> bool:
         """Without an `index`, all workers but the spares train the batch. Return whether it is a further one."""
         status = self._link.status
+        if self._accounts.needs_whole_steps and self._follows_loader:
+            ahead = 0 if index is None else index - self._step_position
+            batch.step = self._steps + ahead // max(self._step_lengths)
         if self._may_repeat and not status.part:
             turn = DealtBatch(0.0)
         elif self._may_repeat and status.turns is not None and index is not None:
-            turn = self._dealer.turn(status.turns, index)
+            batch.share = status.turns.share
+            if batch.step is None:
+                turn = self._dealer.turn(status.turns, index)
+            else:
+                turn = self._dealer.step_turn(status.turns, batch.step)
         else:
             turn = DealtBatch(1.0)
         if turn.share:
@@ -97,7 +124,17 @@ class TurnTaking:
 
     def _can_replace(self, source: LoaderPass) -> bool:
         is_followed = self._follows_loader and source.read_ahead is not None and source.is_in_order
-        return is_followed and not self._evidence.stores_batches
+        return is_followed and self._may_copy(source)
+
+    def _may_copy(self, source: LoaderPass) -> bool:
+        """A copy that is trained in another batch's place would meet that one's cached targets.
+
+        The last batches of a pass reach a script that holds several without any sign of where one begins.
+        """
+        is_certain = source.read_ahead == 0 or (source.read_ahead == 1 and source.is_read_ahead_observed)
+        if self._evidence.stores_batches or (self._evidence.has_other_data and not is_certain):
+            return False
+        return not (self._accounts.needs_whole_steps and self._skips_batches)  # Its steps cannot be foreseen.
 
     def choose(self, source: LoaderPass, indices: Any, batch: TrackedBatch) -> Any:
         """Decide about a training batch that is about to be loaded, and return its indices."""
@@ -162,13 +199,13 @@ class TurnTaking:
 
     def _begin_unloaded_batch(self) -> None:
         self._end_batch()
-        self._index += 1
         batch = TrackedBatch(1, 1)
-        self._deal(batch, self._index)
+        self._deal(batch, self._used_batches if self._accumulation else self._steps)
         self._begin_batch(batch, is_repeated=not batch.is_own, is_recorded=self.needs_record)
 
     def _begin_batch(self, batch: TrackedBatch, *, is_repeated: bool, is_recorded: bool) -> None:
         self.batch = batch
+        self._begun_batches += 1
         self._examination.begin_batch(batch)
         if is_repeated and self._may_repeat:
             self._replay.repeat(has_own_data=not self._follows_loader)
@@ -200,31 +237,57 @@ class TurnTaking:
         """Whether the current batch has had a backward pass in this step."""
         return bool(self.step_batches) and self.step_batches[-1] is self.batch
 
+    def observe_read_ahead(self) -> None:
+        """Only the first examination covers the same batches on all workers."""
+        source = self._tracker.source
+        if source is None or self._examination.is_complete:
+            return
+        is_last_chance = self._begun_batches >= WINDOW_BATCHES
+        if self._tracker.observe_read_ahead(source, self._examination.forwarded, is_last_chance=is_last_chance):
+            self._examination.extend()
+
     def before_backward(self, backward: BackwardPass, loaded: list[TrackedBatch]) -> TrackedBatch:
         """Return the batch of this pass. `loaded` has the loader's batches that it is the first to use."""
+        skipped = self._skipped_before(loaded)
+        self._is_in_backward = True
         if self.batch is None:
             self.batch = self._unannounced_batch(loaded)
+        if loaded and self.batch is not loaded[-1]:
+            self.batch = self._reconcile(self.batch, loaded)
         batch = self.batch
-        if loaded and batch is not loaded[-1]:
-            batch.whole = loaded[-1].whole
-            batch.size = loaded[-1].size
-            # A stored copy is data like any other.
-            if (
-                loaded[-1].is_copy
-                and batch.state is BatchState.OWN
-                and self._may_repeat
-                and not self._tracker.replayed
-            ):
-                batch.leave()
+        self._skipped_turns.before_backward(batch, skipped)
         if not self.has_used_batch:
             self.step_batches.append(batch)
+            self._used_batches += 1
         batch.note_backward()
         self._replay.before_backward(backward)
         return batch
 
+    def _reconcile(self, batch: TrackedBatch, loaded: list[TrackedBatch]) -> TrackedBatch:
+        """The turn was decided apart from its data. A copy is never trained, and each lost turn is made up for."""
+        is_due = loaded[-1].is_own if self._follows_loader else batch.state is BatchState.OWN
+        has_copy = loaded[-1].is_copy and not self._tracker.replayed  # A stored copy is data like any other.
+        if has_copy and batch.is_own and self._may_repeat:
+            batch = TrackedBatch(1, 1, BatchState.FOREIGN)
+        if is_due and not batch.is_own and self._link.status.turns is not None:
+            self._dealer.owed += 1
+        batch.whole = loaded[-1].whole
+        batch.size = loaded[-1].size
+        return batch
+
+    def _skipped_before(self, loaded: list[TrackedBatch]) -> list[TrackedBatch]:
+        skipped = loaded[:-1] if self._tracker.counts_skipped_batches else []
+        if self._is_in_backward and self.step_batches:  # The script has caught an error of that pass, and gone on.
+            failed = self.step_batches.pop()
+            if loaded:  # Without a loader to follow, the next batch gets the same turn.
+                skipped.append(failed if self._follows_loader else TrackedBatch(1, 1))
+            self._used_batches -= 1
+        self._skips_batches |= bool(skipped) and self._examination.is_complete
+        return skipped
+
     def _unannounced_batch(self, loaded: list[TrackedBatch]) -> TrackedBatch:
         """If its data was dealt in the loader, the other workers rely on that decision."""
-        batch = TrackedBatch(1, 1)
+        batch = TrackedBatch(1, 1, step=loaded[-1].step if loaded else None)
         dealt = loaded[-1].state if loaded and self._may_repeat else None
         if dealt is BatchState.OWN:
             batch.take(loaded[-1].share)
@@ -235,6 +298,7 @@ class TurnTaking:
         return batch
 
     def after_backward(self) -> None:
+        self._is_in_backward = False
         if self._follows_loader or not self._accumulation:
             return
         if len(self.step_batches) < self._accumulation:
@@ -246,6 +310,7 @@ class TurnTaking:
         """Return the step's batches."""
         batches = self.batches_of_step()
         self.step_batches = []
+        self._step_lengths.append(len(batches))
         self._examination.end_step()
         if self._accumulation and not self._follows_loader:
             self._accumulation = len(batches)
@@ -255,11 +320,20 @@ class TurnTaking:
         """A step without a backward pass of its own belongs to the current batch."""
         return self.step_batches or [self.batch or TrackedBatch(1, 1, BatchState.OWN)]
 
+    def make_up_for_skipped(self) -> str:
+        """Say why this worker cannot train its share, or return ""."""
+        return self._skipped_turns.settle(self._dealer, 1 if self.divides_steps else self._tracker.last_step_batches)
+
     def begin_step(self, *, is_between_batches: bool) -> None:
         """A GAN's discriminator may step several times before the script is done with its batch."""
         if not is_between_batches:
             return
-        self._follows_loader = self._tracker.takes_one_at_a_time and not self._evidence.stores_batches
+        source = self._tracker.source
+        self._steps += 1
+        self._step_position = self._tracker.position
+        self._follows_loader = source is not None and self._tracker.takes_one_at_a_time and self._may_copy(source)
+        if self._accounts.needs_whole_steps:
+            self._accumulation = 0
         if not self._follows_loader:
             self._begin_unloaded_batch()
 

@@ -1,0 +1,94 @@
+"""Finds the batches that the script skips only on this machine, as for lack of memory on a smaller GPU.
+
+A batch that it skips for its content or its place is skipped alone too, and every worker meets such batches equally
+often. So the workers compare how many they have skipped. One that has far more makes up for them, or else leaves.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+from anabranch.frontends.unchanged_loop.membership.link import RunLink
+from anabranch.frontends.unchanged_loop.patches.memory_errors import MemoryErrors
+from anabranch.frontends.unchanged_loop.states import BatchState, TrackedBatch
+from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
+from anabranch.frontends.unchanged_loop.turns.dealing import Dealer
+from anabranch.job.facts import JobFacts
+from anabranch.workers.common.notes import show
+
+SKIPS_FACT = "skipped turns of worker"
+WINDOW_BATCHES = 64  # that this worker has trained
+COUNTS = (1, 2, 4, 8, 16, 32, 64)  # A worker tells the others when it has skipped so many within a window.
+EXCESS = 4  # A worker that has skipped this many times as many batches as another one has a cause of its own.
+MAX_OWED_TURNS = 6
+REMEDY = "If its GPU lacks the memory for them, use a smaller batch with more accumulation, or leave that GPU out"
+
+
+class SkippedTurns:
+    """Call `before_backward` for each pass of a training batch, and `settle` between two steps."""
+
+    def __init__(self, link: RunLink, facts: JobFacts, tracker: BatchTracker, memory_errors: MemoryErrors) -> None:
+        self._link = link
+        self._facts = facts
+        self._tracker = tracker
+        self._memory_errors = memory_errors
+        self._window: deque[float] = deque([0.0], maxlen=WINDOW_BATCHES)  # the skipped ones after each trained batch
+        self._unsettled = 0.0
+        self._has_news = False
+        self._others: set[int] = set()
+        self._has_lost_count = False  # The position lacks skipped batches, so it differs from the other workers'.
+        self._has_warned = False
+
+    def before_backward(self, batch: TrackedBatch, skipped: list[TrackedBatch]) -> None:
+        """The script has `skipped` these since its last pass, as far as its loader shows that."""
+        errors = self._memory_errors.take()
+        turns = self._link.status.turns
+        if turns is None:
+            return
+        lost = sum(turns.share if one.state is BatchState.UNDEALT else one.is_own for one in skipped)
+        if errors and not self._tracker.counts_skipped_batches:
+            self._has_lost_count = True
+            lost = errors
+        self._window[-1] += lost
+        self._unsettled += lost
+        self._has_news |= lost > 0
+        if batch.is_own:
+            self._window.append(0.0)
+
+    def settle(self, dealer: Dealer, batches_per_turn: int) -> str:
+        """Ask the dealer for further turns. Say why this worker cannot train its share, or return ""."""
+        if not self._has_excess():
+            return ""
+        dealer.owed += min(self._unsettled, sum(self._window)) / batches_per_turn
+        self._unsettled = 0.0
+        if self._has_lost_count or dealer.owed > MAX_OWED_TURNS:
+            return f"it skips batches that another worker can train, so the others take over. {REMEDY}"
+        if not self._has_warned:
+            self._has_warned = True
+            show(
+                "the script skips more batches here than on another worker, so this one trains further batches in "
+                f"their place. The model still sees fewer of the skipped kind. {REMEDY}"
+            )
+        return ""
+
+    def _has_excess(self) -> bool:
+        others = set(self._link.status.others)
+        if not others <= self._others:  # A new worker has had no occasion to skip any.
+            self._window = deque([0.0], maxlen=WINDOW_BATCHES)
+        self._others = others
+        if not (self._has_news and others):
+            return False
+        self._has_news = False
+        skipped = sum(self._window)
+        worker = self._link.incarnation
+        for count in COUNTS:
+            if self._most_skipped(worker) < count <= skipped:
+                self._facts.propose(_fact(worker, count), True)
+        return skipped >= EXCESS * (1 + min(map(self._most_skipped, others)))
+
+    def _most_skipped(self, worker: int) -> int:
+        return max((count for count in COUNTS if self._facts.known(_fact(worker, count))), default=0)
+
+
+def _fact(worker: int, count: int) -> str:
+    return f"{SKIPS_FACT} {worker}, at least {count}"
