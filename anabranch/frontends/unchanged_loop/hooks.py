@@ -31,6 +31,7 @@ from anabranch.frontends.unchanged_loop.tracking.accumulation import Accumulatio
 from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
 from anabranch.frontends.unchanged_loop.tracking.failures import ScriptFailures
 from anabranch.frontends.unchanged_loop.tracking.registry import Registry
+from anabranch.job.departure import UNFINISHED
 from anabranch.launch.hook import other_front_ends, trainers
 from anabranch.launch.hook.options import launched, starts_again
 from anabranch.workers.common.notes import show
@@ -244,6 +245,8 @@ class _UnchangedLoop:
             return
         if self._failure is not None:
             raise self._failure
+        if self._worker is not None and not self._worker.is_open:  # The script has caught its exit within a pause.
+            raise SystemExit(UNFINISHED)
         if self._worker is not None and self._worker.optimizers.is_stepping:  # One optimizer's step calls another's.
             return
         self._failures.note_step()
