@@ -86,11 +86,11 @@ class LoopWorker:
             self.on_trigger(SyncTrigger.OTHER_LOADER)
             return
         if self.mode.is_undecided(source):
-            self._turns.before_batch()
+            self._turns.before_batch(source)
             return
         self.mode.note_training()
         self._end_pending_step()
-        self._turns.before_batch()
+        self._turns.before_batch(source)
         self.member.before_training_batch()
         self.parts.draws.use_own()
 
@@ -273,6 +273,7 @@ class LoopWorker:
 
     def before_save(self, file: Any) -> None:
         self.on_trigger(SyncTrigger.SAVE)
+        self.parts.replay.before_save()
         self.member.before_save(file)
 
     def finish(self, *, continues: bool) -> None:

@@ -4,6 +4,7 @@ No gradient of the script depends on the weights, so the workers need not wait f
 of their steps, each weighted by its worker's turns as the host does. A fact reaches the others one batch later.
 """
 
+import itertools
 import math
 from contextlib import ExitStack
 from types import SimpleNamespace
@@ -25,6 +26,7 @@ from anabranch.workers.common import notes
 from tests.support.generated_loops.script import Script
 
 OBSTACLE = "reason against repetitions"
+SKIPS = "skipped batches"
 
 
 class Fleet(NamedTuple):
@@ -177,6 +179,8 @@ class Worker(Inert):
         return None
 
     def known(self, key):
+        if key == SKIPS:  # Only the waits depend on it, so it is not worth another run.
+            return True
         return self.proposed[key][1] if key in self.proposed else self._heard(key)
 
     def agree(self, key, value):
@@ -190,15 +194,17 @@ def run_fleet(features, fleet):
     """A worker runs again if it has missed a fact that a later one has proposed in time."""
     workers = {}
 
-    def facts_for(number):
+    def facts_for(number, is_informed):
         proposals = [item for other in workers if other != number for item in workers[other].proposed.items()]
+        if not is_informed:  # A worker may have left only because it had not heard the others.
+            proposals = [item for item in proposals if not item[0].startswith("left")]
         return dict(sorted(proposals, key=lambda item: -item[1][0]))
 
-    def is_outdated(number):
+    def is_outdated(number, is_informed):
         missed = workers[number].missed
-        return any(position < missed.get(key, 0) for key, (position, _) in facts_for(number).items())
+        return any(position < missed.get(key, 0) for key, (position, _) in facts_for(number, is_informed).items())
 
-    for number in list(range(len(fleet.turns), 0, -1)) * 2:
-        if number not in workers or is_outdated(number):
-            workers[number] = Worker(fleet, number, facts_for(number)).run(features)
+    for is_informed, number in itertools.product([False, False, True], range(len(fleet.turns), 0, -1)):
+        if number not in workers or is_outdated(number, is_informed):
+            workers[number] = Worker(fleet, number, facts_for(number, is_informed)).run(features)
     return [workers[number] for number in sorted(workers)]

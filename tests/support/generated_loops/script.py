@@ -53,10 +53,10 @@ def draw_features(draw: random.Random):
         return draw.choice(values) if draw.random() < chance else otherwise
 
     several = ("zipped", "labels apart", "alternating", "every fourth", "by epoch", "cycled", "indexed")
-    sources = sometimes(0.55, *several, otherwise="one")
+    sources = sometimes(0.55, *several, "two in one loss", otherwise="one")
     by_position = ("first", "resume", "each first", "every fifth")
     skips = sometimes(0.45, *by_position, "by content", "forward memory", "backward memory", otherwise="")
-    targets = sometimes(0.3, "cache", otherwise="batch")
+    targets = sometimes(0.3, "cache", otherwise="batch") if sources != "two in one loss" else "batch"
     carries_state = sources == "one" and not skips and sometimes(0.2, True)
     accumulation = sometimes(0.45, 2, 2, 3, 4, otherwise=1)
     epochs = draw.randint(1, 3)
@@ -205,6 +205,9 @@ class Script:
                     yield number, torch.cat([first[0], second[0]]), torch.cat([first[1], second[1]])
                 else:
                     yield number, first[0], second[1]
+        elif features.sources == "two in one loss":
+            batches = itertools.islice(self._endless, count)
+            yield from ((number, *batch) for number, batch in enumerate(batches))
         elif features.sources == "indexed":
             yield from ((number, *self._collate(self._cache[number].tolist())) for number in range(count))
         else:
@@ -265,7 +268,8 @@ class Script:
             inputs = inputs + torch.stack([torch.zeros(len(inputs)), order], 1)
         outputs = self.model(inputs, task, self._state)
         loss = self._loss(outputs, targets)
-        if features.sources == "every fourth" and place % 4 == 3:
+        is_fourth = features.sources == "every fourth" and place % 4 == features.epoch_batches % 2
+        if is_fourth or features.sources == "two in one loss":
             inputs, targets = next(self._endless)
             loss = (loss + self._loss(self.model(inputs, task), targets)) / 2
         if features.carries_state:

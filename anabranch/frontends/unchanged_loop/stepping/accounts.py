@@ -25,6 +25,7 @@ REPAYMENT = 1.25  # the factor on the stride while a worker owes steps
 MAX_DEBT = 3.0  # in its own steps
 MAX_MISSED_SHARE = 0.2  # A parameter may miss this share of the batches, as with layers that are dropped at random,
 MAX_MISSED_BATCHES = 2.0  # and so many more.
+DECIDING_BATCHES = 16
 MEMORY = 0.98  # by which the counts of batches fade with each one
 _FACT = "whole steps in turn"
 
@@ -46,8 +47,14 @@ class StepAccounts:
         self._is_reached = np.zeros(len(parameters), dtype=bool)  # by the current batch
         self._reached = np.zeros(len(parameters))
         self._batches = 0.0
+        self._most_missed = 0.0
 
     # --- the parameters that a batch reaches --------------------------------------------------------------
+
+    @property
+    def is_undecided(self) -> bool:
+        """Whether the first batches have reached different parameters, and more must show if that is chance."""
+        return self._batches < DECIDING_BATCHES and self._most_missed > 0
 
     def before_backward(self, *, is_first: bool) -> None:
         """Call this before each real pass of a step that the workers divide. The pass `is_first` of its batch."""
@@ -69,8 +76,8 @@ class StepAccounts:
         self._batches = MEMORY * self._batches + 1
         self._reached = MEMORY * self._reached + self._is_reached
         self._is_reached[:] = False
-        missed = self._batches - self._reached[self._reached > 0].min()
-        self._is_uneven |= bool(missed > MAX_MISSED_SHARE * self._batches + MAX_MISSED_BATCHES)
+        self._most_missed = self._batches - float(self._reached[self._reached > 0].min())
+        self._is_uneven |= self._most_missed > MAX_MISSED_SHARE * self._batches + MAX_MISSED_BATCHES
 
     # --- the steps of each optimizer ----------------------------------------------------------------------
 

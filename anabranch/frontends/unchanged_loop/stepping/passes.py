@@ -31,7 +31,8 @@ class BackwardPasses:
         self._is_summed = loss == "sum"
         self._has_one_optimizer = len(optimizers) == 1
         self._vacancies: list[tuple[torch.Tensor, bool]] = []
-        self.stand_ins.after_real_pass()  # The script has made one before it joined.
+        with examination.evidence.guarding("standing in for gradients"):
+            self.stand_ins.after_real_pass()  # The script has made one before it joined.
 
     def begin(self, backward: BackwardPass, batch: TrackedBatch, *, is_first: bool, begins_step: bool) -> float:
         """Return the factor on the loss. The pass `is_first` of its batch, and may also begin a step."""
@@ -57,10 +58,11 @@ class BackwardPasses:
 
     def end(self, backward: BackwardPass, batch: TrackedBatch, *, may_be_repeated: bool, has_stepped: bool) -> None:
         """A script that `has_stepped` within the pass has used and freed its gradients already."""
-        if not batch.is_own and not has_stepped:
-            self.stand_ins.fill(self._vacancies, is_beside_real=self._steps.state is StepState.TRAINING)
-        elif batch.is_own and may_be_repeated:
-            self.stand_ins.after_real_pass()
+        with self._examination.evidence.guarding("standing in for gradients"):
+            if not batch.is_own and not has_stepped:
+                self.stand_ins.fill(self._vacancies, is_beside_real=self._steps.state is StepState.TRAINING)
+            elif batch.is_own and may_be_repeated:
+                self.stand_ins.after_real_pass()
         self._vacancies = []
         if not has_stepped:
             self.slower_optimizers.after_backward(batch)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import threading
+from collections import deque
 from typing import Any
 from weakref import WeakSet
 
@@ -30,6 +31,7 @@ class BatchTracker:
             Without a loader, it counts steps.
         uses: The backward passes that were the first to use any of those batches.
         skipped: The batches that had no such pass of their own.
+        step_lengths: Those uses in each of the last steps.
         source: The pass that the last backward pass has belonged to.
         batch: The last batch that was used.
         replayed: The steps in a row that have reused batches which the script has kept, as in `itertools.cycle`.
@@ -40,7 +42,7 @@ class BatchTracker:
         self.position = 0
         self.uses = 0
         self.skipped = 0
-        self.last_step_batches = 1
+        self.step_lengths: deque[int] = deque([1], maxlen=SEVERAL_STEPS)
         self._newest_pass: LoaderPass | None = None  # over the training data
         self._trained_passes = 0  # in a row
         self.source: LoaderPass | None = None
@@ -55,7 +57,8 @@ class BatchTracker:
         self._training_loaders: WeakSet[Any] = WeakSet()
         self._trained_data: tuple[object, int | None] = (None, None)  # the dataset and batch size of the last step
         self._mixed = 0
-        self._lacks_main_loader = False
+        self._lacks_main_loader = False  # The last use has had several loaders, any of which may be the main one.
+        self._provisional: WeakSet[Any] = WeakSet()  # the training loaders that were chosen so
         self._received_slices = 0
         self._has_used_a_slice = False
         self._smallest_use = 0  # the fewest batches that a backward pass of this step has been the first to use
@@ -127,6 +130,13 @@ class BatchTracker:
         elif is_last_chance and self._has_skipped_first:
             source.read_ahead = 0
         return source.read_ahead != estimate or ahead == MAX_READ_AHEAD
+
+    def reads_across(self, following: LoaderPass) -> bool:
+        """Whether the script asks this pass for a batch while it has yet to train the last one of the pass before."""
+        ended = self.source
+        return (
+            ended is not None and not following.unused and ended.read_ahead == 1 and _is_read_across(ended, following)
+        )
 
     def place_of_current(self, source: LoaderPass) -> int | None:
         """Return the index in `source.unused` of the batch that the script takes now, or None.
@@ -224,9 +234,9 @@ class BatchTracker:
         if self.source is not None and _is_read_across(self.source, candidates[-1]):
             return self._take(self.source, 1)
         running = [source for source in candidates if not source.is_exhausted]
+        self._lacks_main_loader = len(running) > 1 and sum(map(self._has_fed_a_step_alone, running)) != 1
         if len(running) > 1:
             self._mixed += 1
-            self._lacks_main_loader |= sum(map(self.is_for_training, running)) != 1
         elif running and not self.combines_loaders:
             self._mixed = 0
         if running:
@@ -240,6 +250,16 @@ class BatchTracker:
             self.count_skipped_rest()
         self.source = source
         self.replayed = 0
+        for other in running:
+            if other is not source:
+                self._take_current(other)
+        return self._take_current(source)
+
+    def _has_fed_a_step_alone(self, source: LoaderPass) -> bool:
+        return self.is_for_training(source) and source.loader() not in self._provisional
+
+    def _take_current(self, source: LoaderPass) -> list[TrackedBatch]:
+        """Take the batch that the script trains, and those that it has skipped before."""
         waiting = len(source.unused)
         if source.is_exhausted or source.thread != threading.get_ident():
             return self._take(source, 1)
@@ -297,7 +317,7 @@ class BatchTracker:
         self._has_stepped = True
         self.further_sources.end_step()
         if batches:
-            self.last_step_batches = len(batches)
+            self.step_lengths.append(len(batches))
             self._steps_without_batch = 0
             self._took_several = self._took_several + 1 if self._smallest_use > 1 else 0
             if self.uses == len(batches):  # The first step sets the expectation.
@@ -307,13 +327,23 @@ class BatchTracker:
             self._steps_without_batch += 1
         if not self.has_loader:
             self.position += 1
-        source = self.source
-        if batches and source is not None and not self.is_for_training(source):
-            self._trained_data = (source.dataset, source.batch_size)
-            loader = source.loader()
-            if loader is not None:
-                self._training_loaders.add(loader)
+        if batches and self.source is not None:
+            self._note_training_loader(self.source)
         return batches
+
+    def _note_training_loader(self, source: LoaderPass) -> None:
+        """The first step may also have read a loader that only every fourth step reads."""
+        is_new = not self.is_for_training(source)
+        loader = source.loader()
+        if not self._lacks_main_loader and not source.is_exhausted:
+            self._training_loaders -= {other for other in self._provisional if other is not loader}
+            self._provisional.clear()
+        if is_new:
+            self._trained_data = (source.dataset, source.batch_size)
+        if is_new and loader is not None:
+            self._training_loaders.add(loader)
+            if self._lacks_main_loader:
+                self._provisional.add(loader)
 
 
 def _is_read_across(ended: LoaderPass, following: LoaderPass) -> bool:

@@ -19,8 +19,9 @@ from anabranch.workers.common.notes import show
 SKIPS_FACT = "skipped turns of worker"
 WINDOW_BATCHES = 64  # that this worker has trained
 COUNTS = (1, 2, 4, 8, 16, 32, 64)  # A worker tells the others when it has skipped so many within a window.
-EXCESS = 4  # A worker that has skipped this many times as many batches as another one has a cause of its own.
-MAX_OWED_TURNS = 6
+EXCESS = 8  # A worker that has skipped this many times as many batches as another one has a cause of its own.
+EXCESS_WITHOUT_MEMORY = 4  # So many times suffice after its GPU has run out of memory.
+MAX_OWED_TURNS = 6  # beyond those that were needed to show the excess
 REMEDY = "If its GPU lacks the memory for them, use a smaller batch with more accumulation, or leave that GPU out"
 
 
@@ -37,11 +38,13 @@ class SkippedTurns:
         self._has_news = False
         self._others: set[int] = set()
         self._has_lost_count = False  # The position lacks skipped batches, so it differs from the other workers'.
+        self._has_lacked_memory = False
         self._has_warned = False
 
     def before_backward(self, batch: TrackedBatch, skipped: list[TrackedBatch]) -> None:
         """The script has `skipped` these since its last pass, as far as its loader shows that."""
         errors = self._memory_errors.take()
+        self._has_lacked_memory |= errors > 0
         turns = self._link.status.turns
         if turns is None:
             return
@@ -61,7 +64,7 @@ class SkippedTurns:
             return ""
         dealer.owed += min(self._unsettled, sum(self._window)) / batches_per_turn
         self._unsettled = 0.0
-        if self._has_lost_count or dealer.owed > MAX_OWED_TURNS:
+        if self._has_lost_count or dealer.owed > self._threshold() + MAX_OWED_TURNS:
             return f"it skips batches that another worker can train, so the others take over. {REMEDY}"
         if not self._has_warned:
             self._has_warned = True
@@ -84,7 +87,15 @@ class SkippedTurns:
         for count in COUNTS:
             if self._most_skipped(worker) < count <= skipped:
                 self._facts.propose(_fact(worker, count), True)
-        return skipped >= EXCESS * (1 + min(map(self._most_skipped, others)))
+        return skipped >= self._threshold()
+
+    def _threshold(self) -> float:
+        """A worker with more turns than the others meets more batches to skip."""
+        status = self._link.status
+        share = status.turns.own_share if status.turns is not None else 0.0
+        lead = max(1.0, share * len(status.others) / (1 - share))
+        excess = EXCESS_WITHOUT_MEMORY if self._has_lacked_memory else EXCESS
+        return excess * lead * (1 + min(map(self._most_skipped, self._others)))
 
     def _most_skipped(self, worker: int) -> int:
         return max((count for count in COUNTS if self._facts.known(_fact(worker, count))), default=0)

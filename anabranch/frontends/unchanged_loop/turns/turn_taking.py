@@ -72,6 +72,7 @@ class TurnTaking:
         self._skips_batches = False  # other than its first ones
         self._is_in_backward = False
         self._begun_batches = 0
+        self._first_node = 0  # of autograd, in the current batch
         self._used_batches = 0  # Where no loader counts the turns, this or the next does.
         self._steps = 0
         self._step_position = tracker.position  # at which the current step has begun
@@ -104,9 +105,10 @@ class TurnTaking:
         if self._accounts.needs_whole_steps and self._follows_loader:
             ahead = 0 if index is None else index - self._step_position
             batch.step = self._steps + ahead // max(self._step_lengths)
+        is_undecided = self._accounts.is_undecided and self.divides_steps
         if self._may_repeat and not status.part:
             turn = DealtBatch(0.0)
-        elif self._may_repeat and status.turns is not None and index is not None:
+        elif self._may_repeat and status.turns is not None and index is not None and not is_undecided:
             batch.share = status.turns.share
             if batch.step is None:
                 turn = self._dealer.turn(status.turns, index)
@@ -132,7 +134,9 @@ class TurnTaking:
         The last batches of a pass reach a script that holds several without any sign of where one begins.
         """
         is_certain = source.read_ahead == 0 or (source.read_ahead == 1 and source.is_read_ahead_observed)
-        if self._evidence.stores_batches or (self._evidence.has_other_data and not is_certain):
+        if self._evidence.has_other_data and not is_certain:
+            return False
+        if self._evidence.stores_batches or source.stand_in.failure is not None:
             return False
         return not (self._accounts.needs_whole_steps and self._skips_batches)  # Its steps cannot be foreseen.
 
@@ -151,9 +155,13 @@ class TurnTaking:
             batch.content = BatchContent.COPY
         return indices
 
-    def before_batch(self) -> None:
+    def before_batch(self, source: LoaderPass) -> None:
         """The script asks its training loader for a batch."""
-        if self._follows_loader:
+        is_pending = self.batch is not None and self.batch.state is BatchState.OWN
+        has_graph = torch._C._autograd._get_sequence_nr() > self._first_node
+        if is_pending and has_graph and not self._examination.is_complete:  # One loss may sum several batches.
+            self._follows_loader = False
+        if self._follows_loader and not self._tracker.reads_across(source):
             self._end_batch()
 
     def deliver(self, source: LoaderPass, batch: TrackedBatch, data: Any) -> Any:
@@ -206,6 +214,7 @@ class TurnTaking:
     def _begin_batch(self, batch: TrackedBatch, *, is_repeated: bool, is_recorded: bool) -> None:
         self.batch = batch
         self._begun_batches += 1
+        self._first_node = torch._C._autograd._get_sequence_nr()
         self._examination.begin_batch(batch)
         if is_repeated and self._may_repeat:
             self._replay.repeat(has_own_data=not self._follows_loader)
@@ -322,7 +331,8 @@ class TurnTaking:
 
     def make_up_for_skipped(self) -> str:
         """Say why this worker cannot train its share, or return ""."""
-        return self._skipped_turns.settle(self._dealer, 1 if self.divides_steps else self._tracker.last_step_batches)
+        batches_per_turn = 1 if self.divides_steps else min(self._tracker.step_lengths)
+        return self._skipped_turns.settle(self._dealer, batches_per_turn)
 
     def begin_step(self, *, is_between_batches: bool) -> None:
         """A GAN's discriminator may step several times before the script is done with its batch."""
