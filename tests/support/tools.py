@@ -3,7 +3,7 @@
 Installing is best effort: as root on a Debian-like system it asks apt-get, elsewhere it says what to install. What
 Debian may not have comes from conda-forge, if micromamba is there, into a folder of the virtual environment. A test
 that needs a missing program is skipped. With ANABRANCH_REQUIRE_TOOLS=1 it fails instead, and so does `--install`.
-The oldest supported trainers, Ray and Jupyter count as such tools: pip puts each into a folder for `PYTHONPATH`.
+Old trainers, model libraries, Ray and Jupyter count as such tools: pip puts each into a folder for `PYTHONPATH`.
 So does the one pretrained model that tests load, because they run in Hugging Face's offline mode.
 """
 
@@ -35,6 +35,7 @@ APART = {
     "oldest-trainers": f"--no-deps {_OLDEST_PINS}",  # They use the environment's torch.
     "ray": "--no-deps ray==2.61.0",
     "jupyter": "ipykernel==7.4.0 nbclient==0.11.0",
+    "architectures": "--no-deps diffusers==0.44.0 einops==0.8.2 monai==1.6.2 timm==1.0.32 torchvision==0.28.0",
 }
 PRETRAINED_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 _MODEL_FILES = (

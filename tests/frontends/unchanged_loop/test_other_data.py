@@ -175,6 +175,16 @@ def test_an_evaluation_that_was_taken_for_training_is_found(worker, has_gradient
     assert worker.evidence.obstacle is obstacle
 
 
+def test_a_spike_that_the_script_has_skipped_is_not_repeated(worker):
+    def body(model):
+        if worker.position == len(TURNS) - 2:
+            mse_loss(model(100 * worker.data[0]), labels_of(worker)).item()
+        return train(worker)[1].item()
+
+    losses = worker.run(body, TURNS)
+    assert losses == as_last_real(losses)
+
+
 def test_a_call_with_other_data_after_a_pause_is_real(stack):
     worker = TurnTaker(stack, has_own_data=True)
     worker.run(lambda _: train(worker)[1], TURNS)

@@ -58,7 +58,7 @@ class Obstacle(Enum):
 _REMEDIES = {
     Obstacle.CARRIED_STATE: "begin each batch with a fresh state, if the model can do without the earlier one",
     Obstacle.STATE_PER_EXAMPLE: "compute those outputs in a pass of their own, under `torch.no_grad()`",
-    Obstacle.KEPT_GRADIENTS: "move that code into the optimizer's `step`",
+    Obstacle.KEPT_GRADIENTS: "leave that to the momentum of an optimizer from `torch.optim`",
     Obstacle.OWN_UPDATES: "put every trained tensor into a module, and change it only in an optimizer's `step`",
     Obstacle.CHANGING_MODULE: "freeze that state, or set it from the loop if it only follows the step",
     Obstacle.OWN_SCHEDULE: "set the rate from the loop, as a scheduler does",

@@ -52,6 +52,7 @@ class CallRecords:
         self.last: BatchRecord | None = None
         self.remaining: list[RecordedCall] = []
         self._records = 0
+        self._trained_keys: set[int] = set()  # These calls have reached the loss in the record before the last.
         self._earlier: dict[int, tuple[RecordedCall, int]] = {}  # by their keys, with the numbers of their records
         self._used: set[int] = set()  # the keys that have answered in the current batch
         self._new: list[RecordedCall] = []  # of the current batch. Only those before a backward pass are kept.
@@ -61,6 +62,8 @@ class CallRecords:
 
     def begin_record(self, random_state: RandomState, *, keeps_earlier: bool) -> None:
         self._records += 1
+        if self.last is not None:
+            self._trained_keys = {call.key for call in self.last.calls if call.has_reached_loss}
         if not keeps_earlier:
             self._earlier.clear()
         elif self.last is not None:
@@ -122,8 +125,17 @@ class CallRecords:
             self._keep_as_earlier(self._new)
             self._used.update(call.key for call in self._new)
         elif self.last is not None:
-            self.last.calls = list(self._new)
+            self.last.calls = self._without_interludes(self._new)
             self.last.passes += 1
+
+    def _without_interludes(self, calls: list[RecordedCall]) -> list[RecordedCall]:
+        """Leave out a skipped batch or an evaluation that has taken the usual place of a training call."""
+        trained = {call.signature for call in calls if call.has_reached_loss}
+        return [
+            call
+            for call in calls
+            if call.has_reached_loss or call.signature not in trained or call.key not in self._trained_keys
+        ]
 
     def candidates(self, signature: CallSignature, *, with_earlier: bool) -> Iterator[RecordedCall]:
         """Yield the unused calls that fit, the best one first."""
