@@ -103,10 +103,15 @@ def is_in_kernel() -> bool:
 
 class _ReportingMode(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
-        # Most calls only read an attribute, such as each parameter's gradient.
-        if torch.compiler.is_compiling() or getattr(func, "__name__", "") == "__get__":
+        if torch.compiler.is_compiling() or _is_question(func):
             return func(*args, **kwargs or {})
         return _run_and_report(func, args, kwargs or {})
+
+
+def _is_question(function: Any) -> bool:
+    """Most calls only read an attribute. A view counts, since that of a wrapper subclass has other memory."""
+    is_getter = getattr(function, "__name__", "") == "__get__"
+    return is_getter and getattr(function.__self__, "__name__", "") not in ("data", "T", "mT")
 
 
 _MODE = _ReportingMode()
