@@ -123,11 +123,14 @@ class Meter(nn.Module):
         self.total += (outputs - labels).sum().item()
 
 
-@pytest.mark.parametrize("way", ["array", "list", "module"])
+@pytest.mark.parametrize("way", ["array", "list", "module", "columns", "sums"])
 @pytest.mark.parametrize("evaluates", [False, True])
 def test_other_figures_are_announced_once_and_must_not_choose_a_checkpoint(worker, way, evaluates, capfd):
     meter = Meter()
     measure = {"array": torch.Tensor.numpy, "list": [].append, "module": lambda rows: meter(rows, labels_of(worker))}
+    sums = torch.zeros(4)
+    measure["columns"] = lambda rows: (rows - labels_of(worker)).sum(0).tolist()
+    measure["sums"] = lambda rows: sums.add_((rows - labels_of(worker)).sum(0))
     worker.run(lambda _: measure[way](train(worker)[0]) is None, TURNS)
     assert capfd.readouterr().err.count(NOTE) == 1
     assert worker.evidence.obstacle is None
@@ -196,6 +199,16 @@ def test_a_call_with_other_data_after_a_pause_is_real(stack):
     assert worker.run(evaluate, [0])[0].isnan().all()
 
 
+def test_a_copy_that_the_model_has_computed_beside_a_cache_is_announced(stack, capfd):
+    worker = TurnTaker(stack)
+
+    def body(model):
+        mse_loss(model(worker.data[0], scale=worker.position == TURNS.index(0)), labels_of(worker)).backward()
+
+    worker.run(body, TURNS[:10])
+    assert capfd.readouterr().err.count(NOTE) == 1
+
+
 class Tasks(Counted):
     def forward(self, inputs, task):
         return super().forward(inputs)[:, : 1 + task]
@@ -217,7 +230,7 @@ def test_alternating_tasks_get_real_losses_of_their_own(stack, has_own_data, tas
         assert (task, loss.item()) in real
 
     worker.run(body, TURNS)
-    assert worker.model.calls <= sum(TURNS) + 3
+    assert worker.model.calls == sum(TURNS)
     assert worker.evidence.obstacle is None
 
 

@@ -135,11 +135,12 @@ class BatchCalls:
     def take(self, inputs: CallInputs) -> RecordedCall | None:
         if self.mode is not ReplayMode.REPEATING:
             return None
-        with_earlier = self.follows_summaries and self.other_data.differs
-        candidates = self.records.candidates(inputs.signature, with_earlier=with_earlier)
+        candidates = self.records.candidates(inputs.signature, with_earlier=self.follows_summaries)
         call = next((call for call in candidates if self._can_answer(call, inputs)), None)
         if call not in self.records.remaining:
             self._surplus.add(inputs.signature)
+            if call is not None and not self.other_data.has_own_data:
+                self.other_data.note_difference()  # The copy is not that call's batch.
         if call is not None:
             self.is_on_path &= self.records.use(call)
             self.records.note_call(inputs.signature)
@@ -209,6 +210,8 @@ class BatchCalls:
 
     def _note_unanswered(self, call: ScriptCall) -> None:
         self._savings.note_real(call.token)
+        if not (self.other_data.has_own_data or self.summaries.are_repeated(call.inputs.tensors)):
+            self.other_data.note_computed_copy()
         if not (call.token.has_side_effects or self.passes) and self.records.has_seen(call.inputs.signature):
             self.other_data.note_miss()
 

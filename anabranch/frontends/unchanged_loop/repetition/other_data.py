@@ -41,6 +41,7 @@ class OtherData:
         self._misses = _Habit()
         self._false_values = _Habit()
         self._false_scores = _Habit()
+        self._has_computed_a_copy = False
         self._sees_false_values = False
         self._has_evaluated = False
         self._has_announced = False
@@ -67,6 +68,16 @@ class OtherData:
             self._draws_same_data = False
         else:
             self._evidence.has_other_data = True
+            self._announce_computed_copies()
+
+    def note_computed_copy(self) -> None:
+        """A copy does not fit any other data of its batch, which may show only later."""
+        self._has_computed_a_copy = True
+        self._announce_computed_copies()
+
+    def _announce_computed_copies(self) -> None:
+        if self._has_computed_a_copy and self._evidence.has_other_data:
+            self.announce("the losses of a few batches")
 
     def note_miss(self) -> None:
         """A call has run, although a recent batch has had one with the same signature."""

@@ -117,6 +117,8 @@ class Replay:
         lacks_summaries = (has_own_data or self._evidence.has_other_data) and not self._has_summaries
         if record is None or not record.passes or lacks_summaries:
             self.record(has_own_data=has_own_data)
+            if not has_own_data:
+                self.note_copy()
             return
         self.watch()
         repetitions = self._evidence.repetitions
@@ -169,6 +171,11 @@ class Replay:
         self._calls.was_paused = True
         self._calls.summaries.compares_data = False
         self._follow_operations()
+
+    def note_copy(self) -> None:
+        """The script uses a copy, which it may have got before the way of dealing changed."""
+        if not self.repeated_calls:
+            self._other_data.note_computed_copy()
 
     def before_save(self) -> None:
         self._other_data.before_save()

@@ -65,6 +65,7 @@ class Summaries:
         self._numbers: dict[int, torch.Tensor] = {}  # the last real one under each key
         self._digests: dict[int, list[torch.Tensor]] = {}  # of the data that has met the last record's calls
         self._tables: Any = WeakIdKeyDictionary()  # the batch that has first written outputs into each
+        self._lengths: set[int] = set()  # of the outputs, of which one is the number of examples
         self._batches = 0
         self._has_ended = False
         self._has_new_record = False
@@ -91,6 +92,7 @@ class Summaries:
         self.shown = set()
         self._derivations.clear()
         self._counts.clear()
+        self._lengths.clear()
         self._batches += 1
         self._has_ended = False
         self._has_new_record = False
@@ -122,6 +124,7 @@ class Summaries:
         is_mixed = any(one.is_mixed or others for one in earlier)
         self._compare(key, others, is_repeated=is_repeated)
         lengths = {tensor.shape[:1] for tensor in inputs if is_dense(tensor) and tensor.ndim}
+        self._lengths.update(output.shape[0] for output in outputs if is_dense(output) and output.ndim)
         for place, output in enumerate(apart_from(inputs, outputs)):
             has_rows = output.ndim > 1 or output.numel() > MAX_SUMMARY or output.shape in lengths
             derivation = _Derivation(hash((key, place)), calls, is_repeated, has_rows, is_mixed and has_rows)
@@ -138,8 +141,8 @@ class Summaries:
         results = [*operation.made, *operation.targets]
         if not results:
             return
-        if operation.name in _INDEXED_WRITES:
-            self._check_table(operation)
+        if operation.targets:
+            self._check_write(operation)
         others = self._others(operation.values)
         derivation = self._derive(operation, earlier)
         if derivation.has_rows:
@@ -200,18 +203,21 @@ class Summaries:
         self.shown |= derivation.calls
         if derivation.is_repeated and derivation.has_rows and self._other_data.differs:
             tensor = operation.inputs[0]
-            is_score = derivation.is_mixed and tensor.is_floating_point() and tensor.shape[1:].numel() == 1
+            is_score = derivation.is_mixed and tensor.is_floating_point() and tensor.numel() in (1, *self._lengths)
             self._other_data.note_false_value(f"those from `{operation.name}`", is_per_example=is_score)
 
-    def _check_table(self, operation: OperationEffects) -> None:
-        """Outputs go into a lasting tensor, at places that the script has drawn itself."""
-        table = memory_of(operation.targets[0])
-        indices = _indices(operation.args[1:-1])
-        is_drawn = bool(indices) and not self._of([index for index in indices if isinstance(index, torch.Tensor)])
-        may_differ = self._other_data.has_own_data or self._other_data.differs
-        is_written = may_differ and is_drawn and any(one.has_rows for one in self._of(operation.values))
-        if is_written and self._tables.setdefault(table, self._batches) < self._batches:
+    def _check_write(self, operation: OperationEffects) -> None:
+        """Find outputs that go into a lasting tensor. At places that the script has drawn, they form a table."""
+        rows = [one for one in self._of(operation.values) if one.has_rows]
+        if not rows or not (self._other_data.has_own_data or self._other_data.differs):
+            return
+        if self._tables.setdefault(memory_of(operation.targets[0]), self._batches) == self._batches:
+            return
+        indices = _indices(operation.args[1:-1]) if operation.name in _INDEXED_WRITES else []
+        if indices and not self._of([index for index in indices if isinstance(index, torch.Tensor)]):
             self._evidence.refuse(Obstacle.STATE_PER_EXAMPLE)
+        elif self._other_data.differs and any(one.is_repeated and one.is_mixed for one in rows):
+            self._other_data.note_false_value("those that it sums up in a tensor")
 
 
 def _indices(arguments: Any) -> list[Any]:
