@@ -83,7 +83,8 @@ FACTS: dict[str, Content] = {
     "skipped slices|schedule that counts examples|harm of repetitions": "numbers",
     "reason against repetitions": "numbers",  # `unchanged_loop/evidence/obstacles.py`
     "whole steps in turn": "numbers",  # `unchanged_loop/stepping/accounts.py`
-    r"skipped turns of worker \d+, at least \d+": "numbers",  # `unchanged_loop/turns/skipped_turns.py`
+    # `unchanged_loop/turns/skipped_turns.py`:
+    r"skipped turns of worker \d+, at least \d+ for (memory|other causes)": "numbers",
     # `unchanged_loop/membership/course.py`:
     "reason to start again|too late to start again|early end at a repetition|skipped batches": "numbers",
     r"(end|missed pauses) of worker \d+|position after \d+ trained batches \d+": "numbers",

@@ -43,19 +43,25 @@ def compare(features, fleet):
     refusals = [worker.refusal for worker in workers if worker.refusal]
     if refusals:
         return Outcome("stops", [], refusals[0])
-    if _may_lose_count(features) and workers[-1].pauses != workers[0].pauses:
-        workers[-1].has_left = True  # A script that ends elsewhere than the job exits with status 75.
     faults = [*_faults_of_model(alone, workers), *_faults_of_course(features, workers)]
     obstacle = workers[0].known(OBSTACLE)
     if obstacle is not None:
         return Outcome("falls back", faults, Obstacle.numbered(obstacle).name)
     work = sum(sum(worker.script.forward_passes) for worker in workers) / len(workers) / sum(alone.forward_passes)
-    return Outcome("divided", faults, "a worker leaves" if any(one.has_left for one in workers) else "", work)
+    loses_worker = any(one.has_left or one.position != workers[0].position for one in workers)
+    return Outcome("divided", faults, "a worker leaves" if loses_worker else "", work)
 
 
 def _may_lose_count(features):
-    """Only a single loader shows the batches that one machine skips, and only if the script holds few of them."""
-    return "memory" in features.skips and (features.sources not in ("one", "by epoch") or features.read_ahead > 1)
+    """A position misses batches that one machine skips, unless a single loader shows them and reaches its end.
+
+    A script that ends before the job then exits with status 75.
+    """
+    if features.skips != "by content" and "memory" not in features.skips:
+        return False
+    if features.reads_across_epochs or features.read_ahead > 1:
+        return True
+    return "memory" in features.skips and features.sources not in ("one", "by epoch")
 
 
 def _faults_of_model(alone, workers):
@@ -78,7 +84,7 @@ def _faults_of_model(alone, workers):
 def _faults_of_course(features, workers):
     finished = [worker for worker in workers if not worker.has_left]
     pauses = {tuple(sorted(set(worker.pauses))) for worker in finished}
-    if len(pauses) > 1:
+    if len(pauses) > 1 and not _may_lose_count(features):
         yield f"the workers pause or end at different positions: {sorted(pauses)}"
     if max(map(len, pauses)) > features.epochs + 2:
         yield f"the workers pause {max(map(len, pauses))} times"
@@ -92,7 +98,7 @@ def main(first, end):
         features, fleet = draw_job(seed)
         outcome = compare(features, fleet)
         counts["wrong" if outcome.faults else f"{outcome.kind} {outcome.cause[:60]}"] += 1
-        if outcome.faults or (outcome.cause and not features.carries_state):
+        if outcome.faults or (outcome.kind != "divided" and not features.carries_state):
             print(seed, outcome, features, fleet, flush=True)  # noqa: T201
     print(*(f"{count:5} {kind}" for kind, count in sorted(counts.items())), sep="\n")  # noqa: T201
     return int(counts["wrong"] > 0)

@@ -76,7 +76,7 @@ def draw_features(draw: random.Random):
         has_subclass=sometimes(0.1, True),
         loss=draw.choice(["module", "function", "fused"]),
         carries_state=carries_state,
-        is_shuffled=not needs_order and sometimes(0.6, True),
+        is_shuffled=not needs_order and sometimes(0.6, True) and skips != "by content",  # It would skip others.
         evaluates=sometimes(0.3, True),
         epochs=epochs,
         epoch_batches=(36 + 24 * accumulation) // epochs + draw.randrange(3),

@@ -99,8 +99,8 @@ class BatchTracker:
 
     @property
     def counts_skipped_batches(self) -> bool:
-        """Whether the position advances by a batch that has no backward pass."""
-        return self.has_batch_boundaries and not self._lacks_main_loader
+        """Whether the position advances by a batch without a backward pass, and no step needs such batches."""
+        return self.has_batch_boundaries and not self._lacks_main_loader and self._took_several < SEVERAL_STEPS
 
     @property
     def takes_one_at_a_time(self) -> bool:
