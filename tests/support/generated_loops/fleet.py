@@ -61,6 +61,20 @@ class Inert:
 _NOTHING = Inert()
 
 
+class Past(Inert):
+    """It notes where each pause begins."""
+
+    def __init__(self, positions):
+        self._positions = positions
+
+    def pause(self, position, **_):
+        self._positions.append(position)
+        self.is_paused = self.is_merged = True
+
+    def resume(self):
+        self.is_paused = self.is_merged = False
+
+
 class Left(SystemExit):
     pass
 
@@ -120,8 +134,9 @@ class Worker(Inert):
         return self
 
     def _replace_the_run(self, stack: ExitStack):
-        past = Inert(pause=lambda position, **_: self.pauses.append(position))
-        parts = dict.fromkeys(["HostMove", "Arrivals", "Rehearsal", "LeadRateComparison", "Advice", "Pauses"], Inert)
+        past = Past(self.pauses)
+        parts = dict.fromkeys(["HostMove", "Arrivals", "Rehearsal", "LeadRateComparison", "Advice"], Inert)
+        parts["Pauses"] = lambda *_, **__: past
         stack.enter_context(patch.multiple(member, JobPast=lambda *_: past, warn_of_a_shared_folder=Inert, **parts))
         stack.enter_context(patch.object(member.ending, "JobEnding", Ending))
         stack.enter_context(patch.object(admission, "admit", self._admit))
@@ -201,7 +216,10 @@ def run_fleet(features, fleet):
         return dict(sorted(proposals, key=lambda item: -item[1][0]))
 
     def is_outdated(number, is_informed):
-        missed = workers[number].missed
+        worker = workers[number]
+        missed = worker.missed
+        if not (worker.has_left or worker.log):  # The others' skips can only excuse its own.
+            missed = {key: at for key, at in missed.items() if not key.startswith("skipped turns")}
         return any(position < missed.get(key, 0) for key, (position, _) in facts_for(number, is_informed).items())
 
     for is_informed, number in itertools.product([False, False, True], range(len(fleet.turns), 0, -1)):

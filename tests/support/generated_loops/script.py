@@ -79,7 +79,7 @@ def draw_features(draw: random.Random):
         is_shuffled=not needs_order and sometimes(0.6, True) and skips != "by content",  # It would skip others.
         evaluates=sometimes(0.3, True),
         epochs=epochs,
-        epoch_batches=(36 + 24 * accumulation) // epochs + draw.randrange(3),
+        epoch_batches=(30 + 18 * accumulation) // epochs + draw.randrange(3),
     )
 
 
@@ -244,7 +244,7 @@ class Script:
                 if self._is_skipped(epoch, number, inputs):
                     continue
                 try:
-                    self._train(place, inputs, targets)
+                    self._train(epoch * features.epoch_batches + number, place, inputs, targets)
                 except torch.cuda.OutOfMemoryError:
                     continue
                 if len(self.losses) % features.accumulation == 0:
@@ -257,10 +257,9 @@ class Script:
                     self.model(torch.zeros(BATCH, 2), 0)
                 self.model.train()
 
-    def _train(self, place, inputs, targets):
+    def _train(self, number, place, inputs, targets):
         features = self.features
-        trained = len(self.losses)
-        task = (trained if features.task_changes == "batch" else trained // features.accumulation) % features.heads
+        task = (number if features.task_changes == "batch" else number // features.accumulation) % features.heads
         if features.targets == "cache":
             targets = self._cache[place].repeat(len(targets) // BATCH)
         if features.has_own_generator:

@@ -217,7 +217,9 @@ class TurnTaking:
         self._first_node = torch._C._autograd._get_sequence_nr()
         self._examination.begin_batch(batch)
         if is_repeated and self._may_repeat:
-            self._replay.repeat(has_own_data=not self._follows_loader)
+            source = self._tracker.source
+            holds_several = source is not None and source.is_exhausted and (source.read_ahead or 0) > 1
+            self._replay.repeat(has_own_data=holds_several or not self._follows_loader)
             return
         if batch.is_own:
             self._statistics.speed_up(batch.share)
@@ -269,6 +271,8 @@ class TurnTaking:
             self.step_batches.append(batch)
             self._used_batches += 1
         batch.note_backward()
+        if any(one.is_copy for one in loaded):
+            self._replay.note_copy()
         self._replay.before_backward(backward)
         return batch
 
