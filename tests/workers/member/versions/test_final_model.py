@@ -7,6 +7,7 @@ import threading
 import pytest
 
 import anabranch
+from anabranch.admin.operate import obeyed
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.versions import final_model
 from tests.support.harness import bench
@@ -51,6 +52,23 @@ async def test_fragments_share_their_connections_and_only_small_ones_overlap(
     assert len(connections) == 1
     assert max(counts) == most_at_once
     assert "anabranch final model" not in [thread.name for thread in threading.enumerate()]
+
+
+@pytest.mark.parametrize(("notice", "is_hurried"), [(None, False), ("SIGTERM", True)])
+async def test_only_a_signal_hurries_a_drained_workers_last_upload(
+    run_url, run_name, monkeypatch, notice, is_hurried
+):
+    limits_s = []
+    async with bench(run_url, spec_of(run_name)) as run, joined(run, "w", tiny()) as session:
+        background = session._membership.background
+        end = background.end
+        monkeypatch.setattr(background, "end", lambda why, seconds: limits_s.append(seconds) or end(why, seconds))
+        await obeyed(run.url, "drain", lambda _: None, key="w")
+        await wait_until(lambda: session.stopped, "the worker has heard of the drain")
+        if notice:
+            session.notice.give(notice)
+        await asyncio.to_thread(session.close, final_s=0)
+    assert (limits_s[0] < 60) == is_hurried
 
 
 async def test_the_wait_for_a_merge_is_bounded(run_url, run_name, caplog):
