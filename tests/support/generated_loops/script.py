@@ -174,7 +174,9 @@ class Script:
         parameters = list(self.model.parameters())
         groups = [parameters[:2], parameters[2:]] if features.has_two_optimizers else [parameters]
         kind = _new_class(torch.optim.SGD if features.optimizer == "sgd" else torch.optim.Adam)
-        self._optimizers = [kind(group, RATE) for group in groups]
+        # Without momentum, each step of Adam along a constant gradient has exactly the length of its rate.
+        options = {"betas": (0.0, 0.999)} if features.optimizer == "adam" else {}
+        self._optimizers = [kind(group, RATE, **options) for group in groups]
 
     def _on_forward(self, outputs, is_small):
         skips = self.features.skips

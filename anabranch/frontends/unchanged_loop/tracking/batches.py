@@ -64,7 +64,7 @@ class BatchTracker:
         self._smallest_use = 0  # the fewest batches that a backward pass of this step has been the first to use
         self._took_several = 0  # the steps in a row in which each one has used several
         self._switched_at = -INTERLEAVED_USES  # the last use that has involved another running pass
-        self._interleaves_until = 0
+        self._uncertain_until = 0  # the use before which no single batch counts as the current one
         self._has_skipped_first = False  # More batches have preceded the first backward pass than any script holds.
         self.further_sources = FurtherSources()
         self._steps_without_batch = 0
@@ -108,7 +108,7 @@ class BatchTracker:
         source = self.source
         if source is None or not self.has_loader or source.thread != threading.get_ident() or not source.is_in_order:
             return False
-        if self._mixed or self.uses < self._interleaves_until:
+        if self._mixed or self.uses < self._uncertain_until:
             return False
         return not (self._took_several >= SEVERAL_STEPS or self._smallest_use > 1 or self.replayed)
 
@@ -272,7 +272,7 @@ class BatchTracker:
 
     def _note_switch(self) -> None:
         if self.uses - self._switched_at < INTERLEAVED_USES:
-            self._interleaves_until = self.uses + 2 * INTERLEAVED_USES
+            self._uncertain_until = self.uses + 2 * INTERLEAVED_USES
         self._switched_at = self.uses
 
     def count_skipped_rest(self) -> None:
@@ -322,6 +322,8 @@ class BatchTracker:
             self._took_several = self._took_several + 1 if self._smallest_use > 1 else 0
             if self.uses == len(batches):  # The first step sets the expectation.
                 self._took_several *= SEVERAL_STEPS
+            if self._took_several >= 2 * SEVERAL_STEPS:  # The end of a pass may interrupt such a habit.
+                self._uncertain_until = self.uses + INTERLEAVED_USES
             self._smallest_use = 0
         else:
             self._steps_without_batch += 1
