@@ -141,6 +141,15 @@ def test_a_cache_in_the_shape_of_exported_outputs_is_no_state():
     check(False, move=lambda source: source.tolist() and next(entries))
 
 
+def test_nor_is_a_batch_from_a_loaders_process():
+    def receive(source):
+        source.tolist()
+        with torch._C.DisableTorchFunction():
+            return torch.ones(BATCH, 4).share_memory_()
+
+    check(False, move=receive, has_own_data=True)
+
+
 def test_torch_is_as_before_afterwards():
     before = [dict(vars(kind)) for kind in (*torch.autograd.Function.__mro__, torch.jit.ScriptFunction)]
     check(False, loss_of=Fused.apply)

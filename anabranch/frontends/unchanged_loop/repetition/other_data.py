@@ -93,8 +93,9 @@ class OtherData:
             self._has_announced = True
             show(
                 "in another worker's batch, the script gets the outputs of an earlier batch beside new data. Some "
-                f"training figures may therefore be false ({what}). Gradients and evaluations under "
-                "`torch.no_grad()` are right. To avoid this, take each whole batch from one DataLoader"
+                f"training figures may therefore be false ({what}), and it must not make labels from them. "
+                "Evaluations under `torch.no_grad()` are right. To avoid this, take each whole batch from one "
+                "DataLoader"
             )
 
     def end_repetition(self, *, has_compared_inputs: bool) -> None:
