@@ -86,7 +86,7 @@ class RawMemory:
         elif memory in self._blanks:
             self._origins.add(memory, self._blanks.pop(memory))
         elif isinstance(memory, torch.UntypedStorage) and not memory.resizable() and memory not in self._known:
-            is_from_loader = tensor.is_cpu and memory.is_shared()  # type: ignore[no-untyped-call]
+            is_from_loader = tensor.is_cpu and memory.is_shared()
             self._known[memory] = not is_from_loader
             if not self._origins.of(tensor):
                 self._origins.add(memory, self._origins.around(memory) or self._lent.get(tensor.shape, NO_SOURCES))
