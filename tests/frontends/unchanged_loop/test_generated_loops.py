@@ -12,7 +12,7 @@ DIVIDED = [
     Features(skips="resume", read_ahead=1, targets="cache", loss="function"),
     Features(sources="zipped", loss="function"),
     Features(sources="every fourth"),
-    Features(sources="two in one loss"),
+    Features(sources="two in one loss", epochs=4, epoch_batches=16),
     Features(heads=2, accumulation=2, optimizer="adam", epoch_batches=60),
     Features(read_ahead=1, reads_across_epochs=True, targets="cache"),
     Features(sources="cycled", read_ahead=2),

@@ -26,6 +26,7 @@ from anabranch.frontends.unchanged_loop.repetition.stand_ins import cloned
 from anabranch.frontends.unchanged_loop.states import BatchContent, BatchState, Shortcuts, TrackedBatch
 from anabranch.frontends.unchanged_loop.stepping.accounts import StepAccounts
 from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
+from anabranch.frontends.unchanged_loop.tracking.graphs import nodes_of
 from anabranch.frontends.unchanged_loop.tracking.modes import ScriptMode
 from anabranch.frontends.unchanged_loop.tracking.structures import with_tensors
 from anabranch.frontends.unchanged_loop.turns.dealing import Dealer, DealtBatch, further_indices
@@ -73,6 +74,8 @@ class TurnTaking:
         self._is_in_backward = False
         self._begun_batches = 0
         self._first_node = 0  # of autograd, in the current batch
+        self._unused_nodes = range(0)  # of a batch that the script has left before a backward pass
+        self._sums_batches = False  # Such nodes have reached a later batch's loss.
         self._used_batches = 0  # Where no loader counts the turns, this or the next does.
         self._steps = 0
         self._step_position = tracker.position  # at which the current step has begun
@@ -136,7 +139,7 @@ class TurnTaking:
         is_certain = source.read_ahead == 0 or (source.read_ahead == 1 and source.is_read_ahead_observed)
         if self._evidence.has_other_data and not is_certain:
             return False
-        if self._evidence.stores_batches or source.stand_in.failure is not None:
+        if self._evidence.stores_batches or self._sums_batches or source.stand_in.failure is not None:
             return False
         return not (self._accounts.needs_whole_steps and self._skips_batches)  # Its steps cannot be foreseen.
 
@@ -157,10 +160,14 @@ class TurnTaking:
 
     def before_batch(self, source: LoaderPass) -> None:
         """The script asks its training loader for a batch."""
-        is_pending = self.batch is not None and self.batch.state is BatchState.OWN
-        has_graph = torch._C._autograd._get_sequence_nr() > self._first_node
-        if is_pending and has_graph and not self._examination.is_complete:  # One loss may sum several batches.
-            self._follows_loader = False
+        if (
+            self._follows_loader
+            and self.batch is not None
+            and self.batch.state in (BatchState.OWN, BatchState.FOREIGN)
+        ):
+            self._unused_nodes = range(self._first_node, torch._C._autograd._get_sequence_nr())
+            if self._unused_nodes and not self._examination.is_complete:  # It would take a sum for a carried state.
+                self._follows_loader = False
         if self._follows_loader and not self._tracker.reads_across(source):
             self._end_batch()
 
@@ -259,6 +266,9 @@ class TurnTaking:
 
     def before_backward(self, backward: BackwardPass, loaded: list[TrackedBatch]) -> TrackedBatch:
         """Return the batch of this pass. `loaded` has the loader's batches that it is the first to use."""
+        if self._unused_nodes:
+            self._sums_batches |= any(node._sequence_nr() in self._unused_nodes for node in nodes_of(backward.roots))
+            self._unused_nodes = range(0)
         skipped = self._skipped_before(loaded)
         self._is_in_backward = True
         if self.batch is None:
