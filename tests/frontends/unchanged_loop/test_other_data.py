@@ -123,11 +123,11 @@ class Meter(nn.Module):
         self.total += (outputs - labels).sum().item()
 
 
-@pytest.mark.parametrize("way", ["array", "list", "module", "columns", "sums"])
+@pytest.mark.parametrize("way", ["list", "module", "columns", "sums"])
 @pytest.mark.parametrize("evaluates", [False, True])
 def test_other_figures_are_announced_once_and_must_not_choose_a_checkpoint(worker, way, evaluates, capfd):
     meter = Meter()
-    measure = {"array": torch.Tensor.numpy, "list": [].append, "module": lambda rows: meter(rows, labels_of(worker))}
+    measure = {"list": [].append, "module": lambda rows: meter(rows, labels_of(worker))}
     sums = torch.zeros(4)
     measure["columns"] = lambda rows: (rows - labels_of(worker)).sum(0).tolist()
     measure["sums"] = lambda rows: sums.add_((rows - labels_of(worker)).sum(0))
@@ -151,6 +151,12 @@ def test_false_priorities_are_refused(worker, kind, obstacle):
 
     worker.run(body, TURNS)
     assert worker.evidence.obstacle is obstacle
+
+
+@pytest.mark.parametrize("export", [torch.Tensor.numpy, lambda rows: rows.argmax(1).tolist()])
+def test_predictions_that_may_become_labels_outside_torch_are_refused(worker, export):
+    worker.run(lambda _: export(train(worker)[0]) is None, TURNS)
+    assert worker.evidence.obstacle is Obstacle.OTHER_LOSS
 
 
 def test_scores_are_true_if_the_whole_batch_comes_from_one_loader(stack, capfd):

@@ -106,7 +106,7 @@ class OtherData:
             self.note_difference()
         self._sees_false_values |= self._false_values.end_repetition()
         if self._false_scores.end_repetition():
-            self._evidence.refuse(Obstacle.OTHER_LOSS, "a score for each example leaves torch, as for priorities")
+            self._evidence.refuse(Obstacle.OTHER_LOSS, "its predictions or a score for each example leave torch")
 
     def note_evaluation(self) -> None:
         self._has_evaluated = True

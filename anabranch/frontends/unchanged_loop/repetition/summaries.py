@@ -15,7 +15,13 @@ import numpy as np
 import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
-from anabranch.frontends.unchanged_loop.evidence.effects import KERNEL, READOUTS, OperationEffects, apart_from
+from anabranch.frontends.unchanged_loop.evidence.effects import (
+    EXPORTS,
+    KERNEL,
+    READOUTS,
+    OperationEffects,
+    apart_from,
+)
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence, Obstacle
 from anabranch.frontends.unchanged_loop.evidence.origins import MAX_SUMMARY
 from anabranch.frontends.unchanged_loop.patches.operations import is_in_kernel
@@ -204,7 +210,10 @@ class Summaries:
         if derivation.is_repeated and derivation.has_rows and self._other_data.differs:
             tensor = operation.inputs[0]
             is_score = derivation.is_mixed and tensor.is_floating_point() and tensor.numel() in (1, *self._lengths)
-            self._other_data.note_false_value(f"those from `{operation.name}`", is_per_example=is_score)
+            # Outside torch, nothing shows whether predictions become a metric or the labels of a later epoch.
+            are_predictions = not derivation.is_mixed and operation.name in EXPORTS and tensor.numel() > 1
+            is_per_example = is_score or are_predictions
+            self._other_data.note_false_value(f"those from `{operation.name}`", is_per_example=is_per_example)
 
     def _check_write(self, operation: OperationEffects) -> None:
         """Find outputs that go into a lasting tensor. At places that the script has drawn, they form a table."""
