@@ -52,7 +52,7 @@ def assert_same_past(machines, first, late, epochs):
 def test_the_host_has_the_past_of_a_worker_that_is_gone(machines):
     train_until(machines, "a", 4)
     kill(machines, "a")
-    start(machines, "b")
+    start(machines, "b", slow_steps=[5 * EPOCH_BATCHES - 6, 5 * EPOCH_BATCHES - 2])
     machines.ends("b")
     assert_same_past(machines, "a", "b", 5)
     errors = machines.notes("b", "error")
@@ -69,6 +69,17 @@ def test_a_moving_average_is_handed_from_worker_to_worker(machines):
     train_until(machines, "c", 5, averages=True)
     assert_same_past(machines, "a", "c", 3)
     assert_same_past(machines, "b", "c", 5)
+
+
+@pytest.mark.release
+def test_a_worker_that_gets_its_turns_just_before_a_pause_that_the_others_have_left_sees_its_weights(machines):
+    pause = 2 * EPOCH_BATCHES
+    train_until(machines, "a", 1, averages=True)
+    start(machines, "b", averages=True, slow_steps=[pause - 8, pause])
+    machines.until(lambda: len(machines.notes("b", "rate")) >= pause - 5, "b is close to the pause")
+    (machines.folder / "wake").touch()
+    machines.until(lambda: len(machines.notes("b", "rate")) > pause + 1, "b has left the pause")
+    assert machines.notes("b", "error")[:2] == machines.notes("a", "error")[:2]
 
 
 @pytest.mark.release

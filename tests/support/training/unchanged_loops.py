@@ -173,9 +173,12 @@ def early_stopping():
     loader = DataLoader(Rows(640), BATCH, shuffle=True)
     judged = copy.deepcopy(model) if machine.quirks.get("averages") else model
     errors = []
+    steps = itertools.count(1)
     for epoch in range(8):
         for batch in loader:
             step(model, optimizer, batch)
+            if next(steps) in range(*machine.quirks.get("slow_steps", [0])):
+                time.sleep(0.7)  # The host has time to give this worker its turns, and does not take it for hung.
             if judged is not model:
                 for old, new in zip(judged.parameters(), model.parameters(), strict=True):
                     old.data.lerp_(new.data, 0.1)

@@ -60,6 +60,8 @@ class PauseHistory:
         self._positions: list[int] = []
         self._unconfirmed: dict[int, RecordedPause] = {}
         self._counted_facts = 0
+        self._unattended = -1  # the last pause that the job has made without this worker
+        self._left_behind = -1  # the last of those from which another worker has gone on
         self._began = time.monotonic()
         self._copying_s = 0.0
 
@@ -100,9 +102,25 @@ class PauseHistory:
         fields = self._facts.known(_actions_fact(position))
         return None if fields is None else Actions(*fields)
 
+    def note_position(self, position: int) -> None:
+        """A late worker may get its turns just before a pause that the others have made.
+
+        The job's position is that of its slowest worker, so it then stays at that pause while they go on.
+        """
+        status = self._link.status
+        pause = self.pause_at(status.position) if position < status.position else None
+        if pause is not None and (pause.is_merged or status.others):
+            self._unattended = status.position
+            if max(status.others.values(), default=0) > status.position:
+                self._left_behind = status.position
+
+    def is_settled(self, position: int) -> bool:
+        """Whether a step at this position would change the weights of a pause that the others have made."""
+        return position <= self._unattended
+
     def passed_pauses(self, first: int) -> list[int]:
         """Return the positions from this one on at which the job has paused, and has then gone on."""
-        reached = self._link.status.position
+        reached = max(self._link.status.position, self._left_behind + 1)
         if first >= reached:
             return []
         positions = self._all_positions()

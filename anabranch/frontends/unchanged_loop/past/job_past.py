@@ -56,10 +56,13 @@ class JobPast:
         self._saves = 0  # in the current pause
 
     def is_retracing(self, position: int) -> bool:
+        if self._history.is_settled(position):
+            return True
         return self.retracing.is_active or self.retracing.has_pause_ahead(position)
 
     def after_step(self, position: int) -> None:
         self._exchange.connect()
+        self._history.note_position(position)
         if self.is_retracing(position):
             self._move_to(position)
         status = self._link.status
