@@ -75,7 +75,7 @@ class Fused(torch.autograd.Function):
         return gradient.expand(BATCH, 4), None
 
 
-def check(is_carried, move=halved, loss_of=distance, has_own_data=False):
+def check(is_carried, move=halved, loss_of=distance, has_own_data=False, obstacle=None):
     states = [torch.zeros(BATCH, 4)]
 
     def body(model):
@@ -88,7 +88,7 @@ def check(is_carried, move=halved, loss_of=distance, has_own_data=False):
     with ExitStack() as stack:
         worker = TurnTaker(stack, has_own_data=has_own_data)
         worker.run(body, TURNS[:5] if is_carried else TURNS)
-    assert worker.evidence.obstacle is (Obstacle.CARRIED_STATE if is_carried else None)
+    assert worker.evidence.obstacle is (Obstacle.CARRIED_STATE if is_carried else obstacle)
     assert not worker.evidence.stores_batches
 
 
@@ -147,7 +147,7 @@ def test_nor_is_a_batch_from_a_loaders_process():
         with torch._C.DisableTorchFunction():
             return torch.ones(BATCH, 4).share_memory_()
 
-    check(False, move=receive, has_own_data=True)
+    check(False, move=receive, has_own_data=True, obstacle=Obstacle.OTHER_LOSS)  # Its predictions leave torch.
 
 
 def test_torch_is_as_before_afterwards():
