@@ -174,7 +174,7 @@ class Replay:
 
     def note_copy(self) -> None:
         """The script uses a copy, which it may have got before the way of dealing changed."""
-        if not self.repeated_calls:
+        if not self.repeated_calls or self._other_data.has_own_data:  # A turn may then have several batches.
             self._other_data.note_computed_copy()
 
     def before_save(self) -> None:
