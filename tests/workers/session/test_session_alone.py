@@ -51,7 +51,7 @@ class Alone:
         session._membership.client = self.client = SimpleNamespace(
             identity=session._client.identity, vitals=self.vitals, current=self.life, joined=Event(), stopped=None,
             over=None, job=None, tokens=0, waiting=self.waiting, progressed=partial(call, "progressed"),
-            will_report=False, is_host_lost=False,
+            will_report=False, is_host_lost=False, is_drained=False,
         )  # fmt: skip
         session._membership.background = self.background = SimpleNamespace(
             is_open=True, is_running=True, error=None, start=lambda: None, check=lambda: None,
