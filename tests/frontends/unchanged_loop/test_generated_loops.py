@@ -33,7 +33,7 @@ def test_a_state_is_noticed_behind_a_fused_loss():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(23), 1057])
+@pytest.mark.parametrize("seed", [*range(22), 929, 1057])
 def test_a_generated_loop_gives_no_wrong_result(seed):
     features, fleet = draw_job(seed)
     outcome = compare(features, fleet)

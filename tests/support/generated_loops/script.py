@@ -261,7 +261,9 @@ class Script:
 
     def _train(self, number, place, inputs, targets):
         features = self.features
-        task = (number if features.task_changes == "batch" else number // features.accumulation) % features.heads
+        # A machine that skips some batches would mix the tasks of two steps, also when it runs the script alone.
+        changes_by_batch = features.task_changes == "batch" or "memory" in features.skips
+        task = (number if changes_by_batch else number // features.accumulation) % features.heads
         if features.targets == "cache":
             targets = self._cache[place].repeat(len(targets) // BATCH)
         if features.has_own_generator:

@@ -66,6 +66,7 @@ class BatchTracker:
         self._switched_at = -INTERLEAVED_USES  # the last use that has involved another running pass
         self._uncertain_until = 0  # the use before which no single batch counts as the current one
         self._has_skipped_first = False  # More batches have preceded the first backward pass than any script holds.
+        self._has_lost_read_ahead = False  # The script may hold a batch of an ended pass, which nothing has shown.
         self.further_sources = FurtherSources()
         self._steps_without_batch = 0
 
@@ -108,7 +109,7 @@ class BatchTracker:
         source = self.source
         if source is None or not self.has_loader or source.thread != threading.get_ident() or not source.is_in_order:
             return False
-        if self._mixed or self.uses < self._uncertain_until:
+        if self._mixed or self._has_lost_read_ahead or self.uses < self._uncertain_until:
             return False
         return not (self._took_several >= SEVERAL_STEPS or self._smallest_use > 1 or self.replayed)
 
@@ -246,7 +247,8 @@ class BatchTracker:
             self._step.clear()  # Those were the gradients of an evaluation, or of another part of the model.
         if len(running) > 1 or (source is not self.source and source.used):
             self._note_switch()
-        if source is not self.source:
+        if self.source is not None and source is not self.source:
+            self._has_lost_read_ahead |= _may_be_read_across(self.source, source)
             self.count_skipped_rest()
         self.source = source
         self.replayed = 0
@@ -350,9 +352,12 @@ class BatchTracker:
 
 def _is_read_across(ended: LoaderPass, following: LoaderPass) -> bool:
     """Whether the script trains the rest of one pass while it reads ahead in the next."""
-    if following is ended or not (ended.is_exhausted and ended.unused and ended.is_read_ahead_observed):
-        return False
-    return not ended.is_rest_counted and len(following.unused) <= (ended.read_ahead or 0)
+    return ended.is_read_ahead_observed and not ended.is_rest_counted and _may_be_read_across(ended, following)
+
+
+def _may_be_read_across(ended: LoaderPass, following: LoaderPass) -> bool:
+    has_rest = following is not ended and ended.is_exhausted and bool(ended.unused)
+    return has_rest and len(following.unused) <= (ended.read_ahead or 0)
 
 
 def _is_left_behind(source: LoaderPass) -> bool:
