@@ -68,7 +68,15 @@ recipe = st.builds(
     sliced=st.booleans(),
 )
 loop_times = st.builds(
-    messages.LoopTimes, batches=count, elapsed_s=seconds, script_s=seconds, wait_s=seconds, pause_batches=count
+    messages.LoopTimes,
+    batches=count,
+    elapsed_s=seconds,
+    script_s=seconds,
+    wait_s=seconds,
+    pause_batches=count,
+    saved_s=seconds,
+    pauses=count,
+    evaluation_s=seconds,
 )
 pace = st.builds(
     messages.ScriptPace,
@@ -78,6 +86,7 @@ pace = st.builds(
     accumulation=count,
     repeat_s=seconds,
     times=st.none() | loop_times,
+    expected_batches=count,
 )
 positions = st.builds(
     messages.Positions,
@@ -88,6 +97,7 @@ positions = st.builds(
     turns=st.lists(count, max_size=4),
     passes=seconds,
     own_weights=st.booleans(),
+    extra_lead=count,
 )
 capacity = st.builds(
     messages.Capacity,
@@ -101,6 +111,7 @@ capacity = st.builds(
     damps_stride=st.booleans(),
     rate_headroom=seconds,
     expected_workers=count,
+    times=st.none() | loop_times,
 )
 JOB_STATUS = {
     "tuned_rates": st.lists(st.floats(0, 1), max_size=2), "setbacks": count,

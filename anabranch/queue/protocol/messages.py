@@ -26,7 +26,7 @@ from anabranch.errors import MalformedMessage, OversizedMessage, SchemaMismatch
 from anabranch.queue.protocol.actions import Action
 from anabranch.spec import ID_PATTERN, PROMPT_LIMIT
 
-SCHEMA = 15
+SCHEMA = 16
 OLDEST_SCHEMA = 1
 ENVELOPE_LIMIT = 64 * 1024  # bytes per message from a member
 STATE_LIMIT = 64 * 1024 * 1024  # bytes per state record that members read
@@ -192,14 +192,17 @@ class JobRecipe(_Extended):
 SLOW_PAUSE_S = 1.0
 
 
-class LoopTimes(_Body):
-    """What a worker of an unchanged loop has measured since it joined."""
+class LoopTimes(_Extended):
+    """What a job's worker has measured since it joined. Outside an unchanged loop, a batch is a step of the job."""
 
     batches: Count  # of the script, which it has passed in that time
     elapsed_s: Seconds
     script_s: Seconds  # of that time, in the script's own evaluations and saves
     wait_s: Seconds  # for the merged weights, in the last pause for which it has trained
     pause_batches: Count  # between its last two pauses, or since the last one if that is more
+    saved_s: Later[Seconds] = 0.0  # from schema 16: its time for the evaluation batches that others have computed
+    pauses: Later[Count] = 0  # from schema 16: those that have ended, at distinct positions
+    evaluation_s: Later[Seconds] = 0.0  # from schema 16: `script_s` and `saved_s` per pause, in the last few of them
 
 
 class ScriptPace(_Extended):
@@ -211,6 +214,7 @@ class ScriptPace(_Extended):
     accumulation: Later[Count] = 0  # from schema 12: the batches of one step; 0 if the worker cannot take turns
     repeat_s: Later[Seconds] = 0.0  # from schema 12: the time in which it passes through another worker's batch
     times: Later[LoopTimes | None] = None  # from schema 14
+    expected_batches: Later[Count] = 0  # from schema 16, and then at least 1: its final position, estimated low
 
 
 class Capacity(_Extended):
@@ -228,6 +232,7 @@ class Capacity(_Extended):
     damps_stride: Later[bool] = False  # from schema 15: it also protects that model's other tensors
     rate_headroom: Later[Rate] = 0.0  # from schema 15: its highest learning rate, divided by the present one
     expected_workers: Later[Count] = 0  # from schema 15: those that its launcher has started
+    times: Later[LoopTimes | None] = None  # from schema 16: under a trainer or `share`
 
 
 Leased = Annotated[list[Lease], Field(max_length=64)]
@@ -640,6 +645,7 @@ class Positions(_Extended):
     turns: Later[list[Count]] = []  # from schema 12: each one's batches of a cycle, if they take whole ones in turn
     passes: Later[Rate] = 0.0  # from schema 12: the batches that they then train for each of the script's
     own_weights: Later[bool] = False  # from schema 15: the only worker that trains pauses without a merge
+    extra_lead: Later[Count] = 0  # from schema 16: further batches by which a training worker may lead the others
 
     @property
     def lead(self) -> int:

@@ -71,3 +71,22 @@ def test_catching_up_does_not_count_as_fast_training():
     now = 15
     account.note_step(1010, is_catching_up=True)
     assert account.times(1010).batches == account.times(1010).elapsed_s == 10
+
+
+def test_an_evaluation_and_a_save_at_one_position_are_one_pause_once_they_have_ended():
+    now = 0
+    account = TimeAccount(0, lambda: now)
+    for position, seconds in [(10, 3), (10, 1), (20, 6)]:
+        account.begin_wait()
+        now += 50
+        account.end_wait(position, 50, is_training=True)
+        now += seconds
+        if position == 10:
+            account.end_pause()
+    account.note_saving(2)
+    assert (account.times(20).pauses, account.times(20).evaluation_s) == (1, 4)
+    account.end_pause()
+    account.end_pause()
+    times = account.times(21)
+    assert (times.pauses, times.evaluation_s, times.script_s, times.saved_s) == (2, 6, 10, 2)
+    assert not {"pauses", "evaluation_s", "saved_s"} & account.times(21, schema=15).model_dump().keys()

@@ -164,24 +164,25 @@ class RunLink:
     @property
     def can_take_turns(self) -> bool:
         """The host of an earlier release only slices batches."""
-        return self._has_schema(SCHEMA_WITH_TURNS)
+        return self.schema >= SCHEMA_WITH_TURNS
 
     @property
     def reports_ends(self) -> bool:
         """Whether every worker says when its script has ended, which those of an earlier release do not."""
-        return self._has_schema(SCHEMA_WITH_ENDS)
+        return self.schema >= SCHEMA_WITH_ENDS
 
     @property
     def reports_times(self) -> bool:
-        return self._has_schema(SCHEMA_WITH_TIMES)
+        return self.schema >= SCHEMA_WITH_TIMES
 
     @property
     def reports_safeguards(self) -> bool:
-        return self._has_schema(SCHEMA_WITH_SAFEGUARDS)
+        return self.schema >= SCHEMA_WITH_SAFEGUARDS
 
-    def _has_schema(self, schema: int) -> bool:
+    @property
+    def schema(self) -> int:
         incarnation = self._client.current
-        return incarnation is not None and incarnation.record.schema >= schema
+        return 0 if incarnation is None else incarnation.record.schema
 
     @property
     def incarnation(self) -> int:

@@ -97,7 +97,7 @@ class Pacing:
                 update={"accumulation": self._steps.strides.accumulation, "repeat_s": speed.repeat_s}
             )
         if self._link.reports_times:
-            pace = pace.model_copy(update={"times": self._account.times(position)})
+            pace = pace.model_copy(update={"times": self._account.times(position, self._link.schema)})
         capacity = Capacity(
             least=limits.least if can_slice else limits.batch,
             most=limits.batch,

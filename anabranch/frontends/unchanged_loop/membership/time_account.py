@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
+from statistics import fmean
 
 from anabranch._util.system import clocks
 from anabranch.queue.protocol.messages import LoopTimes
+
+SCHEMA = 16  # the first message schema that counts the pauses
+RECENT_PAUSES = 4  # So many give the time of an evaluation.
 
 
 class TimeAccount:
@@ -27,6 +32,11 @@ class TimeAccount:
         self._pause_batches = epoch_batches  # between the last two
         self._wait_s = 0.0
         self._is_late = True
+        self._saved_s = 0.0
+        self._pauses = 0
+        self._ended_position: int | None = None  # of the last pause that has ended
+        self._recent_s: deque[float] = deque(maxlen=RECENT_PAUSES)  # what each of them would have taken alone
+        self._open_s: float | None = None  # the same for the present pause, so far
 
     def note_step(self, position: int, *, is_catching_up: bool) -> None:
         """A late worker's count begins where it reaches the job. Its quick way there would look like a speed-up."""
@@ -35,6 +45,8 @@ class TimeAccount:
             self._began_at = self._clock()
             self._first_position = position
             self._script_s = 0.0
+            self._saved_s = 0.0
+            self._pauses = 0
 
     def begin_wait(self) -> None:
         self._count_script_time()
@@ -50,22 +62,42 @@ class TimeAccount:
             self._wait_s += waited_s
         self._script_since = self._clock()
 
+    def note_saving(self, seconds: float) -> None:
+        """Other workers have computed batches of this pause, for which this one would have needed so long."""
+        self._saved_s += seconds
+        self._open_s = (self._open_s or 0.0) + seconds
+
     def end_pause(self) -> None:
         self._count_script_time()
+        if self._open_s is None:
+            return
+        if self._ended_position != self._pause_position:
+            self._ended_position = self._pause_position
+            self._pauses += 1
+            self._recent_s.append(0.0)
+        self._recent_s[-1] += self._open_s
+        self._open_s = None
 
     def _count_script_time(self) -> None:
         if self._script_since is not None:
-            self._script_s += self._clock() - self._script_since
+            seconds = self._clock() - self._script_since
+            self._script_s += seconds
+            self._open_s = (self._open_s or 0.0) + seconds
             self._script_since = None
 
-    def times(self, position: int) -> LoopTimes:
+    def times(self, position: int, schema: int = SCHEMA) -> LoopTimes:
         script_s = self._script_s
         if self._script_since is not None:
             script_s += self._clock() - self._script_since
-        return LoopTimes(
+        times = LoopTimes(
             batches=max(0, position - self._first_position),
             elapsed_s=self._clock() - self._began_at,
             script_s=script_s,
             wait_s=self._wait_s,
             pause_batches=max(self._pause_batches, position - self._pause_position, 1),
         )
+        if schema < SCHEMA:
+            return times
+        evaluation_s = fmean(self._recent_s) if self._recent_s else 0.0
+        later = {"saved_s": self._saved_s, "pauses": self._pauses, "evaluation_s": evaluation_s}
+        return times.model_copy(update=later)
