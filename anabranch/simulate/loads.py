@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.orchestrator.core.events import Event, Received
+from anabranch.orchestrator.core.events import Event
 from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.replay.decisions import replay_decisions
+from anabranch.orchestrator.replay.rules import rules_of
 from anabranch.queue.protocol.messages import Progress
 from anabranch.spec import RunSpec
 
@@ -61,7 +62,7 @@ class Watcher:
         self._began = now if self._began is None else self._began
         self.spec = core.state.spec
         if (
-            not isinstance(what, Received)
+            not isinstance(what, rules_of(core.state.revision).received)
             or not isinstance(message := what.message, Progress)
             or message.load is None
         ):

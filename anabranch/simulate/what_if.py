@@ -2,7 +2,7 @@
 
 Recorded events cannot simply be replayed, because a changed decision changes all later events. Instead, the journal
 supplies each worker's presence, speed and latency. That fleet is simulated under the original settings, which shows
-the simulation's accuracy, and under the new ones.
+the simulation's accuracy, and under the new ones. Both simulations use the live rules, even for an old journal.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.orchestrator.core.events import Event, MergeFinished, Received
-from anabranch.orchestrator.core.instructions import Merge, Send
+from anabranch.orchestrator.core.events import Event
 from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.state import Member, State
 from anabranch.orchestrator.core.status.goodput import goodput
 from anabranch.orchestrator.replay.decisions import replay_decisions
+from anabranch.orchestrator.replay.rules import rules_of
 from anabranch.queue.protocol import messages
 from anabranch.simulate.fleet import SimulatedMachine, play
 from anabranch.spec import RunSpec
@@ -80,15 +80,16 @@ class Recording:
         """An event that the core was given, or a batch that it gave."""
         self.state = state
         self.last = now
-        if isinstance(what, Decisions):
+        rules = rules_of(state.revision)
+        if isinstance(what, rules.decisions):
             for instruction in what.instructions:
-                if isinstance(instruction, Send) and isinstance(instruction.message, messages.Call):
+                if isinstance(instruction, rules.send) and isinstance(instruction.message, messages.Call):
                     self._called.setdefault(instruction.message.round, now)
-                elif isinstance(instruction, Merge):
+                elif isinstance(instruction, rules.merge):
                     self._closed[instruction.round] = now
-        elif isinstance(what, Received):
+        elif isinstance(what, rules.received):
             self._receive(state, what.message, now)
-        elif isinstance(what, MergeFinished) and what.round in self._closed:
+        elif isinstance(what, rules.merge_finished) and what.round in self._closed:
             self.merges_s.append(now - self._closed.pop(what.round))
 
     def _receive(self, state: State, message: messages.Message, now: float) -> None:
@@ -134,7 +135,7 @@ def what_if(recording: Recording, changed: RunSpec, seed: int = 0) -> dict[str, 
     state = recording.state
     tokens = state.tokens - recording.merged
     rounds = state.merges - recording.rounds
-    recorded = _row("recorded", recording.seconds, rounds, tokens, goodput(state))
+    recorded = _row("recorded", recording.seconds, rounds, tokens, rules_of(state.revision).goodput(state))
     return {
         "seed": seed,
         "seconds": recording.seconds,

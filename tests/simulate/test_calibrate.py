@@ -13,6 +13,7 @@ import pytest
 
 from anabranch.errors import UsageError
 from anabranch.orchestrator.core.events import Received
+from anabranch.orchestrator.core.state import REVISION
 from anabranch.queue.protocol.messages import Load, Progress
 from anabranch.simulate import calibrate as calibrating
 from anabranch.simulate import loads
@@ -102,7 +103,7 @@ def test_a_look_is_what_came_between_two_heartbeats(monkeypatch: pytest.MonkeyPa
     """Not after a silence, nor of who serves nothing."""
     serving = SimpleNamespace(synchronizations=3)
     member = SimpleNamespace(name="box", serving=serving, synchronizing=False)
-    core: Any = SimpleNamespace(state=SimpleNamespace(spec=parse_spec({}), members={1: member}))
+    core: Any = SimpleNamespace(state=SimpleNamespace(spec=parse_spec({}), members={1: member}, revision=REVISION))
     watcher = Watcher()
 
     def heard(now: float, load: Load | None, tokens: int = 0, sent: int = 0, incarnation: int = 1) -> None:

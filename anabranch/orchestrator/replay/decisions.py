@@ -18,8 +18,9 @@ from anabranch.orchestrator.core.instructions import Instruction
 from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.status.findings import plural
-from anabranch.orchestrator.core.stored_state import from_image, image, pack_record
+from anabranch.orchestrator.core.stored_state import pack_record
 from anabranch.orchestrator.replay import journal
+from anabranch.orchestrator.replay.rules import RevisionRules, revision_of, rules_of
 from anabranch.queue.protocol.messages import REASON_LIMIT, VERDICT_REASON_LIMIT, unpack
 
 #: Free text in the state. Decisions depend only on whether it is empty.
@@ -53,7 +54,10 @@ def replay_decisions(
     on_segment: Callable[[Path, Replayed], None] = lambda path, so_far: None,
     watch: Watch = lambda core, what, now: None,
 ) -> Replayed:
-    """Replay segments in order up to the first difference. `watch` receives every event and batch."""
+    """Replay segments in order up to the first difference. `watch` receives every event and batch.
+
+    Each segment is decided by the rules of its own revision, so `watch` takes its classes from `rules_of`.
+    """
     if not paths:
         raise UsageError("no journal found: `anabranch orchestrator` and `up` with --dir RUN write RUN/journal")
     total = Replayed()
@@ -76,14 +80,15 @@ def _replay_segment(path: Path, before: Core | None, total: Replayed, watch: Wat
     now = 0.0
     for frame in read_frames(path):
         if frame[0] == journal.IMAGE:
-            begins = from_image(frame[2])
-            core = Core(begins)
+            rules = rules_of(revision_of(frame[2]))
+            begins = rules.from_image(frame[2])
+            core = rules.core(begins)
             same_term = before is not None and before.state.nonce == core.state.nonce
             total.segments += 1
             if not same_term:
                 total.terms += 1
             gap = len(frame) > 3 and frame[3]
-            # Both in the form of this release: the recording one may have had fewer fields.
+            # Both in the form of these rules: the recording release may have had fewer fields.
             if before is not None and same_term and not gap and _comparable(before.state) != _comparable(begins):
                 total.difference = "its initial state differs from the final state of the previous segment"
                 return core
@@ -93,13 +98,13 @@ def _replay_segment(path: Path, before: Core | None, total: Replayed, watch: Wat
             return None
         match frame[0]:
             case journal.EVENT:
-                event, now = journal.read_event(frame, core.state.spec.name)
+                event, now = rules.journal.read_event(frame, core.state.spec.name)
                 core.step(event, now)
                 watch(core, event, now)
                 total.events += 1
             case journal.TAKEN:
                 out = core.take(everything=frame[1])
-                total.difference = _compare(out, frame[2], now, total)
+                total.difference = _compare(rules, out, frame[2], now, total)
                 if out is not None:
                     watch(core, out, now)
                 total.batches += 1
@@ -122,8 +127,9 @@ def _comparable(state: State) -> bytes:
             return bool(value)
         return value
 
-    loaded = from_image(image(state))  # Loading turns a float field's 16 into 16.0, which has other bytes.
-    return pack_record(strip(unpack(image(loaded))))
+    rules = rules_of(state.revision)
+    loaded = rules.from_image(rules.image(state))  # Loading turns a float field's 16 into 16.0, with other bytes.
+    return pack_record(strip(unpack(rules.image(loaded))))
 
 
 def _recorded_wording(batch: Decisions, recorded: list[list[Any]]) -> Callable[[str], str]:
@@ -135,26 +141,28 @@ def _recorded_wording(batch: Decisions, recorded: list[list[Any]]) -> Callable[[
     return lambda text: texts.get(text, text)
 
 
-def _old_checksums(instruction: Instruction, wording: Callable[[str], str]) -> Iterator[int]:
+def _old_checksums(rules: RevisionRules, instruction: Instruction, wording: Callable[[str], str]) -> Iterator[int]:
     """Yield the checksum with the recorded text for each length limit, which only the old text may have exceeded."""
     for limit in (None, VERDICT_REASON_LIMIT, REASON_LIMIT):
-        yield journal.decision_record(instruction, lambda text: wording(text)[:limit])[2]  # noqa: B023
+        yield rules.journal.decision_record(instruction, lambda text: wording(text)[:limit])[2]  # noqa: B023
 
 
-def _compare(batch: Decisions | None, recorded: list[list[Any]], now: float, total: Replayed) -> str | None:
+def _compare(
+    rules: RevisionRules, batch: Decisions | None, recorded: list[list[Any]], now: float, total: Replayed
+) -> str | None:
     """Describe the first difference between a batch and its record, and count reworded reasons."""
     if batch is None:
         return f"at {now:.3f} s the replay decides nothing, but the journal has {len(recorded)} decisions"
     where = f"batch {batch.number}, at {now:.3f} s"
     wording = _recorded_wording(batch, recorded)
     for index, instruction in enumerate(batch.instructions):
-        kind, reason, checksum = journal.decision_record(instruction)
+        kind, reason, checksum = rules.journal.decision_record(instruction)
         if index >= len(recorded):
             return f"{where}: the replay decides {kind} “{reason}”, which is not in the journal"
         if kind != recorded[index][0]:
             then = f"{recorded[index][0]} “{recorded[index][1]}”"
             return f"{where}, decision {index + 1}: the journal has {then}, but the replay decides {kind} “{reason}”"
-        if checksum != recorded[index][2] and recorded[index][2] not in _old_checksums(instruction, wording):
+        if checksum != recorded[index][2] and recorded[index][2] not in _old_checksums(rules, instruction, wording):
             return (
                 f"{where}, decision {index + 1}: {kind} “{reason}” has different content in the replay: "
                 f"{instruction!r:.400}"
