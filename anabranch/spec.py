@@ -307,7 +307,7 @@ class DataSpec(Section):
 
 
 class JobSpec(Section):
-    """How the workers divide a job's batch (`core/job/division.py`)."""
+    """How the workers divide a job's batch (`orchestrator/planning/`)."""
 
     exact_epochs: bool = False  # count every example in full, even if the fleet's batch exceeds the recipe's
     global_batch: bool = False  # divide the batch of a task, as that of a shared script always is
@@ -316,7 +316,7 @@ class JobSpec(Section):
     rate_boost: bool = True  # larger Adam steps on a part of the batch
     scale_clipping: bool = True  # a higher limit on the gradient norm of such a part (`optimizer/clipping.py`)
     min_inner_steps: Annotated[int, Field(ge=1, le=8)] = 1  # the lowest automatic H (`rounds/short_interval.py`)
-    spares: bool = True  # use fewer workers where the links are too slow for all (`core/job/spares.py`)
+    spares: bool = True  # use fewer workers where more are no faster, or harm the model (`orchestrator/planning/`)
     divide_evaluation: bool = True  # `job/evaluation/`
     stop_on_divergence: bool = True  # `core/job/strides.py`
 
@@ -611,7 +611,7 @@ def _is_plain(value: object) -> bool:
 
 
 def check_mutable(key: str, value: object, schema: int = _NEWEST) -> None:
-    """Raise `SpecError` unless `key` is mutable in a release with this message schema."""
+    """Raise `SpecError` unless `key` is mutable in a release with this `schema`, which the frozen rules pass."""
     mutable = {name for name in MUTABLE if _SINCE.get(name, 1) <= schema} | (SCHEDULE if schema >= 4 else set())
     if key in mutable:
         return

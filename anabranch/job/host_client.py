@@ -10,11 +10,13 @@ from functools import partial
 from typing import Any
 
 from anabranch.errors import AnabranchError, ServerError, UsageError
+from anabranch.job import time_account
 from anabranch.job.attachments import outlasting_outages
 from anabranch.job.evaluation.merge_wait import MergeWait, ResultUse
+from anabranch.job.job_times import JobTimes
 from anabranch.job.optimizer.scaling import Factors, Scaling, exchange_tuned_rates, noise_of
 from anabranch.job.optimizer.stride_evidence import StrideEvidence
-from anabranch.job.spares import SpareNotice
+from anabranch.job.spares import SpareNotice, adopt_missed_versions
 from anabranch.job.step_clock import StepClock
 from anabranch.launch.hook.options import launched
 from anabranch.queue.protocol import messages
@@ -70,7 +72,9 @@ class HostClient:
         options = launched()
         self._expected_workers = options.starting if options and incarnation.record.schema >= ARRIVALS_SCHEMA else 0
         wake = partial(client.range_requests.wake_through, background.call_soon)
-        request = JobRequest(recipe, sizes.capacity, own_data)
+        self._reports_times = incarnation.record.schema >= time_account.SCHEMA
+        self.times = JobTimes(self._job_step, recipe.epoch_steps)
+        request = JobRequest(recipe, self._with_times(sizes.capacity), own_data)
         feed = DataFeed(items, fingerprint, incarnation.record.spec.seed, incarnation.ledger, wake, request)
         self.planner = StepPlanner(feed, sizes, lambda: client.job, lambda: client.incarnation)
         self.scalings: list[Scaling] = []  # for each optimizer, if the job's updates are averaged
@@ -106,22 +110,33 @@ class HostClient:
             self._clock.discard()
         self._end_step()
         while not self._controls.stopped():
+            began = time.monotonic()
             incarnation = self._controls.client.current
             if incarnation and incarnation.has_model:  # A head start has its own spares.
                 self._spares.update(planner.status, incarnation.number)
             if not planner.is_training:
                 self._reserved.clear()
             reserved += self._reserve(ahead + 1)
-            if self._reserved and not self._has_weights:
+            if self._reserved and not (adopt_missed_versions(self._controls, idle=False) and self._has_weights):
                 time.sleep(POLL_S)
-            elif self._reserved:
+            elif self._reserved and planner.is_training:  # The job may have ended during that download.
                 size, boost = self._begin_step()
                 factors = [scaling.next(size, *planner.stride) for scaling in self.scalings]
                 held = planner.feed.held if with_held else []
                 return Turn(reserved, size, planner.done, held, boost, factors)
             if self.is_trained or not self._wait(idle=planner.idle):
                 break
+            if self._controls.client.connection.outages:
+                self.times.note_outage(time.monotonic() - began)
+        if self.is_trained:
+            self._end_rest()
         return Turn([], 0, planner.done, [])
+
+    def _end_rest(self) -> None:
+        """A spare's script now passes through the steps that it has missed, where it may average or save."""
+        has_weights = adopt_missed_versions(self._controls, idle=True, within_s=RESULT_TIMEOUT_S)
+        if not has_weights and self.is_complete:  # The run may have stopped meanwhile.
+            self.load()
 
     def _reserve(self, steps: int) -> list[Items]:
         """Reserve up to so many steps, and return the new ones. It waits briefly only if none is reserved."""
@@ -155,12 +170,23 @@ class HostClient:
             for size, seconds in self._clock.read():
                 self.planner.sizes.record(size, seconds)
             self.planner.end(self._current, None)
+            items_per_s = self.planner.sizes.items_per_s
+            self.times.end_step(items_per_s and self._current.indices.size / items_per_s)
             self.planner.sizes.noise = noise_of(self.scalings) if self._reports_noise else 0.0
             capacity = exchange_tuned_rates(self.scalings, self.planner.status, self.planner.sizes.capacity)
-            capacity = self._with_stride_evidence(capacity)
+            capacity = self._with_times(self._with_stride_evidence(capacity))
             self.planner.takes_long_strides = capacity.rate_headroom > 0
             self._vitals.capacity = capacity.model_copy(update={"expected_workers": self._expected_workers})
             self._current = None
+
+    def _job_step(self) -> int:
+        status = self.planner.status
+        return 0 if status is None else int(self.planner.done / status.recipe.batch)
+
+    def _with_times(self, capacity: Capacity) -> Capacity:
+        if not self._reports_times:
+            return capacity
+        return capacity.model_copy(update={"times": self.times.report()})
 
     def _with_stride_evidence(self, capacity: Capacity) -> Capacity:
         evidence = self.stride_evidence
@@ -203,11 +229,15 @@ class HostClient:
         Returns whether it is.
         """
         self._await_model()
-        return self._merge_wait.wait(use)
+        if not adopt_missed_versions(self._controls, idle=True):
+            return False
+        with self.times.waiting():
+            return self._merge_wait.wait(use)
 
     def set_paused(self, paused: bool) -> None:
         """Keep an evaluation or a save out of the speed, and tell the run that this worker is not stuck."""
         self._await_model()
+        self.times.set_paused(is_paused=paused)
         self._vitals.evaluating = paused
         self._clock.discard()
         if paused and self.placement is not None:

@@ -1,9 +1,45 @@
-"""Tells a worker's user when the run keeps workers as spares (`orchestrator/core/job/spares.py`)."""
+"""The side of a trainer's worker when the run keeps workers as spares (`orchestrator/planning/`).
+
+A spare's script stands still while it waits for examples. If the spare *rests*, it downloads nothing meanwhile.
+"""
 
 from __future__ import annotations
 
+import math
+import time
+
 from anabranch.queue.protocol.messages import JobStatus
 from anabranch.workers.common.notes import show
+from anabranch.workers.session.controls import Controls
+
+POLL_S = 0.02
+
+
+def adopt_missed_versions(controls: Controls, *, idle: bool, within_s: float = math.inf) -> bool:
+    """Give a spare that has rested the run's weights, before its script continues. Returns whether it has them.
+
+    This does not wait for a recall, since the script may have examples left, or be on its way to an evaluation.
+    """
+    incarnation = controls.client.current
+    if incarnation is None or not incarnation.has_rested:
+        return True
+    incarnation.has_rested = False
+    deadline = time.monotonic() + within_s
+    missed = incarnation.announced_versions
+
+    def is_behind() -> bool:
+        newest = incarnation.announced_versions  # A restored run may have lost some.
+        return any(incarnation.ledger.version(index) < min(missed[index], newest[index]) for index in missed)
+
+    while is_behind():
+        controls.background.check()
+        is_futile = controls.client.current is not incarnation or time.monotonic() > deadline
+        if is_futile or controls.stopped() or not controls.await_data(idle):
+            incarnation.has_rested = True
+            return False
+        controls.background.call_soon(incarnation.fetch_missed)
+        time.sleep(POLL_S)
+    return True
 
 
 class SpareNotice:
@@ -32,7 +68,7 @@ class SpareNotice:
             else:
                 role = "trains"
             show(
-                f"the links are too slow for {len(status.gains)} workers to beat the fastest one, so the job uses "
-                f"{len(status.gains) - len(spares)}. This worker {role}. To train on all of them: anabranch set URL "
-                "job.spares=false"
+                f"the job trains on {len(status.gains) - len(spares)} of its {len(status.gains)} workers, because "
+                f"more would not be faster, or would harm the model. The host's log says why. This worker {role}. "
+                "To train on all of them: anabranch set URL job.spares=false"
             )

@@ -34,7 +34,7 @@ class StepClock:
     def __init__(self, accelerators: Iterable[torch.device]) -> None:
         self._modules: dict[torch.device, Any] = {device: torch.get_device_module(device) for device in accelerators}
         # Reading the time between two events of MPS waits for the device.
-        self._has_events = all(
+        self.has_events = all(
             hasattr(module, "Event") and device.type != "mps" for device, module in self._modules.items()
         )
         self._began: list[Any] | None = None
@@ -66,7 +66,7 @@ class StepClock:
             yield size, max(first.elapsed_time(last) for first, last in zip(began, ended, strict=True)) / 1000
 
     def _mark(self) -> list[Any]:
-        if self._modules and self._has_events:
+        if self._modules and self.has_events:
             return [_recorded(module, device) for device, module in self._modules.items()]
         if self._is_compared:
             for device in self._modules:

@@ -293,6 +293,11 @@ class JobWorker:
         """Keep the current step out of this worker's speed, because the script does more than train in it."""
         self._measures_step = False
 
+    def mark_step(self) -> None:
+        """The script may evaluate or save within the current step, without `paused`."""
+        if self._rank_zero.client is not None:
+            self._rank_zero.client.times.mark_step()
+
     def recover(self, error: Exception, batches: list[Any]) -> list[Any]:
         """Return the micro-batches with which to repeat a step that has raised `error`, or none if that is futile."""
         return self._loader.recover(error, batches)

@@ -381,6 +381,7 @@ class LaunchedLoop(Loop):
             next_multiple = (step.number // every + 1) * every
             for saved in (step.number, step.number + 1, next_multiple):
                 worker.note_checkpoint(saved)
+            worker.mark_step()
             worker.suspect_shared_folder()
         if step.is_probe:
             batches = [worker.sample_batch() for _ in range(step.micro_batches)]

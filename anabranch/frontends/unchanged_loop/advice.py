@@ -91,7 +91,9 @@ class Advice:
         elif self._level_since is None:
             self._level_since = now
         elif now - self._level_since > SPARE_S:
-            self._once("spare", "this worker is a spare, because the job would not be faster with it")
+            self._once(
+                "spare", "this worker is a spare, because the job would be no faster with it, or its model worse"
+            )
         if lag < SHOWN_LAG:
             return
         if self._behind is None:

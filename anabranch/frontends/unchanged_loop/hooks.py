@@ -11,6 +11,7 @@ import secrets
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -333,6 +334,7 @@ class _UnchangedLoop:
             passes,
             is_first_job,
             self._registry.modules,
+            partial(self._registry.schedulers_of, trained.optimizers),
         )
         self._worker = LoopWorker(admitted, loop, outside_graphs(self._after_step))
         self._worker.before_step(optimizer)

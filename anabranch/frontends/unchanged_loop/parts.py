@@ -41,6 +41,7 @@ class LoopSetup(NamedTuple):
         accumulated_passes: The independent backward passes of that step, or 0.
         is_first_job: Whether the script has had no other.
         modules: Returns all modules of the script.
+        schedulers: Returns those of the trained optimizers.
     """
 
     trained: Trained
@@ -51,6 +52,7 @@ class LoopSetup(NamedTuple):
     accumulated_passes: int
     is_first_job: bool
     modules: Callable[[], list[torch.nn.Module]]
+    schedulers: Callable[[], list[torch.optim.lr_scheduler.LRScheduler]]
 
 
 class LoopParts:

@@ -164,6 +164,7 @@ class LoopWorker:
         may_be_repeated = self._turns.needs_record or not self.parts.examination.is_complete
         self.parts.passes.end(backward, batch, may_be_repeated=may_be_repeated, has_stepped=has_stepped)
         self._turns.after_backward()
+        self.member.after_backward(batch)
         if has_stepped:
             self.ending.interruptions.watch()
             self._end_complete_step()

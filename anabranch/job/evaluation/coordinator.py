@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, Protocol, TypeVar
 
 import torch
@@ -58,7 +58,10 @@ class EvaluationCoordinator:
             return
         has_one_rank = rank_and_size()[1] == 1
         facts = self._rank_zero.facts
-        self.divider = EvaluationDivider(controls, facts, self._model, script.precision, can_divide=has_one_rank)
+        on_saving = self._rank_zero.client.times.note_saving
+        self.divider = EvaluationDivider(
+            controls, facts, self._model, script.precision, on_saving, can_divide=has_one_rank
+        )
 
     def begin(self, step: int, *, ranked: bool = True, waits: bool = True) -> None:
         """Announce the evaluation after `step` steps.
@@ -78,7 +81,9 @@ class EvaluationCoordinator:
         """Like `begin`, but also meet the other workers, to divide the evaluation whose result is the fact `key`."""
         worker = self._worker
         is_merged = worker.has_steps_left and self._rank_zero.with_client(lambda client: client.await_merges(use))
-        self._with_divider(lambda divider: divider.prepare(key, is_merged=is_merged, is_final=worker.finished))
+        client = self._rank_zero.client
+        with nullcontext() if client is None else client.times.waiting():
+            self._with_divider(lambda divider: divider.prepare(key, is_merged=is_merged, is_final=worker.finished))
         self._with_divider(lambda _: self._rank_zero.facts.forget_evaluations(worker.to_job_step(step)))
         self.begin(step, ranked=ranked, waits=False)
 

@@ -71,6 +71,7 @@ class JointEvaluation:
         is_final: Whether the model holds the job's final weights, which are the same everywhere.
         datasets: The number of datasets that it has begun.
         was_divided: Whether any of them was divided.
+        saved_s: By how much that has shortened it.
     """
 
     controls: Controls
@@ -82,6 +83,7 @@ class JointEvaluation:
     is_final: bool
     datasets: int = 0
     was_divided: bool = False
+    saved_s: float = 0.0
 
     def results(self, data: HeldOut, step: BatchEvaluator, cost: DatasetCost, *, is_new: bool) -> Iterator[Any]:
         """Yield the result of each batch. A dataset `is_new` in its first evaluation, which measures its `cost`.
@@ -121,6 +123,7 @@ class JointEvaluation:
         assert store is not None
         workers = meeting.training_workers(self.controls)
         own = self.controls.client.incarnation
+        began = clocks.monotonic()
         with ExitStack() as stack:
             if not self.is_final:
                 stack.enter_context(store.global_weights())
@@ -140,6 +143,7 @@ class JointEvaluation:
         if parts.own_s:
             cost.seconds = parts.own_s / len(parts.own) * len(data)
         self.was_divided = True
+        self.saved_s += cost.seconds - (clocks.monotonic() - began)
         cost.explain()
         device = next(parameter.device for parameter in store.parameters)
         return (on_device(result, device) for result in results)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -33,8 +33,17 @@ class EvaluationDivider:
     """
 
     def __init__(
-        self, controls: Controls, facts: JobFacts, model: torch.nn.Module, precision: str, *, can_divide: bool
+        self,
+        controls: Controls,
+        facts: JobFacts,
+        model: torch.nn.Module,
+        precision: str,
+        on_saving: Callable[[float], None],
+        *,
+        can_divide: bool,
     ) -> None:
+        """`on_saving` gets the time that other workers have saved this one."""
+        self._on_saving = on_saving
         self._controls = controls
         self._facts = facts
         self._model = model
@@ -67,6 +76,7 @@ class EvaluationDivider:
         evaluator: int = self._facts.agree(f"{key}, evaluator", own, transient=True)
         self._overdue_at = time.monotonic() + MAX_DELEGATED_SLOWDOWN * self._undivided_s
         if evaluator != own and self.may_deliver(evaluator, waits=False):
+            self._on_saving(self._undivided_s)
             return evaluator
         return None
 
@@ -94,8 +104,8 @@ class EvaluationDivider:
         if is_final or meeting.meet(controls, facts, key, self._patience_s(divisible_s)):
             digest = weights_of(self._model)
             self._joint = JointEvaluation(controls, facts, self._model, self._precision, key, digest, is_final)
-        else:  # The others have begun, and will be done sooner than this worker alone.
-            facts.awaited(key, divisible_s)
+        elif facts.awaited(key, divisible_s) is not None:  # The others had begun, and were sooner than it alone.
+            self._on_saving(divisible_s)
 
     def _patience_s(self, divisible_s: float) -> float:
         if divisible_s:
@@ -117,6 +127,7 @@ class EvaluationDivider:
             if joint is not None and self._costs is None:  # The script's evaluation has its own loop.
                 self._costs = []
             if joint is not None and joint.was_divided:
+                self._on_saving(joint.saved_s)
                 self._undivided_s = 0.0
             else:
                 self._undivided_s = time.monotonic() - began

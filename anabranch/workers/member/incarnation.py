@@ -77,6 +77,7 @@ class Incarnation:
         spec = self.record.spec
         self.settings = spec  # follows changes of the `JOB` settings
         self.evaluation: messages.Evaluate | None = None  # a request for the training thread
+        self.has_rested = False  # It has left out versions as a spare. The training thread resets this.
         self._connection = connection
         self._lasting = lasting
         self._broadcast = admission.broadcast
@@ -215,6 +216,7 @@ class Incarnation:
                 self._settle(message.verdicts)
                 record = FragmentRecord(message.version, message.claim, message.timeline, message.difference)
                 self._fetcher.want(message.fragment, record)
+                self.has_rested |= self.is_deferred and not self._trains_a_script
             case messages.Verdicts():
                 self._settle(message.verdicts)
             case messages.Recall() if self.number in message.incarnations:
@@ -343,6 +345,7 @@ class Incarnation:
         for fragment, record in enumerate(view.fragments):
             held = self.ledger.version(fragment)
             went_back = is_same_timeline and record.version < held  # The leader has yet to notice lost writes.
+            self._fetcher.announced[fragment] = record.version  # A new timeline may have fewer.
             if not went_back and not self.learner.holds(fragment, record.version, record.theta.digest):
                 self._fetcher.want(fragment, record)
         await self.outbox.send_all_again()
@@ -354,6 +357,15 @@ class Incarnation:
         self._lasting.job = None
         if head.job is None and head.asked_init not in (0, self.number):
             self._initialization.note_other_upload()
+
+    # --- after a rest -------------------------------------------------------------------------------------
+
+    @property
+    def announced_versions(self) -> dict[int, int]:
+        return self._fetcher.announced.copy()
+
+    def fetch_missed(self) -> None:
+        self._fetcher.fetch_wanted()
 
     # --- leaving ------------------------------------------------------------------------------------------
 

@@ -1,16 +1,19 @@
 """A worker waits for slower ones, but not for one that waits for it in turn."""
 
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Obstacle
-from anabranch.frontends.unchanged_loop.membership import course
+from anabranch.frontends.unchanged_loop.membership import course, pauses
 from anabranch.frontends.unchanged_loop.membership.course import Course
 from anabranch.frontends.unchanged_loop.membership.link import LoopStatus, RunLink
 from anabranch.frontends.unchanged_loop.membership.pacing import Pacing
-from anabranch.frontends.unchanged_loop.membership.time_account import TimeAccount
+from anabranch.frontends.unchanged_loop.membership.speed import BatchTimes
+from anabranch.frontends.unchanged_loop.membership.step_timing import StepTiming
+from anabranch.job import step_clock
+from anabranch.job.time_account import TimeAccount
 
 SKIPS = {course._SKIPS_FACT: True}
 ENDED = {course._end_fact(2): 0}
@@ -87,6 +90,61 @@ def test_an_evaluation_and_a_save_at_one_position_are_one_pause_once_they_have_e
     assert (account.times(20).pauses, account.times(20).evaluation_s) == (1, 4)
     account.end_pause()
     account.end_pause()
+    assert (account.times(20).pauses, account.times(20).evaluation_s) == (1, 4)
     times = account.times(21)
     assert (times.pauses, times.evaluation_s, times.script_s, times.saved_s) == (2, 6, 10, 2)
     assert not {"pauses", "evaluation_s", "saved_s"} & account.times(21, schema=15).model_dump().keys()
+
+
+@pytest.mark.parametrize(("part", "position", "waits"), [(32, 150, False), (32, 160, True), (0, 110, True)])
+def test_a_training_worker_may_lead_during_a_slower_evaluation(part, position, waits):
+    awaited = []
+    status = LoopStatus(part=part, others={2: 100}, position=100, extra_lead=50)
+    steps = SimpleNamespace(strides=SimpleNamespace(accumulation=1))
+    pacing = Pacing(SimpleNamespace(status=status, wait=awaited.append), Mock(batch=32), steps, None, None, [])
+    pacing.speed.batch_s = 1.0
+    pacing.await_others(position, lambda _: False, rehearses=False)
+    assert bool(awaited) == waits
+
+
+def pauses_with(monkeypatch, status, held):
+    monkeypatch.setattr(pauses, "versions", lambda _: held)
+    link = Mock(status=status, clock=lambda: 0, pauses_without_merge=False, has_unmerged_work=False)
+    link.configure_mock(is_host_lost=False, is_drained=False)
+    controls = MagicMock()
+    controls.weight_checks.script_has_replaced_weights.return_value = False
+    return link, pauses.Pauses(controls, link, Mock(), Mock(), Mock(), swaps_weights=False)
+
+
+def test_an_overtaken_worker_keeps_the_versions_of_its_pause(monkeypatch):
+    status = LoopStatus(part=32, others={2: 100}, position=100, versions=(7,), extra_lead=50)
+    link, worker = pauses_with(monkeypatch, status, [7])
+    worker.begin(100, exact=False)
+    worker.end()
+    link.wait.reset_mock()
+    link.status = status._replace(others={2: 130}, versions=(9,))
+    worker.begin(100, exact=True)
+    assert worker.is_merged
+    link.wait.assert_not_called()
+
+
+@pytest.mark.parametrize(("held", "is_missed"), [(7, False), (8, True)])
+def test_a_spare_with_later_versions_has_missed_the_pause(monkeypatch, held, is_missed):
+    _, spare = pauses_with(monkeypatch, LoopStatus(position=100, versions=(7,), extra_lead=50), [held])
+    spare.begin(100, exact=True)
+    assert spare.is_missed == is_missed
+
+
+def test_the_repetitions_of_an_accumulated_step_do_not_count_as_time_alone(monkeypatch):
+    now = 0
+    monkeypatch.setattr(step_clock, "clocks", SimpleNamespace(monotonic=lambda: now))
+    speed = BatchTimes(32)
+    timing = StepTiming(speed, [])
+    for _ in range(8):
+        timing.begin(is_compared=False, may_mix=True)
+        for is_own in (False, True, False, False):
+            now += 10 if is_own else 2
+            timing.end_pass(is_own=is_own)
+        now += 4
+        timing.end(32, 1, 4)
+    assert (speed.batch_s, speed.repeat_s) == (11, 3)

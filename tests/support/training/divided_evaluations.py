@@ -72,7 +72,7 @@ def division_of(model: torch.nn.Module, facts, precision="32"):
     store = SimpleNamespace(parameters=list(model.parameters()), global_weights=nullcontext)
     client = SimpleNamespace(incarnation=facts.worker, vitals=SimpleNamespace(step_s=0.0))
     return division.EvaluationDivider(
-        SimpleNamespace(store=store, client=client), facts, model, precision, can_divide=True
+        SimpleNamespace(store=store, client=client), facts, model, precision, lambda seconds: None, can_divide=True
     )
 
 

@@ -142,6 +142,8 @@ def _enter(
     link = RunLink(controls)
     if not link.can_take_turns:
         pace = ScriptPace(position=pace.position)
+    if link.reports_length:
+        pace = pace.model_copy(update={"expected_batches": max(1, pace.position)})
     capacity = Capacity(least=limits.least, most=batch, grain=limits.grain, pace=pace)
     examples = max(1, len(script.loader.dataset))
     link.enter(own, capacity, examples)

@@ -28,6 +28,7 @@ SCHEMA_WITH_TURNS = 12
 SCHEMA_WITH_ENDS = 14
 SCHEMA_WITH_TIMES = 14
 SCHEMA_WITH_SAFEGUARDS = 15
+SCHEMA_WITH_LENGTH = 16
 POLL_S = 0.005
 LONG_OUTAGE_S = 15.0  # A shorter silence may be that of a full link.
 
@@ -44,6 +45,7 @@ class LoopStatus(NamedTuple):
         position: The batches that the slowest training worker has completed.
         lead_position: The position of the lead worker, or None if there is none.
         own_weights: Whether a worker that trains alone is asked to pause without a merge.
+        extra_lead: The further batches by which a worker may lead, so that it trains during a slower evaluation.
     """
 
     stage: JobStage = "training"
@@ -60,6 +62,7 @@ class LoopStatus(NamedTuple):
     versions: tuple[int, ...] = ()
     own_weights: bool = False
     lead: int = 0  # its incarnation
+    extra_lead: int = 0
 
 
 def status_of(job: JobStatus, incarnation: int) -> LoopStatus:
@@ -98,6 +101,7 @@ def status_of(job: JobStatus, incarnation: int) -> LoopStatus:
         versions=tuple(positions.versions),
         own_weights=positions.own_weights,
         lead=positions.lead,
+        extra_lead=positions.extra_lead,
     )
 
 
@@ -178,6 +182,10 @@ class RunLink:
     @property
     def reports_safeguards(self) -> bool:
         return self.schema >= SCHEMA_WITH_SAFEGUARDS
+
+    @property
+    def reports_length(self) -> bool:
+        return self.schema >= SCHEMA_WITH_LENGTH
 
     @property
     def schema(self) -> int:

@@ -10,6 +10,7 @@ import torch
 from anabranch.errors import AnabranchError
 from anabranch.frontends.unchanged_loop.advice import Advice, warn_of_a_shared_folder
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Obstacle
+from anabranch.frontends.unchanged_loop.length.estimate import LengthEstimate
 from anabranch.frontends.unchanged_loop.membership import ending
 from anabranch.frontends.unchanged_loop.membership.admission import Admitted
 from anabranch.frontends.unchanged_loop.membership.arrivals import Arrivals
@@ -24,7 +25,6 @@ from anabranch.frontends.unchanged_loop.membership.sync_triggers import (
     SyncPredictor,
     TriggerFilter,
 )
-from anabranch.frontends.unchanged_loop.membership.time_account import TimeAccount
 from anabranch.frontends.unchanged_loop.parts import LoopParts, LoopSetup
 from anabranch.frontends.unchanged_loop.past.copies import find_copies
 from anabranch.frontends.unchanged_loop.past.job_past import JobPast
@@ -33,6 +33,7 @@ from anabranch.frontends.unchanged_loop.slicing.saves import SaveHistory
 from anabranch.frontends.unchanged_loop.states import LoopEvent, StepState, TrackedBatch
 from anabranch.frontends.unchanged_loop.stepping.decisions import share_plateau_metrics
 from anabranch.job.optimizer.rate_checks import LeadRateComparison
+from anabranch.job.time_account import TimeAccount
 from anabranch.launch.hook.options import note_lead
 from anabranch.workers.model.comparison import allowed
 
@@ -64,6 +65,7 @@ class LoopMember:
         source = loop.batches.source
         epoch_batches = source.expected_batches if source else 0
         self._account = TimeAccount(self._position, admitted.link.clock, epoch_batches=epoch_batches)
+        self._length = LengthEstimate(self._position, epoch_batches, loop.schedulers)
         self._pacing = Pacing(
             admitted.link, admitted.limits, parts.optimizers, loop.catch_up, self._account, parts.store.accelerators
         )
@@ -123,6 +125,9 @@ class LoopMember:
             self._keep_pace()
             self._pacing.begin_step()
 
+    def after_backward(self, batch: TrackedBatch) -> None:
+        self._pacing.timing.end_pass(is_own=batch.is_own)
+
     def act_on_harm(self) -> None:
         harm = self._evidence.harm
         self._evidence.harm = None
@@ -160,6 +165,7 @@ class LoopMember:
             return
         position = self._batches.position
         self._pacing.end_step(batches, position - self._position, has_trained=has_trained)
+        self._length.observe(position, self._parts.optimizers.rates())
         self._saves.after_step(position, batches)
         self._position = position
         with self._admitted.controls.holding_weights() if holds_weights else nullcontext():
@@ -202,7 +208,12 @@ class LoopMember:
 
     def _report(self) -> None:
         can_repeat = self._evidence.obstacle is None
-        self._pacing.report(self._batches.position, can_slice=self._parts.slices.is_allowed, can_repeat=can_repeat)
+        self._pacing.report(
+            self._batches.position,
+            self._length.expected_batches,
+            can_slice=self._parts.slices.is_allowed,
+            can_repeat=can_repeat,
+        )
         self._host_move.weights.update(self._batches.position)
 
     def _exchange_findings(self) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections import deque
 from collections.abc import Callable, Iterable
 
 import torch
@@ -11,11 +10,11 @@ import torch
 from anabranch.frontends.unchanged_loop.membership.catching_up import CatchUp
 from anabranch.frontends.unchanged_loop.membership.link import LoopStatus, RunLink
 from anabranch.frontends.unchanged_loop.membership.speed import BatchTimes
-from anabranch.frontends.unchanged_loop.membership.time_account import TimeAccount
+from anabranch.frontends.unchanged_loop.membership.step_timing import StepTiming
 from anabranch.frontends.unchanged_loop.slicing.slices import SliceLimits
 from anabranch.frontends.unchanged_loop.states import TrackedBatch
 from anabranch.frontends.unchanged_loop.stepping.steps import ScaledSteps
-from anabranch.job.step_clock import StepClock
+from anabranch.job.time_account import TimeAccount
 from anabranch.queue.protocol.messages import Capacity, ScriptPace
 
 MIN_LEAD_STEPS = 4  # A worker may lead the others by so many of its own steps.
@@ -42,14 +41,14 @@ class Pacing:
         self._link = link
         self._limits = limits
         self._steps = steps
-        self._clock = StepClock(accelerators)
-        self._timed: deque[tuple[int, int]] = deque()  # the trained and all batches of each step that the clock holds
+        self.timing = StepTiming(self.speed, accelerators)
         self._step_length = 1  # by which the last step has advanced the position
         self._trained_at = time.monotonic()
         self._retry_s = RETRY_S
 
     def begin_step(self) -> None:
-        self._clock.begin(is_compared=self.speed.comparison is None and self._is_slicing)
+        may_mix = self._link.status.turns is not None and self._steps.strides.accumulation > 1
+        self.timing.begin(is_compared=self.speed.comparison is None and self._is_slicing, may_mix=may_mix)
 
     @property
     def _is_slicing(self) -> bool:
@@ -57,7 +56,7 @@ class Pacing:
         return bool(status.others) and status.turns is None
 
     def discard_step_time(self) -> None:
-        self._clock.discard()
+        self.timing.discard()
 
     def end_step(self, batches: list[TrackedBatch], step_length: int, *, has_trained: bool) -> None:
         """`step_length` is the number by which the step has advanced the position."""
@@ -66,15 +65,8 @@ class Pacing:
         self._note_role(step_length, has_trained=has_trained)
         examples = sum(batch.size for batch in trained) / max(1, sum(batch.whole for batch in trained))
         if self._is_slicing and any(batch.size == batch.whole != self._limits.batch for batch in trained):
-            self._clock.discard()  # An epoch's short last batch would distort the comparison of sizes.
-        if self._clock.end(max(1, round(examples * self._limits.batch))):
-            self._timed.append((len(trained), len(batches)))
-        for size, seconds in self._clock.read():
-            trained_count, count = self._timed.popleft()
-            if trained_count:
-                self.speed.record(size, seconds / trained_count)
-            else:
-                self.speed.record_repetition(seconds / count)
+            self.timing.discard()  # An epoch's short last batch would distort the comparison of sizes.
+        self.timing.end(max(1, round(examples * self._limits.batch)), len(trained), len(batches))
 
     def _note_role(self, step_length: int, *, has_trained: bool) -> None:
         now = time.monotonic()
@@ -87,7 +79,7 @@ class Pacing:
             self._trained_at = now
             self._retry_s *= 2
 
-    def report(self, position: int, *, can_slice: bool, can_repeat: bool) -> None:
+    def report(self, position: int, expected_batches: int, *, can_slice: bool, can_repeat: bool) -> None:
         limits = self._limits
         speed = self.speed
         part = self._link.status.part or limits.least
@@ -98,6 +90,8 @@ class Pacing:
             )
         if self._link.reports_times:
             pace = pace.model_copy(update={"times": self._account.times(position, self._link.schema)})
+        if self._link.reports_length:
+            pace = pace.model_copy(update={"expected_batches": expected_batches})
         capacity = Capacity(
             least=limits.least if can_slice else limits.batch,
             most=limits.batch,
@@ -139,4 +133,4 @@ class Pacing:
         report_batches: float = MAX_REPORT_BATCHES
         if self.speed.batch_s:
             report_batches = min(report_batches, REPORT_DELAY_S / self.speed.seconds(status.part) / share)
-        return MIN_LEAD_STEPS * own_step + report_batches
+        return MIN_LEAD_STEPS * own_step + report_batches + status.extra_lead

@@ -22,8 +22,9 @@ from torch.nn.parameter import is_lazy
 
 from anabranch.errors import AnabranchError
 from anabranch.frontends.unchanged_loop.membership.link import RunLink
-from anabranch.frontends.unchanged_loop.membership.time_account import TimeAccount
+from anabranch.job.evaluation.meeting import versions
 from anabranch.job.host_client import RESULT_TIMEOUT_S
+from anabranch.job.time_account import TimeAccount
 from anabranch.workers.common.torch_versions import has_torch
 from anabranch.workers.session.controls import Controls
 
@@ -105,6 +106,7 @@ class Pauses:
         self._is_exact = False
         self._written: list[int] = []  # the checksums of the weights that this pause has written
         self._unmerged: int | None = None  # that of the weights before
+        self._last_merge: tuple[int, list[int]] | None = None  # its position and its versions
 
     def begin(self, position: int, *, exact: bool, is_last: bool = False) -> None:
         """Merge the workers' work into the model, unless the script has put other weights there, as an average."""
@@ -122,7 +124,10 @@ class Pauses:
             if not (self.is_merged or keeps_own or is_replaced):
                 self._link.set_evaluating(is_evaluating=False)
                 self._unmerged = self.checksum()
-                self._merge(position, may_keep_own=may_keep_own)
+                if not is_last and self._has_versions_of_pause(position):
+                    self._take_base(position)
+                else:
+                    self._merge(position, may_keep_own=may_keep_own)
                 if not self.is_merged and self._follow_host():
                     began = self._link.clock()  # The move says nothing about the cost of a pause.
                     self._merge(position, may_keep_own=may_keep_own)
@@ -229,6 +234,21 @@ class Pauses:
         if is_cut_off():
             return
         self.is_missed |= not link.status.part and not link.has_versions(latest.versions)
+        if latest.extra_lead and not link.status.part:  # A faster worker's next steps may be merged already.
+            self.is_missed |= versions(self._controls) != list(latest.versions)
+        self._take_base(position)
+
+    def _has_versions_of_pause(self, position: int) -> bool:
+        """Whether it has got them before, as in a predicted pause. Newer ones have the steps of a worker ahead."""
+        link = self._link
+        status = link.status
+        is_overtaken = status.extra_lead and status.part and max(status.others.values(), default=0) > position
+        if not is_overtaken or link.has_unmerged_work or link.is_host_lost:
+            return False
+        return self._last_merge == (position, versions(self._controls))
+
+    def _take_base(self, position: int) -> None:
+        self._last_merge = (position, versions(self._controls))
         self.show_base()
         self.is_merged = True
         self._written.append(self.checksum())

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 import torch
-from torch.optim.lr_scheduler import ReduceLROnPlateau
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from anabranch.frontends.unchanged_loop.patches.construction import watch_instances, watch_modules
 
@@ -43,14 +43,19 @@ class Registry:
         self._modules: WeakValueDictionary[int, torch.nn.Module] = WeakValueDictionary()
         self._optimizers: WeakValueDictionary[int, torch.optim.Optimizer] = WeakValueDictionary()
         self._plateau_optimizers: WeakValueDictionary[int, torch.optim.Optimizer] = WeakValueDictionary()
+        self._schedulers: WeakValueDictionary[int, LRScheduler] = WeakValueDictionary()
         watch_modules(self._note_module, stack)
         watch_instances(torch.optim.Optimizer, self._note_optimizer, stack)
-        watch_instances(ReduceLROnPlateau, self._note_scheduler, stack)
+        watch_instances(LRScheduler, self._note_scheduler, stack)
+        watch_instances(ReduceLROnPlateau, self._note_plateau_scheduler, stack)
 
     def _note_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         self._optimizers[id(optimizer)] = optimizer
 
-    def _note_scheduler(self, scheduler: ReduceLROnPlateau) -> None:
+    def _note_scheduler(self, scheduler: LRScheduler) -> None:
+        self._schedulers[id(scheduler)] = scheduler
+
+    def _note_plateau_scheduler(self, scheduler: ReduceLROnPlateau) -> None:
         self._plateau_optimizers[id(scheduler.optimizer)] = scheduler.optimizer
 
     def _note_module(self, module: torch.nn.Module, *_: object) -> None:
@@ -59,6 +64,15 @@ class Registry:
 
     def modules(self) -> list[torch.nn.Module]:
         return list(self._modules.values())
+
+    def schedulers_of(self, optimizers: list[torch.optim.Optimizer]) -> list[LRScheduler]:
+        found = []
+        for scheduler in list(self._schedulers.values()):
+            optimizer = vars(scheduler).get("optimizer")
+            wrapped = getattr(optimizer, "__dict__", {}).get("optimizer")  # as by Accelerate
+            if any(one is optimizer or one is wrapped for one in optimizers):
+                found.append(scheduler)
+        return found
 
     @property
     def has_optimizers(self) -> bool:

@@ -60,6 +60,7 @@ class Fetcher:
     is_awaited: Callable[[], bool] = lambda: False  # whether a job stands still until the downloads end
     deferred: bool = False
     downloading: int | None = None  # the fragment that is fetched now
+    announced: dict[int, int] = field(default_factory=dict, init=False)  # the newest version of each fragment
     _wanted: dict[int, FragmentRecord] = field(default_factory=dict, init=False)
     # The recent versions that have a difference, oldest first.
     _with_difference: dict[int, list[FragmentRecord]] = field(default_factory=dict, init=False)
@@ -72,6 +73,7 @@ class Fetcher:
     def want(self, fragment: int, record: FragmentRecord) -> None:
         """Fetch this version: now, after the download that is under way, or once the worker is no longer deferred."""
         self._wanted[fragment] = record
+        self.announced[fragment] = record.version
         if record.difference is not None:
             self._with_difference[fragment] = [*self._with_difference.get(fragment, ())[-MAX_DIFFERENCES:], record]
         if not self.deferred:
@@ -87,8 +89,12 @@ class Fetcher:
         """Suspend or resume downloads. On resuming, only the newest version of each fragment is fetched."""
         self.deferred = deferred
         if not deferred:
-            for fragment in list(self._wanted):
-                self._begin(fragment)
+            self.fetch_wanted()
+
+    def fetch_wanted(self) -> None:
+        """Fetch the newest versions once, even if the worker is deferred."""
+        for fragment in list(self._wanted):
+            self._begin(fragment)
 
     async def done(self, within_s: float) -> None:
         """Wait at most `within_s` for the running downloads."""
