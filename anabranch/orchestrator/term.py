@@ -41,6 +41,7 @@ from anabranch.orchestrator.housekeeping.payload_slots import PayloadSlots
 from anabranch.orchestrator.housekeeping.retention import Retention
 from anabranch.orchestrator.inbox import BLOCK_S, Inbox
 from anabranch.orchestrator.model.version import Version
+from anabranch.orchestrator.planning.planner import Planner
 from anabranch.orchestrator.replay.journal import JournaledCore
 from anabranch.orchestrator.reporting.bottleneck import Bottleneck
 from anabranch.orchestrator.reporting.event_lines import log_event
@@ -217,13 +218,14 @@ class Term:
     async def _act(self) -> None:
         await self._open()
         core = self.core
+        planner = Planner()
         stored_at = self._clock.now
         while True:
             events = await self._next_events()
             async with self._deciding:
                 now = self._clock.tick()
                 for event in events:
-                    core.step(event, now)
+                    planner.step(core, event, now)
                     if isinstance(event, Received) and isinstance(event.message, messages.Progress):
                         self._context.metrics.receive(event.message, now)
                     elif isinstance(event, Received) and isinstance(event.message, messages.Proposal):

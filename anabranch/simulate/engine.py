@@ -17,6 +17,7 @@ from anabranch.orchestrator.core.instructions import AT_ONCE, Instruction, NewTi
 from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.timers import Timers
+from anabranch.orchestrator.planning.planner import Planner
 from anabranch.queue.protocol.messages import Message
 
 
@@ -47,6 +48,7 @@ class Engine:
         self.broadcast = 0  # number of the last entry
         self.log: list[Instruction] = []
         self._world = world
+        self._planner = Planner()
         self._timers = Timers()
         self._heap: list[tuple[float, int, Callable[[], object]]] = []
         self._order = itertools.count()
@@ -69,7 +71,7 @@ class Engine:
         """Step events that were read together; returns what was decided."""
         mark = len(self.log)
         for event in events:
-            self.core.step(event, self.now)
+            self._planner.step(self.core, event, self.now)
         batch = self.core.take()
         if batch is not None:
             self._carry_out(batch)

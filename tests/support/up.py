@@ -46,7 +46,7 @@ class Running:
 def up(
     directory: Path, *arguments: str, popen: type[subprocess.Popen[str]] = Forked, checks_pace: bool = True
 ) -> Iterator[Running]:
-    program = "anabranch" if checks_pace else "tests.support.host_without_pace_check"
+    program = "anabranch" if checks_pace else "tests.support.host_without_regrouping"
     directory.parent.mkdir(parents=True, exist_ok=True)
     log = directory.parent / "up.log"
     with log.open("ab") as errors:

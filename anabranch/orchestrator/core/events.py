@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
+from anabranch.orchestrator.core.job.plan import JobPlan
 from anabranch.queue.protocol.messages import Claim, Contribution, Message
 
 TimerName = Literal["round deadline", "grace", "sweep"]
@@ -196,6 +197,14 @@ class Reopened:
     """The run has stopped for its finished job, and this synchronizer stays to serve the result."""
 
 
+@dataclass(frozen=True)
+class Planned:
+    """The planner's answer to `State.wants_plan`. Each note has its kind and its text."""
+
+    plan: JobPlan
+    notes: tuple[tuple[str, str], ...] = ()
+
+
 Event = (
     Received
     | Unreadable
@@ -215,4 +224,5 @@ Event = (
     | MemorySeen
     | Draining
     | Reopened
+    | Planned
 )

@@ -13,7 +13,7 @@ from anabranch.orchestrator.core.rounds import closing, judgement
 from anabranch.orchestrator.core.state import COMMANDS_KEPT, DROPPED_KEPT, State, keep
 from anabranch.orchestrator.core.status.findings import plural, several
 from anabranch.queue.protocol.messages import Command, Leave, Pause, Resume, Setting
-from anabranch.spec import SCHEDULE, check_mutable
+from anabranch.spec import SCHEDULE
 
 MAX_MEMBERS_LISTED = 12  # members listed in an error message
 
@@ -49,8 +49,6 @@ def commanded(state: State, event: Received, message: Command, now: float) -> It
 
 def _set(state: State, message: Command, by: str, now: float) -> Iterator[Instruction]:
     try:
-        if state.revision < 8:  # The journal's release knew fewer settings.
-            check_mutable(message.key, message.value, schema=min(state.revision + 1, 7))
         state.spec = state.spec.changed(message.key, message.value)
     except SpecError as error:
         yield Note(f"setting refused{by}: {error}", "refused", {"key": message.key, "command": message.id})

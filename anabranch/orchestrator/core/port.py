@@ -5,6 +5,7 @@ The core makes every decision of a run. It never waits, reads a clock or does I/
 
 1. Build a `Core` from a state (see `stored_state.py`) and first call `step(Started(…), now)`.
 2. Call `step(event, now)` for one or more events (`events.py`). Messages of members and operators are `Received`.
+   If the state then `wants_plan`, step a `Planned` at once. `planning/planner.py` does both.
 3. Call `take()` to get the decisions as a `Decisions`, or None. Only one batch may be outstanding.
 4. Start the `AT_ONCE` instructions. Their results (`Fetched`, `MergeFinished`, …) are events for step 2.
 5. If the batch `writes`, store its other instructions and the member records that it names in one atomic transaction.
@@ -32,6 +33,7 @@ from anabranch.orchestrator.core.events import (
     InitReady,
     MemorySeen,
     MergeFinished,
+    Planned,
     Received,
     Redefined,
     Reopened,
@@ -55,7 +57,7 @@ from anabranch.orchestrator.core.members import (
     leaving,
     warm_start,
 )
-from anabranch.orchestrator.core.rounds import closing, inner_steps, judgement, opening, short_interval, standstill
+from anabranch.orchestrator.core.rounds import closing, inner_steps, judgement, opening, standstill
 from anabranch.orchestrator.core.state import State
 from anabranch.queue.protocol import messages
 
@@ -157,6 +159,8 @@ class Core:
                 yield from inner_steps.adapt(state, now)
             case TimerFired():
                 yield from self._timer(event, now)
+            case Planned():
+                yield from lifecycle.planned(state, event, now)
             case InitReady():
                 yield from initial_model.ready(state, event)
             case InitFailed():
@@ -266,7 +270,6 @@ class Core:
             yield from leaving.ask_for_init(state)
         yield from head_start.review(state)
         yield from lifecycle.review(state, now)
-        yield from short_interval.adapt(state, now)
         yield from ranges.serve_waiting(state)
         yield from evaluations.review(state, now)
         yield from ending.review(state)

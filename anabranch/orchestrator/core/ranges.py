@@ -28,6 +28,7 @@ from anabranch.queue.protocol.messages import Farewell, Lease, Leases, RangeProg
 RANGES_WANTED = 512  # per epoch, unless `data.range_items` is set
 MIN_ITEMS = 16  # the smallest automatic range size
 MAX_ITEMS = 65_536  # the largest
+READING = 2  # It rises with each release that may read the same files differently.
 MAX_WANTED = 64  # ranges per message (`messages.Leased`)
 MIN_RANGES = 16  # minimum number of ranges, so that every worker gets part of a small dataset
 
@@ -53,7 +54,7 @@ def asked(state: State, event: Received, request: RangeRequest) -> Iterator[Inst
             "data",
             {"items": request.items, "ranges": state.data.ranges},
         )
-    may_change = _is_another(state.data, request) and state.data.reading < _reading(state) and state.job is None
+    may_change = _is_another(state.data, request) and state.data.reading < READING and state.job is None
     if may_change and not any(other.leases for other in state.members.values()):
         yield from _switch_dataset(state, state.data, request)
     data = state.data
@@ -62,7 +63,7 @@ def asked(state: State, event: Received, request: RangeRequest) -> Iterator[Inst
         message = Leases(incarnation=member.incarnation, timeline=state.timeline, refused=reason)
         yield Send(f"{member.name}: {reason}", message)
         return
-    if state.revision >= 2 and not member.shares_data and not request.own_data:
+    if not member.shares_data and not request.own_data:
         member.shares_data = True
         state.changed.add(member.incarnation)
     yield from progress.admit(state, data, member, request)
@@ -98,11 +99,6 @@ def _refusal(state: State, data: DataQueue, request: RangeRequest) -> str:
     )
 
 
-def _reading(state: State) -> int:
-    """Return a number that rises with each release that may read the same files differently."""
-    return 2 if state.revision >= 3 else 1
-
-
 def _is_another(data: DataQueue, message: RangeRequest) -> bool:
     return (data.items, data.fingerprint) != (message.items, message.fingerprint)
 
@@ -124,7 +120,7 @@ def _cut(state: State, message: RangeRequest) -> DataQueue:
     if length is None:
         least = min(MIN_ITEMS, max(1, message.items // MIN_RANGES))
         length = min(MAX_ITEMS, max(least, message.items // RANGES_WANTED))
-    return DataQueue(message.items, message.fingerprint, length, reading=_reading(state))
+    return DataQueue(message.items, message.fingerprint, length, reading=READING)
 
 
 def _switch_dataset(state: State, before: DataQueue, message: RangeRequest) -> Iterator[Instruction]:

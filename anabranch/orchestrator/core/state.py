@@ -14,9 +14,8 @@ from pydantic import PlainSerializer
 
 from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.job.earned_stride import Stability
-from anabranch.orchestrator.core.job.evaluation_waits import EvaluationWaits
-from anabranch.orchestrator.core.job.pace_check import PaceCheck
 from anabranch.orchestrator.core.job.pause_forecast import PauseForecast
+from anabranch.orchestrator.core.job.plan import JobPlan
 from anabranch.orchestrator.core.ledger import Account
 from anabranch.orchestrator.core.rounds.grace import RoundTimes
 from anabranch.orchestrator.core.rounds.stages import TRANSITIONS, Stage
@@ -44,12 +43,8 @@ HELDOUT_KEPT = 400
 COMMANDS_KEPT = 64
 DROPPED_KEPT = 1000
 
-#: Revision of the decision rules. A leader always uses the newest; a journal is replayed under the revision that
-#: recorded it. Revision 1 is every release before 0.3.0, 2 is 0.3.0, 3 is 0.4.0, 4 is 0.5.0, 5 is 0.5.1, 6 is
-#: 0.6.0, 7 is 0.7.0, 8 is 0.8.0, 9 is 0.8.1 to 0.10.0, 10 is 0.11.0, 11 is 0.12.0 to 0.15.0, 12 is 0.16.0,
-#: 13 is 0.17.0, 14 is 0.18.0, 15 is 0.19.0 to 0.20.0, 16 is 0.20.1, and 17 is 0.20.2.
-REVISION = 18
-ASSUMED_STEPS = 1000  # at least, of a job whose length is unknown
+#: Revision of the decision rules. The journals of earlier ones are replayed by a frozen copy of their core.
+REVISION = 19
 
 Closed = Literal["all arrived", "grace expired"]
 Huge = Annotated[int, PlainSerializer(lambda number: str(number))]  # may pass msgpack's 64 bits
@@ -88,7 +83,7 @@ class DataQueue:
     next_lease: int = 1
     done: int = 0  # ranges settled to their end, over all epochs
     redone: int = 0  # items
-    reading: int = 0  # `ranges._reading` of the release that created the queue; 0 if it had none
+    reading: int = 0  # `ranges.READING` of the release that created the queue; 0 if it had none
     left: dict[int, int] = field(default_factory=dict)  # epoch begun and not done: ranges not settled
     returned: list[tuple[int, int, int]] = field(default_factory=list)  # epoch, range, resume position
     in_order: bool = False  # The items are positions in a script's job, and an `epoch` is a pass over all of them.
@@ -119,37 +114,8 @@ class JobState:
     evaluated_step: int = -1  # the newest step at which the scripts evaluate
     facts: list[dict[str, bytes]] = field(default_factory=list)  # in pages (`job/facts.py`)
     inner_steps: int = 0  # an H below the run's (`rounds/short_interval.py`); 0: none
-    raised_at: int = 0  # the merge count when that H last proved too small
-    spares: dict[int, int] = field(default_factory=dict)  # their last items per step (`job/spares.py`)
-    larger_parts: bool | None = None  # `job/larger_parts.py`; None for a job that keeps earlier rules
-    link_factor: int = 1  # by which slow links enlarge the parts (`job/larger_parts.py`)
+    spares: dict[int, int] = field(default_factory=dict)  # their last items per step
     stability: Stability | None = None  # `job/strides.py`; None for a task, and for a job that keeps earlier rules
-
-    @property
-    def expected_steps(self) -> int:
-        """A job of unknown length is assumed to be half done."""
-        if self.recipe.is_unchanged_loop:
-            return max(ASSUMED_STEPS, 2 * int(self.done / self.recipe.batch))
-        return self.recipe.steps
-
-
-@dataclass
-class PartGrowth:
-    """How far a trainer's parts have grown for the sake of speed (`job/long_strides.py`)."""
-
-    factor: int = 1  # the recipe's batches that they add up to
-    workers: list[int] = field(default_factory=list)
-    efficiencies: dict[int, float] = field(default_factory=dict)  # by factor: their speed, relative to whole batches
-    measured_factor: int = 0
-    settled_at: float = 0.0  # the job's step from which their speeds are those of that factor
-    shrinks: int = 0  # Each doubles the wait for the next growth,
-    retry_at: float = 0.0  # which ends at this step.
-
-    def restart(self, workers: list[int]) -> None:
-        self.factor = 1
-        self.workers = workers
-        self.efficiencies = {}
-        self.measured_factor = 0
 
 
 @dataclass
@@ -160,17 +126,7 @@ class Stall:
     since: float
     awaited_since: float | None = None  # since when another worker is further
     is_overdue: bool = False  # The others no longer wait for it.
-    was_loading: bool = False  # Its last heartbeat has reported the start of a loader.
-
-
-@dataclass
-class SpareRest:
-    """Some spares of an unchanged loop leave the host's link to the others (`job/resting_spares.py`)."""
-
-    spares: set[int]
-    pause_batches: int  # between two pauses, when it began
-    kept: set[int]  # the workers that go on using the link
-    trial_end: float  # Up to this position, the others' measured waits may be those of the shared link.
+    was_busy: bool = False  # Its last heartbeat has reported an evaluation, or the start of a loader.
 
 
 @dataclass
@@ -178,22 +134,12 @@ class Slicing:
     """The timers of an unchanged loop (`job/unchanged_loop.py`), and what was last announced about it."""
 
     stalls: dict[int, Stall] = field(default_factory=dict)  # by incarnation
-    turns: dict[int, int] = field(default_factory=dict)  # by incarnation, if they take turns (`job/turns.py`)
+    turns: dict[int, int] = field(default_factory=dict)  # by incarnation, if they take turns
     announced: Positions | None = None
     announced_at: float = 0.0
-    rebalances: int = 0  # new divisions that only the workers' speeds have asked for
-    unbalanced_since: float | None = None
-    slow_linked: set[int] = field(default_factory=set)  # the workers that their links have made spares
-    pace_check: PaceCheck = field(default_factory=PaceCheck)
     pauses: PauseForecast = field(default_factory=PauseForecast)
-    rest: SpareRest | None = None
-    is_rest_futile: bool = False
     deferred: set[int] | None = None  # the resting spares without unmerged work, whose downloads the calls suspend
     recalled: dict[int, list[int]] = field(default_factory=dict)  # the versions that each of them needs afterwards
-
-    @property
-    def resting(self) -> set[int]:
-        return set() if self.rest is None else self.rest.spares
 
 
 @dataclass
@@ -660,10 +606,10 @@ class State:
     commands: list[str] = field(default_factory=list)  # ids of executed commands
     data: DataQueue | None = None  # None before the first range request
     job: JobState | None = None
-    spares_fit_at: float | None = None  # when the job's spares last were the best choice
+    plan: JobPlan = field(default_factory=JobPlan)
+    wants_plan: bool = False  # The driver must step a `Planned` next.
+    ready: set[int] = field(default_factory=set)  # the job's workers that could train now
     slicing: Slicing = field(default_factory=Slicing)
-    evaluation_waits: EvaluationWaits = field(default_factory=EvaluationWaits)
-    part_growth: PartGrowth = field(default_factory=PartGrowth)
     job_end: JobEnd = field(default_factory=JobEnd)
     changed: set[int] = field(default_factory=set)  # members whose record has to be stored
     removed: set[int] = field(default_factory=set)  # members whose record is to be deleted
@@ -700,7 +646,7 @@ class State:
     @property
     def real_inner_steps(self) -> int:
         """The steps between two merges, which exceed H if the rounds wait for the workers' links."""
-        if self.revision < 14 or not self.fragments:
+        if not self.fragments:
             return self.inner_steps
         return max(self.inner_steps, round(median(fragment.merged_steps for fragment in self.fragments)))
 
@@ -753,6 +699,14 @@ class State:
             if oldest.role == "worker":
                 known = oldest.name in self.earlier or len(self.earlier) < EARLIER_KEPT
                 self.earlier.setdefault(oldest.name if known else OTHERS, Earlier()).add(oldest)
+
+    @property
+    def allows_spares(self) -> bool:
+        """Whether the plan may leave workers out. Nobody else has a worker's own data."""
+        if self.job is None or not self.job.recipe.is_of_a_script or not self.spec.job.spares:
+            return False
+        workers = (member for member in self.members.values() if member.live and member.capacity is not None)
+        return self.spec.rounds.quorum in (1, "all") and all(member.shares_data for member in workers)
 
     def is_spare(self, member: Member) -> bool:
         return self.job is not None and member.incarnation in self.job.spares

@@ -6,9 +6,9 @@ from collections import defaultdict, deque
 
 from anabranch._util.values import brief
 from anabranch.orchestrator.core.rounds.grace import GRACE_HEADROOM
+from anabranch.orchestrator.core.rounds.inner_steps import H_CHOICES
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.status.findings import Finding
-from anabranch.orchestrator.core.tuning import H_CHOICES
 
 SAMPLES_KEPT = 2  # samples per fragment; the fastest counts, which filters out stalls
 MIN_S = 0.1  # Faster rounds are dominated by fixed costs, which the remedies do not lower.

@@ -122,19 +122,6 @@ def test_another_dataset_is_refused_and_says_what_differs(bench: Bench) -> None:
         assert "25" in grant.refused
 
 
-@pytest.mark.parametrize("revision", [1, 2])
-def test_an_old_journal_still_refuses_another_dataset(bench, revision):
-    bench.state.revision = revision
-    ask(bench, "a")
-    assert queue(bench).reading == 1
-    bench.leave("a")
-    bench.puppets["a"].silent = True
-    bench.elapse(4.0)
-    assert told_one(msg.Leases, ask(bench, "b", items=50)).refused
-    bench.state.revision = 3
-    assert granted(ask(bench, "b", items=50))
-
-
 def test_a_run_of_an_earlier_release_goes_over_to_what_is_read_now_once_nobody_trains_on_what_was(bench):
     held = [*granted(ask(bench, "a", 3)), *granted(ask(bench, "b"))]
     queue(bench).reading = 0

@@ -19,7 +19,7 @@ from anabranch.checkpoints.reading import Restored
 from anabranch.errors import MalformedMessage
 from anabranch.orchestrator.core import stored_state
 from anabranch.orchestrator.core.events import Event, Offer
-from anabranch.orchestrator.core.job.evaluation_waits import EvaluationWaits
+from anabranch.orchestrator.core.job.plan import JobPlan
 from anabranch.orchestrator.core.ledger import Account
 from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.rounds.grace import RoundTimes
@@ -39,7 +39,6 @@ from anabranch.orchestrator.core.state import (
     Lately,
     LeasedRange,
     Member,
-    PartGrowth,
     RefusedAnswer,
     Round,
     Scores,
@@ -97,7 +96,7 @@ def a_job() -> JobState:
     return JobState(
         msg.JobRecipe(steps=5, batch=5, epoch_steps=3, start=1, seed=9), dataset_items=14, settled=7.0, done=9.0,
         discount=0.5, batches={7: 4}, stage="stopping", reason="early", closed=True, evaluated_step=3,
-        inner_steps=2, raised_at=5, spares={8: 1}, link_factor=4,
+        inner_steps=2, spares={8: 1},
     )  # fmt: skip
 
 
@@ -378,10 +377,10 @@ def a_state() -> State:
         removed={6},
         unmarked=[(7, 1)],
         committing=[NOW - 2.5],
-        spares_fit_at=2.0,
-        slicing=Slicing(rebalances=1),
-        evaluation_waits=EvaluationWaits(steps=2.0),
-        part_growth=PartGrowth(factor=2),
+        wants_plan=True,
+        slicing=Slicing(announced_at=1.0),
+        plan=JobPlan(turns={7: 2}, spares=(8,)),
+        ready={7},
         unmerged_since=NOW - 20.0,
         failure="quorum 1/2",
     )
@@ -494,8 +493,8 @@ def test_of_a_member_exactly_what_is_named_does_not_survive() -> None:
             "spec nonce revision members init_given init_reading orphaned due_at memory full unsaved draining "
             "init_requests initial "
             "evaluating "
-            "changed removed unmarked committing unmerged_since spares_fit_at slicing failure joiners "
-            "part_growth evaluation_waits",
+            "changed removed unmarked committing unmerged_since slicing failure joiners "
+            "plan wants_plan ready",
         ),
         (
             stored_state.FRAGMENT_NOT_STORED,

@@ -7,7 +7,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from statistics import fmean
 
-from anabranch.frontends.unchanged_loop.membership.time_account import TimeAccount
+from anabranch.job.time_account import TimeAccount
 from anabranch.orchestrator.core.instructions import Merge
 from anabranch.orchestrator.core.job import progress
 from anabranch.queue.protocol.messages import (
@@ -49,6 +49,7 @@ class Worker:
     account: TimeAccount
     stage: str = "training"  # or "merging", "downloading", "evaluating", "hung"
     speed: float = 1.0  # as it reports it
+    slowness: float = 1.0  # by which its batches and evaluations really take longer
     link_weight: float = 1.0  # with which its uploads compete for a shared link
     missed: int = 0
     is_deferred: bool = False
@@ -63,11 +64,14 @@ class Worker:
 
 
 class LinkedLoop:
-    """`update_s` is the time in which one update of the whole model crosses an idle link."""
+    """`update_s` is the time in which one update of the whole model crosses an idle link.
 
-    def __init__(self, workers, update_s, revision=None, *, expected_workers=0, exact_epochs=True):
+    The script reveals that it has so many `epochs`.
+    """
+
+    def __init__(self, workers, update_s, *, expected_workers=0, exact_epochs=True, epochs=1000):
         self.bench = Bench(parse_spec({"job": {"exact_epochs": exact_epochs}}), sizes=[100_000] * FRAGMENTS)
-        self.bench.state.revision = revision or self.bench.state.revision
+        self.expected_batches = max(1, epochs * EPOCH_BATCHES)
         self.workers = {}
         self.merges = []  # the number of updates in each
         self.batch_s = {}  # the real time of a batch, by the number of workers that train. They report BATCH_S.
@@ -194,7 +198,7 @@ class LinkedLoop:
                 worker.account.end_wait(position, now - worker.since, is_training=is_training)
                 worker.stage = "evaluating"
                 worker.since = now
-        if worker.stage == "evaluating" and now - worker.since >= self.evaluation_s:
+        if worker.stage == "evaluating" and now - worker.since >= worker.slowness * self.evaluation_s:
             worker.account.end_pause()
             worker.stage = "training"
             worker.epochs += 1
@@ -205,9 +209,9 @@ class LinkedLoop:
         if is_training:
             turns = self.bench.state.slicing.turns
             share = turns[worker.puppet.incarnation] / sum(turns.values()) if turns else 1.0
-            if worker.position > slowest + LEAD_BATCHES:
+            if worker.position > slowest + LEAD_BATCHES + self.bench.state.plan.extra_lead:
                 return True
-            steps = TICK_S / self.batch_s.get(len(self.training), BATCH_S)
+            steps = TICK_S / self.batch_s.get(len(self.training), BATCH_S) / worker.slowness
             reached = worker.position + steps / share
             worker.own_steps += steps
             worker.puppet.train(int(worker.own_steps))
@@ -224,12 +228,15 @@ class LinkedLoop:
     def _capacity(self, worker):
         position = int(worker.position)
         pace = ScriptPace(
-            position=position, missed=worker.missed, accumulation=1, times=worker.account.times(position)
+            position=position,
+            missed=worker.missed,
+            accumulation=1,
+            expected_batches=self.expected_batches,
+            times=worker.account.times(position),
         )
         speed = worker.speed * BATCH / BATCH_S
         fields = {"items_per_s": speed, "alone_per_s": speed, "pace": pace, "noise": 0.1}
-        if self.bench.state.revision >= 15:
-            fields |= {"rate_headroom": 1.0, "expected_workers": self._expected_workers}
+        fields |= {"rate_headroom": 1.0, "expected_workers": self._expected_workers}
         return Capacity(least=BATCH, most=BATCH, grain=BATCH, **fields)
 
     def _report(self, worker, *, is_waiting):

@@ -20,7 +20,7 @@ MAX_SHARE = 1 / 3  # of the job, so that a short one has steps left in which to 
 
 def is_allowed(state: State, member: Member, request: RangeRequest) -> bool:
     """Whether a range request counts although the run has no model yet."""
-    if state.revision < 7 or (recipe := request.recipe) is None or not recipe.steps or state.orphaned:
+    if (recipe := request.recipe) is None or not recipe.steps or state.orphaned:
         return False
     if state.job is not None:
         has_same_model = request.initial is not None and request.initial == state.initial
@@ -29,9 +29,9 @@ def is_allowed(state: State, member: Member, request: RangeRequest) -> bool:
     return member in asked and all(member.register.step == recipe.start for member in asked)
 
 
-def holds_its_own_model(state: State, message: Progress) -> bool:
+def holds_its_own_model(message: Progress) -> bool:
     """Whether a heartbeat's versions are those of a head start, and not of a run that the server has lost."""
-    return state.revision >= 7 and not message.timeline and max(message.adopted, default=0) <= 0
+    return not message.timeline and max(message.adopted, default=0) <= 0
 
 
 def reported(member: Member, message: Progress) -> None:

@@ -11,10 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from anabranch.orchestrator.core import ending, evaluations, ranges
-from anabranch.orchestrator.core.events import Received
+from anabranch.orchestrator.core.events import Planned, Received
 from anabranch.orchestrator.core.instructions import Consume, Instruction, Note
-from anabranch.orchestrator.core.job import progress, scores, spares, strides, unchanged_loop
-from anabranch.orchestrator.core.rounds import eligibility, outcomes
+from anabranch.orchestrator.core.job import progress, resting_spares, scores, strides, unchanged_loop
+from anabranch.orchestrator.core.rounds import eligibility, outcomes, short_interval
 from anabranch.orchestrator.core.state import DataQueue, JobState, Member, State
 from anabranch.queue.protocol.messages import JobReport
 
@@ -48,6 +48,7 @@ def _stop_early(state: State, job: JobState, reason: str) -> Iterator[Instructio
         job.stage = "stopping"
         job.reason = reason
         yield Note(reason, "job")
+        yield from resting_spares.review(state, job)
         yield from progress.announce(state, job, always=True)
 
 
@@ -59,10 +60,13 @@ def review(state: State, now: float) -> Iterator[Instruction]:
         yield from _close(state, job, now)
         return
     if job.recipe.is_unchanged_loop:
-        yield from unchanged_loop.review(state, now, rebalances=True)
+        yield from unchanged_loop.review(state, now, replans=True)
         return
-    yield from spares.review(state, job, lambda member: _hangs(member, state, now), now)
-    yield from progress.announce(state, job)
+    if job.recipe.steps and job.stage == "training":
+        state.ready = {number for number in progress.workers(state) if _is_ready(state, state.members[number], now)}
+        state.wants_plan = True
+    else:
+        yield from progress.announce(state, job)
     if not job.recipe.steps:
         return
     reason = evaluations.out_of_patience(state)
@@ -76,19 +80,47 @@ def review(state: State, now: float) -> Iterator[Instruction]:
     yield from finish_training(state, now)
 
 
+def planned(state: State, event: Planned, now: float) -> Iterator[Instruction]:
+    """Carry out the plan that a review has asked for."""
+    job = state.job
+    state.wants_plan = False
+    if job is None or job.stage != "training" or state.stopped:
+        return
+    state.plan = event.plan
+    for what, text in event.notes:
+        yield Note(text, what)
+    yield from short_interval.follow_plan(state, job)
+    yield from resting_spares.review(state, job)
+    if job.recipe.is_unchanged_loop:
+        yield from unchanged_loop.follow_plan(state, job, now)
+        return
+    parts = job.batches | job.spares
+    spares = {number: one for number, one in progress.workers(state).items() if number in event.plan.spares}
+    job.spares = {number: parts.get(number, capacity.most) for number, capacity in spares.items()}
+    yield from progress.announce(state, job)
+    yield from ranges.serve_waiting(state)
+
+
+def _is_ready(state: State, member: Member, now: float) -> bool:
+    if not state.initialized:  # `head_start.py` chooses the spares.
+        return not state.is_spare(member)
+    return not _hangs(member, state, now) and not resting_spares.has_old_weights(state, member.incarnation)
+
+
 def _note_evaluations(state: State, now: float) -> None:
-    if state.revision >= 6:
-        evaluating = ((member.incarnation, member.steps) for member in state.members.values() if member.evaluating)
-        since = state.job_end.evaluating_since
-        state.job_end.evaluating_since = {
-            number: since[number] if since.get(number, (-1,))[0] == steps else (steps, now)
-            for number, steps in evaluating
-        }
+    evaluating = ((member.incarnation, member.steps) for member in state.members.values() if member.evaluating)
+    since = state.job_end.evaluating_since
+    state.job_end.evaluating_since = {
+        number: since[number] if since.get(number, (-1,))[0] == steps else (steps, now)
+        for number, steps in evaluating
+    }
 
 
 def _is_stuck(member: Member, state: State, now: float) -> bool:
     """Whether a worker still sends heartbeats, but holds back ranges that others wait for."""
     if not member.live or member.idle:
+        return False
+    if resting_spares.is_catching_up(state, member):
         return False
     if member.evaluating:  # It may hang, and has sent its updates before it began.
         return now - state.job_end.evaluating_since.get(member.incarnation, (0, now))[1] > STUCK_S
@@ -115,6 +147,7 @@ def finish_training(state: State, now: float) -> Iterator[Instruction]:
     if job.stage != "closing" and not _is_merged(state, data, job, now):
         return
     job.stage = "closing"
+    yield from resting_spares.review(state, job)
     if state.rounds:
         return
     yield from strides.stop_if_diverged(state, job)

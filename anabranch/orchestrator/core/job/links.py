@@ -1,24 +1,25 @@
-"""How often the links of a job's workers let them merge."""
+"""How long an update takes on the links of a job's workers."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import islice
 
-from anabranch.orchestrator.core import tuning
-from anabranch.orchestrator.core.rounds import short_interval
 from anabranch.orchestrator.core.state import JobState, State
 
+SLOW_LINK_S = 3.0  # for an update of the whole model. A busy machine alone can cause shorter times.
+VERY_SLOW_LINK_S = 10.0  # Such a link shows before its first transfers have ended.
+FINAL_TRANSFERS = 2  # After a job's last step, first the updates in transit arrive, and then the remaining ones.
 MAX_COMPARED = 32  # workers from whose links an unmeasured one is estimated
 
 
 def update_s(state: State, workers: Iterable[int]) -> float:
     """Return the time in which an update of the whole model crosses the slowest link of these workers."""
     numbers = list(workers)
-    if state.revision >= 16 and len(numbers) == 1:
+    if len(numbers) == 1:
         return known_update_s(state, numbers[0])
     times_s = [_measured_update_s(state, number) for number in numbers]
-    if state.revision >= 16 and not all(times_s):
+    if not all(times_s):
         times_s.append(_very_slow_update_s(state, numbers))
     return max(times_s, default=0.0)
 
@@ -45,11 +46,9 @@ def least_update_s(state: State, number: int) -> float:
 def known_update_s(state: State, number: int) -> float:
     """Return the measured time or, since a very slow link takes long to measure, the least that it can be."""
     measured_s = _measured_update_s(state, number)
-    if measured_s or state.revision < 15:
+    if measured_s:
         return measured_s
     # The workers share the host's link, so it counts like the slowest of them.
-    if state.revision < 16:
-        return _very_slow_update_s(state, state.slicing.stalls.keys() & state.members.keys())
     present = (other for other, member in state.members.items() if member.live and member.capacity is not None)
     return _very_slow_update_s(state, islice(present, MAX_COMPARED))
 
@@ -57,22 +56,16 @@ def known_update_s(state: State, number: int) -> float:
 def _very_slow_update_s(state: State, workers: Iterable[int]) -> float:
     """Return the least time on the slowest of their links, or 0 if a busy machine could explain that."""
     least_s = max((_measured_update_s(state, one) or least_update_s(state, one) for one in workers), default=0.0)
-    return least_s if least_s >= tuning.VERY_SLOW_LINK_S else 0.0
-
-
-def period_s(state: State, workers: Iterable[int]) -> float:
-    """Return their shortest sync period."""
-    fragment_s = update_s(state, workers) / len(state.fragments)
-    return short_interval.cycle_s(state.pacing, fragment_s, state.averages.sync_s or 0.0)
+    return least_s if least_s >= VERY_SLOW_LINK_S else 0.0
 
 
 def has_slow_spares(state: State, job: JobState) -> bool:
     """Whether one worker trains, and a spare needs seconds to download an update."""
-    if state.revision < 15 or len(job.batches) != 1:
+    if len(job.batches) != 1:
         return False
     return bool(slow_spares(state, job))
 
 
 def slow_spares(state: State, job: JobState) -> list[int]:
     spares = (number for number in job.spares if number in state.members)
-    return [number for number in spares if known_update_s(state, number) >= tuning.SLOW_LINK_S]
+    return [number for number in spares if known_update_s(state, number) >= SLOW_LINK_S]

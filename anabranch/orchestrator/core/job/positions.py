@@ -26,6 +26,7 @@ def announce(
         versions=[fragment.version for fragment in state.fragments],
         turns=[slicing.turns.get(number, 0) for number in workers] if slicing.turns else [],
         passes=1 / job.discount if slicing.turns else 0.0,
+        extra_lead=state.plan.extra_lead,
         own_weights=_keeps_own_weights(state, job),
     )
     last = slicing.announced
@@ -55,13 +56,13 @@ def _keeps_own_weights(state: State, job: JobState) -> bool:
     has_taken_over = capacity.pace is None or capacity.pace.missed > MAX_MISSED_BATCHES
     if has_taken_over and any(any(state.members[spare].held) for spare in job.spares):
         return False  # Only that spare's weights may have the steps that this worker has missed.
-    return state.slicing.pace_check.wants_one_worker or links.has_slow_spares(state, job)
+    return state.plan.own_weights
 
 
 def _merged_position(state: State, job: JobState, paces: Mapping[int, ScriptPace]) -> int:
     """A worker that has just become a spare may still hold work, which counts unless it hangs."""
     workers = list(job.batches)
-    if state.revision >= 14 and workers:
+    if workers:
         hung = {number for number, stall in state.slicing.stalls.items() if stall.is_overdue}
         workers += [number for number in job.spares.keys() - hung if any(state.members[number].held)]
     return min((_merged_up_to(state.members[number], paces[number]) for number in workers), default=-1)

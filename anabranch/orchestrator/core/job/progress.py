@@ -7,12 +7,11 @@ leased once, apart from the work of dead workers.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from itertools import islice
 
-from anabranch.orchestrator.core import tuning
 from anabranch.orchestrator.core.instructions import Instruction, LogHints, Note, Send
-from anabranch.orchestrator.core.job import division, larger_parts, links, long_strides, strides
+from anabranch.orchestrator.core.job import division, links, strides
 from anabranch.orchestrator.core.job.earned_stride import Stability
 from anabranch.orchestrator.core.rounds.link_waits import LARGE_MODEL_PARAMETERS
 from anabranch.orchestrator.core.state import DataQueue, JobState, Member, State
@@ -49,15 +48,12 @@ def declare_script(state: State, member: Member, request: RangeRequest, recipe: 
     before = float(data.epoch * data.items + data.next * data.range_items)
     state.data = data
     state.job = JobState(recipe, request.items, before, before)
-    if state.revision >= 14:
-        state.job.stability = Stability()
+    state.job.stability = Stability()
     state.initial = None if state.initialized else request.initial
     if recipe.is_unchanged_loop:
         declared = f"{member.name} declared the job: the steps of an unchanged loop"
     else:
         declared = f"{member.name} declared the job: {recipe.steps:,} steps"
-        if state.revision >= 9 and recipe.averaged:
-            state.job.larger_parts = False
     remarks = ""
     if recipe.start:
         remarks += f", resumed at step {recipe.start:,}"
@@ -87,8 +83,8 @@ def workers(state: State) -> dict[int, Capacity]:
     return dict(islice(live, MAX_WORKERS))
 
 
-def _training(state: State, job: JobState) -> dict[int, Capacity]:
-    return {number: worker for number, worker in workers(state).items() if number not in job.spares}
+def training(state: State, spares: Collection[int]) -> dict[int, Capacity]:
+    return {number: worker for number, worker in workers(state).items() if number not in spares}
 
 
 def length(state: State, job: JobState) -> int | None:
@@ -143,31 +139,26 @@ def may_lease(state: State, data: DataQueue, member: Member) -> bool:
 def _may_soon_have_spares(state: State, job: JobState) -> bool:
     """Whether a job's links have yet to carry two updates. A new spare trains all the examples that it holds."""
     is_young = state.merges < 2 * len(state.fragments)
-    return state.revision >= 17 and is_young and len(job.batches) > 1 and sum(state.sizes) >= LARGE_MODEL_PARAMETERS
+    return is_young and len(job.batches) > 1 and sum(state.sizes) >= LARGE_MODEL_PARAMETERS
 
 
 def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[Instruction]:
     """Divide the batch again, and broadcast the job's status if it has changed."""
-    fleet = _training(state, job)
+    fleet = training(state, job.spares)
     done = trained(state, job)
-    yield from larger_parts.review(
-        state, job, {number: capacity for number, capacity in fleet.items() if capacity.items_per_s}
-    )
-    yield from long_strides.review(state, job, fleet)
-    factor = long_strides.factor(state, job)
-    batches = division.divide(job.recipe.batch * factor, fleet, job.batches)
-    oversize = division.oversize(job.recipe.batch, _measured(fleet) if state.revision >= 8 else fleet, batches)
+    plan = state.plan
+    batches, oversize = divide(job, fleet, plan.factor)
     exact = state.spec.job.exact_epochs or not job.recipe.steps
     noise = division.noise(job.recipe.batch, fleet)
-    if exact:
+    if exact or (fleet and oversize <= division.TOLERATED_OVERSIZE):
         discount = 1.0
-    elif fleet:
-        discount = _discount(state, job, fleet, oversize)
+    elif fleet:  # Workers may have come or gone since the plan was made, which must not lengthen the stride.
+        discount = max(division.MIN_DISCOUNT, round(plan.discount * min(1.0, plan.oversize / oversize), 2))
     else:
         discount = job.discount
     unlimited = discount
     discount = strides.limit_parts(job, fleet, oversize, discount, exact=exact)
-    if (discount < 1) != (job.discount < 1) and job.stage == "training" and factor == 1:
+    if (discount < 1) != (job.discount < 1) and job.stage == "training" and plan.factor == 1:
         yield Note(
             _explain(oversize, discount, is_growing=discount < unlimited and job.recipe.averaged),
             "job",
@@ -183,22 +174,11 @@ def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[I
         yield Send(f"the job has trained {done:,.0f} items", status(state, job))
 
 
-def _discount(state: State, job: JobState, fleet: dict[int, Capacity], oversize: float) -> float:
-    """A worker that takes long strides reports a higher noise, which must not lengthen the strides of the others."""
-    plain = {number: one for number, one in fleet.items() if state.revision < 17 or not one.rate_headroom}
-    noise = division.noise(job.recipe.batch, plain) or division.noise(job.recipe.batch, fleet)
-    # The further examples of larger parts must make up for drift, so their stride stays short.
-    may_exceed_root = state.revision >= 12 and larger_parts.factor(job) == 1 and len(plain) == len(fleet)
-    inner_steps = state.real_inner_steps if may_exceed_root else None
-    usual = division.discount(oversize, noise, inner_steps, is_fragile=job.recipe.response == "linear")
-    if long_strides.are_allowed(state, job, fleet):
-        return max(usual, long_strides.discount(job, fleet, oversize, state.real_inner_steps))
-    return usual
-
-
-def _measured(fleet: dict[int, Capacity]) -> dict[int, Capacity]:
-    """Leave out joiners. Their speed is a guess, and their first step may compile the model for minutes."""
-    return {number: capacity for number, capacity in fleet.items() if capacity.items_per_s} or fleet
+def divide(job: JobState, fleet: dict[int, Capacity], factor: int) -> tuple[dict[int, int], float]:
+    """Return the parts and their oversize. That leaves out joiners, whose first step may compile for minutes."""
+    parts = division.divide(job.recipe.batch * factor, fleet, job.batches)
+    measured = {number: capacity for number, capacity in fleet.items() if capacity.items_per_s}
+    return parts, division.oversize(job.recipe.batch, measured or fleet, parts)
 
 
 def _explain(oversize: float, discount: float, *, is_growing: bool) -> str:
@@ -261,7 +241,7 @@ def cycle_s(state: State) -> float:
 
 def ends_on_a_slow_link(state: State) -> bool:
     """Whether a merge may be its fragment's last, and a worker would wait long for the model's second half."""
-    if state.revision < 7 or (job := state.job) is None or not job.recipe.steps:
+    if (job := state.job) is None or not job.recipe.steps:
         return False
     is_near = job.stage != "training" or job.recipe.steps - trained(state, job) / job.recipe.batch <= LAST_STEPS
     return is_near and REMAINDER_TRANSFERS * cycle_s(state) >= SLOW_REMAINDER_S
@@ -272,27 +252,18 @@ def speedup(state: State, job: JobState) -> float | None:
     measured = measured_speedup(state, job)
     if measured is not None:
         return measured
-    fleet = _training(state, job).values()
+    fleet = training(state, job.spares).values()
     alone = max((capacity.alone_per_s for capacity in fleet), default=0.0)
-    if alone <= tuning.MIN_ITEMS_PER_S:
+    if alone <= division.MIN_ITEMS_PER_S:
         return None
     together = job.discount * sum(capacity.items_per_s for capacity in fleet)
     items = length(state, job)
     if not items or not together:
         return together / alone
-    seconds = job.head_start_s + (items - job.head_start) / together + tuning.FINAL_TRANSFERS * cycle_s(state)
+    seconds = job.head_start_s + (items - job.head_start) / together + links.FINAL_TRANSFERS * cycle_s(state)
     return items / alone / seconds
 
 
 def measured_speedup(state: State, job: JobState) -> float | None:
-    """Compare an unchanged loop's time so far with that of its batches and evaluations on the fastest worker."""
-    fleet = workers(state)
-    training = [fleet[number] for number in job.batches if number in fleet]
-    reports = [worker.pace.times for worker in training if worker.pace is not None and worker.pace.times is not None]
-    alone_per_s = max((worker.alone_per_s for worker in fleet.values()), default=0.0)
-    if not reports or alone_per_s <= tuning.MIN_ITEMS_PER_S:
-        return None
-    times = max(reports, key=lambda times: times.elapsed_s)  # A later worker has passed some batches quickly.
-    if not times.elapsed_s:
-        return None
-    return (times.batches * job.recipe.batch / alone_per_s + times.script_s) / times.elapsed_s
+    """Compare a script's time so far with that of its batches and evaluations on the fastest worker."""
+    return state.plan.measured_speedup if job.recipe.is_of_a_script else None

@@ -16,17 +16,16 @@ from anabranch.orchestrator.core.state import JobState, Member, ScriptEvaluation
 from anabranch.queue.protocol.messages import REASON_LIMIT, JobReport
 
 OPEN_KEPT = 8  # evaluations without a result, whose workers may have died; each holds back a checkpoint
-OPEN_KEPT_BEFORE_6 = 4
 RANKED_KEPT = 8  # whose results may not have reached their checkpoints yet
 
 
 def begun(state: State, job: JobState, member: Member, step: int) -> Iterator[Instruction]:
     if step > job.evaluated_step and evaluations.is_comparable(state, member) and not state.stopped:
         job.evaluated_step = step
-        if state.revision >= 17 and not job.recipe.is_unchanged_loop:
+        if not job.recipe.is_unchanged_loop:
             state.slicing.pauses.note_pause(step)
         state.job_end.evaluations.append(ScriptEvaluation(step))
-        _forget(state, OPEN_KEPT if state.revision >= 6 else OPEN_KEPT_BEFORE_6, ranked=False)
+        _forget(state, OPEN_KEPT, ranked=False)
         yield Checkpoint(f"the scripts evaluate at step {step:,}")
 
 
@@ -47,8 +46,7 @@ def measured(state: State, member: Member, report: JobReport) -> Iterator[Instru
         None,
     )
     score = report.loss if report.score is None else report.score
-    usable = report.loss is not None or state.revision >= 6
-    if waiting is not None and score is not None and usable and evaluations.is_comparable(state, member):
+    if waiting is not None and score is not None and evaluations.is_comparable(state, member):
         waiting.result = member.register, report.loss, score
         yield from _record(state)
 
@@ -59,7 +57,7 @@ def _record(state: State) -> Iterator[Instruction]:
             evaluation.ranked = True
             by, loss, score = evaluation.result
             yield evaluations.record(state, by, evaluation.tokens, loss, score)
-    _forget(state, RANKED_KEPT if state.revision >= 6 else 0, ranked=True)
+    _forget(state, RANKED_KEPT, ranked=True)
     yield from _publish(state)
 
 

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from anabranch.orchestrator.core import ending, tuning
+from anabranch.orchestrator.core import ending
 from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.instructions import Instruction, Note
-from anabranch.orchestrator.core.job import turns
+from anabranch.orchestrator.core.job import division
 from anabranch.orchestrator.core.state import JobState, State
 from anabranch.queue.protocol.messages import Capacity
 
@@ -18,20 +18,21 @@ from anabranch.queue.protocol.messages import Capacity
 def limit_turns(job: JobState, dealt: Mapping[int, int], fleet: Mapping[int, Capacity], *, exact: bool) -> None:
     """Lower the discount that an unchanged loop has just got, until no worker's stride is unearned."""
     accumulation = max([1, *(worker.pace.accumulation for worker in fleet.values() if worker.pace)])
-    job.discount = _earned(job, fleet, turns.longest_stride(dealt, accumulation), job.discount, exact=exact)
+    longest = max(1.0, sum(dealt.values()) / min(dealt.values(), default=1) / accumulation)
+    job.discount = _earned(job, fleet, longest, job.discount, exact=exact)
 
 
 def limit_parts(
     job: JobState, fleet: Mapping[int, Capacity], oversize: float, discount: float, *, exact: bool
 ) -> float:
     """Return the discount for a fleet whose parts add up to `oversize` batches."""
-    if oversize <= tuning.TOLERATED_OVERSIZE:
+    if oversize <= division.TOLERATED_OVERSIZE:
         oversize = 1.0
     if job.recipe.response == "unknown" and not exact:
         earned = 1 / oversize
     else:
         earned = _earned(job, fleet, oversize, discount, exact=exact)
-    return min(discount, max(tuning.MIN_DISCOUNT, round(earned, 2)))
+    return min(discount, max(division.MIN_DISCOUNT, round(earned, 2)))
 
 
 def _earned(job: JobState, fleet: Mapping[int, Capacity], full: float, discount: float, *, exact: bool) -> float:

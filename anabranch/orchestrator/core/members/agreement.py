@@ -127,7 +127,7 @@ def _look(state: State) -> Iterator[Instruction]:
 def _is_significant(state: State, standing: Standing, usual: float) -> bool:
     if standing.measured < MIN_COMPARISONS or usual < MEANINGFUL_COSINE:
         return False
-    if state.revision < 17 or state.job is None or not state.job.recipe.is_of_a_script:
+    if state.job is None or not state.job.recipe.is_of_a_script:
         return True
     # A script trains until it converges. Every worker's cosine then wanders around zero for many merges.
     return standing.idle >= MIN_COMPARISONS or usual - standing.agreement >= CHANCE_GAP

@@ -12,10 +12,7 @@ SIZE_CAP = 100  # A dataset counts as at most this many times the median size.
 
 def must_agree(state: State, member: Member) -> bool:
     """Whether disagreement with other workers is evidence against this one (`limits.quarantine`)."""
-    if state.revision >= 2:
-        scope = state.spec.limits.quarantine
-    else:
-        scope = "all"
+    scope = state.spec.limits.quarantine
     if scope == "shared-data":
         return member.shares_data or member.standing.shared
     return scope == "all"

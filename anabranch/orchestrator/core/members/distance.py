@@ -3,6 +3,7 @@
 Such a straggler is not called or awaited, and does not pace rounds. It pushes updates asynchronously, and each is
 merged into the version current on arrival. Every call lists the workers in push mode. Enough workers for a quorum are
 always called, so if all links are slow, the rounds slow down. A script's job calls at least half of its workers.
+It calls all that train if its plan may choose spares instead.
 """
 
 from __future__ import annotations
@@ -11,8 +12,8 @@ from collections.abc import Iterator
 from statistics import median_high
 
 from anabranch._util.values import brief
-from anabranch.orchestrator.core import tuning
 from anabranch.orchestrator.core.instructions import Instruction, Note
+from anabranch.orchestrator.core.job import links
 from anabranch.orchestrator.core.members.leaving import who
 from anabranch.orchestrator.core.rounds import closing, eligibility, link_waits
 from anabranch.orchestrator.core.state import Member, State
@@ -35,8 +36,8 @@ def limit_s(state: State, now: float, rounds: RoundsSpec | None = None, step_s: 
     if link_waits.applies(state):
         return max(LATE_INTERVAL_SHARE * interval_s, _limit_of_a_job_s(state))
     workers = eligibility.candidates(state, now)
-    if state.revision >= 9:  # A serving machine makes no rounds due, so it cannot replace a slower worker.
-        workers = [m for m in workers if m.serving is None or m.serving.stage == "free"] or workers
+    # A serving machine makes no rounds due, so it cannot replace a slower worker.
+    workers = [m for m in workers if m.serving is None or m.serving.stage == "free"] or workers
     needed = sorted(m.transfer_s for m in workers if m.transfer_s)
     if not needed:
         return None
@@ -48,7 +49,7 @@ def limit_s(state: State, now: float, rounds: RoundsSpec | None = None, step_s: 
 def _limit_of_a_job_s(state: State) -> float:
     """The fastest link says nothing about the others, because one worker usually shares the host's machine."""
     measured = [m.transfer_s for m in state.members.values() if m.live and m.capacity is not None and m.transfer_s]
-    return max(SLOW_LINK_FACTOR * median_high(measured or [0.0]), tuning.SLOW_LINK_S / len(state.fragments))
+    return max(SLOW_LINK_FACTOR * median_high(measured or [0.0]), links.SLOW_LINK_S / len(state.fragments))
 
 
 def look(state: State, now: float) -> Iterator[Instruction]:
@@ -56,9 +57,12 @@ def look(state: State, now: float) -> Iterator[Instruction]:
     limit = limit_s(state, now)
     workers = [member for member in state.members.values() if member.is_worker and member.live]
     turned = [member for member in workers if _is_distant(member, limit) != member.distant]
-    if state.revision >= 3:
-        # Calling a fast worker again shortens the rounds, which must not send it straight back to push mode.
-        turned = [m for m in turned if not m.distant or not _is_distant(m, limit_s(state, now, step_s=m.step_s))]
+    # Calling a fast worker again shortens the rounds, which must not send it straight back to push mode.
+    turned = [m for m in turned if not m.distant or not _is_distant(m, limit_s(state, now, step_s=m.step_s))]
+    if state.job is not None and link_waits.applies(state) and state.allows_spares:
+        training = state.job.batches
+        turned = [m for m in turned if m.incarnation not in training]
+        turned += [m for m in workers if m.incarnation in training and m.distant]
     for member in turned:
         yield _change(state, member, distant=not member.distant)
     if turned:

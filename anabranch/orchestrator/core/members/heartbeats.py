@@ -39,7 +39,7 @@ def progressed(state: State, sender: str, message: Progress, now: float) -> Iter
     _take_steps(state, member, message, before, now)
     if message.downloading:
         member.downloading_at = now
-    if not state.initialized and head_start.holds_its_own_model(state, message):
+    if not state.initialized and head_start.holds_its_own_model(message):
         if member.capacity is not None:
             head_start.reported(member, message)
             yield from ranges.serve_waiting(state)
@@ -111,7 +111,7 @@ def _take_steps(state: State, member: Member, message: Progress, before: float, 
             member.steps += gained
             _observe(member, (now - member.stepped_at) / gained)
             # A long step spans several heartbeats: it began when the counter last advanced, not at the last report.
-            began = member.stepped_at if state.revision > 1 else before
+            began = member.stepped_at
             if began < member.marked_at:
                 member.mark += gained * (member.marked_at - began) / (now - began)
         member.stepped_at = now
@@ -124,9 +124,8 @@ def _take_steps(state: State, member: Member, message: Progress, before: float, 
 
 
 def _waits_for_others(state: State, member: Member) -> bool:
-    is_in_loop = state.revision >= 14 and state.job is not None and state.job.recipe.is_unchanged_loop
-    is_in_job = state.revision >= 15 and state.job is not None and state.job.recipe.is_of_a_script
-    return member.idle and (is_in_loop or is_in_job or state.is_spare(member))
+    is_in_job = state.job is not None and state.job.recipe.is_of_a_script
+    return member.idle and is_in_job
 
 
 def _credible(claimed: float, observed: float) -> float:

@@ -18,7 +18,7 @@ MAX_UPLOADS = 2  # Each takes server memory for a float32 model, and they may sh
 def ask_another(state: State, now: float) -> Iterator[Instruction]:
     """Ask a second worker if the upload is slow, if it needs no network, or if it has the same model and can thus
     upload half of it. The first offer wins."""
-    if state.revision < 3 or not state.asked_init or not (candidates := leaving.init_candidates(state)):
+    if not state.asked_init or not (candidates := leaving.init_candidates(state)):
         return
     waited_s = now - state.init_requests.setdefault(state.asked_init, now)
     asked = [member for member in candidates if member.incarnation in state.init_requests]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from anabranch.orchestrator.core import ranges, tuning
+from anabranch.orchestrator.core import ranges
 from anabranch.orchestrator.core.events import Received
 from anabranch.orchestrator.core.instructions import (
     NO_HINTS,
@@ -57,18 +57,18 @@ def _is_expired(member: Member, state: State, now: float) -> bool:
 def _may_have_a_full_link(member: Member, state: State) -> bool:
     """Nobody needs to take over from a spare. On a very slow link, joining again would cost minutes of downloads."""
     job = state.job
-    if state.revision < 15 or job is None or not member.is_worker:
+    if job is None or not member.is_worker:
         return False
     is_busy_spare = state.is_spare(member) and (member.downloading or member.uploading)
     joins_spares = member.capacity is None and bool(job.spares)
     if is_busy_spare or joins_spares:
         return True
-    if state.revision < 16 or not job.recipe.is_of_a_script:
+    if not job.recipe.is_of_a_script:
         return False
     is_in_first_transfers = not member.transfer_s and (member.downloading or member.uploading)
     if is_in_first_transfers and sum(state.sizes) >= link_waits.LARGE_MODEL_PARAMETERS:
         return True
-    return links.known_update_s(state, member.incarnation) >= tuning.VERY_SLOW_LINK_S
+    return links.known_update_s(state, member.incarnation) >= links.VERY_SLOW_LINK_S
 
 
 def expire(state: State, now: float) -> Iterator[Instruction]:
@@ -144,7 +144,7 @@ def close_finished(state: State) -> Iterator[Instruction]:
 
 def close_before_leasing(state: State) -> Iterator[Instruction]:
     """Take back the ranges of a job's workers that have left, or a successor would train later batches first."""
-    if state.revision >= 9 and state.initialized and state.data is not None and state.data.in_order:
+    if state.initialized and state.data is not None and state.data.in_order:
         for member in [member for member in state.members.values() if member.left and member.leases]:
             if not _has_open_contribution(state, member):
                 yield from _close(state, member)

@@ -4,5 +4,5 @@
 contributions. `closing.py` waits for the quorum and the window of `grace.py`, and orders a merge with the weights of
 `credit.py`. `outcomes.py` then gives every contribution its verdict. `stages.py` has a round's states.
 
-`inner_steps.py` and `short_interval.py` choose the sync interval H.
+`inner_steps.py` chooses the sync interval H, unless a job's plan does (`short_interval.py`).
 """

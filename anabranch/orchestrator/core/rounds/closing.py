@@ -72,13 +72,11 @@ def review_all(state: State, now: float) -> Iterator[Instruction]:
 
 def _wait_for_more(state: State, round_: Round, now: float) -> Iterator[Instruction]:
     assert round_.quorum_at is not None
-    if state.revision > 1:
-        window = state.averages.grace_s
-    else:
-        window = state.averages.published_grace_s
     missing = eligibility.missing(round_, state)
     round_.grace_s = max(
-        window(state.pacing), short_interval.grace_s(state, missing), link_waits.grace_s(state, missing)
+        state.averages.grace_s(state.pacing),
+        short_interval.grace_s(state, missing),
+        link_waits.grace_s(state, missing),
     )
     left = round_.grace_s - (now - round_.quorum_at)
     if left > 0:

@@ -59,7 +59,7 @@ def excessive_norm(state: State, member: Member, offer: Offer, now: float) -> st
 
 
 def _has_common_schedule(state: State) -> bool:
-    return state.revision >= 16 and state.job is not None and state.job.recipe.is_of_a_script
+    return state.job is not None and state.job.recipe.is_of_a_script
 
 
 def _median_norms(state: State, fragment: FragmentState) -> tuple[float, float] | None:

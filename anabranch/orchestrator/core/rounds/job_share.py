@@ -24,10 +24,10 @@ def weight(state: State, offer: Offer) -> float:
     if (
         job is None
         or not job.recipe.is_unchanged_loop
-        or _has_new_workers(state, job, state.fragments[offer.message.fragment])
+        or _has_new_workers(job, state.fragments[offer.message.fragment])
     ):
         return float(offer.tokens)
-    if state.slicing.turns or _has_one_worker(state, job):
+    if state.slicing.turns or _has_one_worker(job):
         return _part(state, job, offer.message.incarnation)
     return offer.tokens / max(1, offer.message.steps)  # An update with more steps is longer already.
 
@@ -36,11 +36,11 @@ def of_round(state: State, fragment: FragmentState, parts: Parts) -> float:
     """Return the factor on the weighted mean of these updates, which is 1 outside a job."""
     job = state.job
     counted = [(offer, weight) for offer, weight in parts if weight]
-    if job is None or not counted or _has_new_workers(state, job, fragment):
+    if job is None or not counted or _has_new_workers(job, fragment):
         return 1.0
     if job.recipe.is_unchanged_loop:
         return _of_slices(state, job, counted)
-    if job.recipe.averaged and state.revision >= 13:
+    if job.recipe.averaged:
         return _of_parts(state, job, counted)
     return 1.0
 
@@ -50,9 +50,9 @@ def merged(state: State, fragment: FragmentState) -> None:
         fragment.merged_with = frozenset(state.job.batches)
 
 
-def _has_new_workers(state: State, job: JobState, fragment: FragmentState) -> bool:
+def _has_new_workers(job: JobState, fragment: FragmentState) -> bool:
     """The others have then made some of their steps with larger shares, which only their tokens reflect."""
-    return state.revision >= 13 and not job.batches.keys() <= fragment.merged_with
+    return not job.batches.keys() <= fragment.merged_with
 
 
 def _delivering(state: State, job: JobState) -> list[Member]:
@@ -65,14 +65,14 @@ def _part(state: State, job: JobState, incarnation: int) -> float:
     """Return a worker's slice or its turns. One without either hardly counts, since the others have taken over."""
     if state.slicing.turns:
         return state.slicing.turns.get(incarnation, TURNS_OF_A_SPARE)
-    if _has_one_worker(state, job):
+    if _has_one_worker(job):
         return job.batches.get(incarnation, min(1, TURNS_OF_A_SPARE * job.recipe.batch))
     return job.batches.get(incarnation, 1)
 
 
-def _has_one_worker(state: State, job: JobState) -> bool:
+def _has_one_worker(job: JobState) -> bool:
     """Its update has the job's whole progress, which the few last steps of a new spare must not halve."""
-    return state.revision >= 15 and len(job.batches) == 1
+    return len(job.batches) == 1
 
 
 def _of_slices(state: State, job: JobState, parts: Parts) -> float:

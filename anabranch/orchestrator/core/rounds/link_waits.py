@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from statistics import fmean
 
-from anabranch.orchestrator.core import tuning
-from anabranch.orchestrator.core.rounds import eligibility
+from anabranch.orchestrator.core.job import links
+from anabranch.orchestrator.core.rounds import eligibility, short_interval
 from anabranch.orchestrator.core.state import FragmentState, Member, Round, State
 
 RECHECK_S = 0.25  # A round that waits for an upload beyond its window looks again after this time.
@@ -30,7 +30,7 @@ LARGE_MODEL_PARAMETERS = 1 << 19  # A smaller model is soon downloaded.
 
 def applies(state: State) -> bool:
     job = state.job
-    if state.revision < 14 or job is None or not job.recipe.is_of_a_script:
+    if job is None or not job.recipe.is_of_a_script:
         return False
     return state.spec.rounds_follow_links
 
@@ -49,7 +49,7 @@ def patience_s(state: State, member: Member) -> float:
 
 def _reaction_s(state: State, member: Member) -> float:
     """Return the time in which a worker ends its step, and a heartbeat says what it has done then."""
-    step_s = min(tuning.AWAITED_STEP_FACTOR * member.step_s, state.averages.sync_period_s(state.pacing) / 2)
+    step_s = min(short_interval.AWAITED_STEP_FACTOR * member.step_s, state.averages.sync_period_s(state.pacing) / 2)
     return step_s + member.transfer_s + state.spec.workers.heartbeat_s
 
 
@@ -65,8 +65,10 @@ def _is_about_to_answer(member: Member, fragment: FragmentState, state: State, n
     merged_at = fragment.merged_at
     if merged_at is None or eligibility.has_work_for(member, fragment) or now - merged_at > patience_s(state, member):
         return False
-    if member.evaluating:  # In an unchanged loop, the others cannot get far without it.
-        return state.job is not None and state.job.recipe.is_unchanged_loop
+    if member.evaluating:
+        return (
+            state.job is not None and state.job.recipe.is_unchanged_loop and not _is_left_behind(member, state, now)
+        )
     if not (member.idle or eligibility.advances(member, state, now)):
         return False
     if member.downloading:
@@ -75,13 +77,21 @@ def _is_about_to_answer(member: Member, fragment: FragmentState, state: State, n
     return member.adopted[fragment.index] != fragment.version and now - since < _reaction_s(state, member)
 
 
+def _is_left_behind(member: Member, state: State, now: float) -> bool:
+    """Whether the others have trained for a sync period during its evaluation, and may go on for more."""
+    stall = state.slicing.stalls.get(member.incarnation)
+    if stall is None or stall.awaited_since is None or state.plan.extra_lead <= state.inner_steps:
+        return False
+    return now - stall.awaited_since > max(state.spec.workers.heartbeat_s, state.averages.sync_period_s(state.pacing))
+
+
 def awaits_spares(fragment: FragmentState, state: State, now: float) -> bool:
     """A single worker loses nothing by rarer merges, so its rounds leave spares and joiners the time to follow."""
     job = state.job
     if job is None or len(job.batches) != 1 or fragment.merged_at is None or not applies(state):
         return False
     spares = [m for number, m in state.members.items() if number in job.spares or is_joiner(state, m)]
-    if state.revision >= 15 and any(m.live and eligibility.has_work_for(m, fragment) for m in spares):
+    if any(m.live and eligibility.has_work_for(m, fragment) for m in spares):
         return False  # That spare cannot pass a pause before its last steps are merged.
     return any(m.live and m.downloading and now - fragment.merged_at < patience_s(state, m) for m in spares)
 
@@ -102,7 +112,7 @@ def awaits_pause(fragment: FragmentState, state: State) -> bool:
     """Whether the scripts will pause before a round could end. The pause would have to repeat that round."""
     job = state.job
     workers = followed(state)
-    if state.revision < 16 or job is None or len(workers) < 2 or state.has_short_interval:
+    if job is None or len(workers) < 2 or state.has_short_interval:
         return False
     capacity = workers[0].capacity
     step_s = state.averages.step_s
@@ -131,14 +141,14 @@ def rounds_of_pause(state: State) -> int:
     first, every merge would come late, and the downloads would follow the uploads instead of overlapping them.
     """
     updates_s = (len(state.fragments) * member.transfer_s for member in followed(state))
-    if state.revision >= 18 and sum(update_s >= tuning.SLOW_LINK_S for update_s in updates_s) > 1:
+    if sum(update_s >= links.SLOW_LINK_S for update_s in updates_s) > 1:
         return max(SHARED_LINK_ROUNDS, state.spec.rounds.in_flight)
     return len(state.fragments)
 
 
 def is_joiner(state: State, member: Member) -> bool:
     """Whether this worker has yet to enter an unchanged loop's job. It has no work, and may download for minutes."""
-    is_loop = state.revision >= 14 and state.job is not None and state.job.recipe.is_unchanged_loop
+    is_loop = state.job is not None and state.job.recipe.is_unchanged_loop
     return is_loop and member.is_worker and member.capacity is None
 
 
@@ -161,7 +171,7 @@ def is_remainder_needed(state: State) -> bool:
     A worker that is ahead of another only waits for that one. Merging its few steps would cost a whole exchange.
     """
     job = state.job
-    if state.revision < 14 or job is None or not job.recipe.is_unchanged_loop:
+    if job is None or not job.recipe.is_unchanged_loop:
         return True
     positions = {}
     for number in job.batches:

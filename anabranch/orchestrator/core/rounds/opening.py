@@ -23,7 +23,7 @@ def open_due(state: State, now: float) -> Iterator[Instruction]:
         return
     if state.job is not None and state.job.stage in ("closing", "trained"):  # All workers must end on one model.
         return
-    if state.revision >= 16 and _scripts_await_merges(state) and not _is_anybody_training(state, now):
+    if _scripts_await_merges(state) and not _is_anybody_training(state, now):
         yield from _open_for_what_is_left(state, now)  # The rounds that are open already must not hold these up.
         return
     while len(state.rounds) < state.spec.rounds.in_flight:
@@ -59,9 +59,9 @@ def makes_due(state: State, message: messages.Message) -> bool:
     """Whether a message can make a round due. This avoids scanning all members after every heartbeat."""
     if isinstance(message, messages.Progress):
         member = state.members.get(message.incarnation)
-        if state.revision >= 14 and message.idle and message.capacity and message.capacity.pace and any(message.held):
+        if message.idle and message.capacity and message.capacity.pace and any(message.held):
             return True  # An unchanged loop may be waiting for this work to be merged.
-        if state.revision >= 16 and message.idle and any(message.held) and _scripts_await_merges(state):
+        if message.idle and any(message.held) and _scripts_await_merges(state):
             return len(state.members) <= LARGE_RUN_MEMBERS
         if member is None or member.deferred or state.due_at is not None:  # `became_able` handles a due round.
             return False
@@ -101,11 +101,11 @@ def _restart_interval(state: State, pacer: Member, now: float) -> None:
     interval of them, so that neither coarse reports nor waiting for the K-th worker lower the rate of rounds."""
     interval = state.interval_steps
     made = pacer.steps - pacer.mark
-    carried = max(interval, 1.0) if state.revision > 1 else interval  # with H < P, one step opens several rounds
+    carried = max(interval, 1.0)  # with H < P, one step opens several rounds
     state.due_at = None
     for member in state.members.values():
         beyond = member.steps - member.mark - interval
-        if beyond < 0 and state.has_short_interval and state.revision >= 9:
+        if beyond < 0 and state.has_short_interval:
             # Its current step pays for this round. A reset would round away credit whenever steps end out of phase.
             member.mark = member.steps - max(beyond, -carried)
         elif beyond < 0:
@@ -205,7 +205,7 @@ def _open_for_what_is_left(state: State, now: float) -> Iterator[Instruction]:
         if len(held) + len(eligibility.counted(called)) >= needed and state.round_of(fragment.index) is None:
             what = "the remaining work" if called else "the buffered work"
             reason = f"no worker is training: {what} is merged"
-            is_of_pause = state.revision >= 18 and _scripts_await_merges(state)
+            is_of_pause = _scripts_await_merges(state)
             if is_of_pause:
                 _clear_interval(state, now)
             yield from _open(state, fragment, called, reason, now, is_of_pause=is_of_pause)
@@ -221,11 +221,7 @@ def _clear_interval(state: State, now: float) -> None:
 
 def _scripts_await_merges(state: State) -> bool:
     """Whether the workers wait for the merge of their remaining work at every evaluation."""
-    if state.job is None:
-        return False
-    if state.revision < 16:
-        return state.job.recipe.is_unchanged_loop
-    return state.job.recipe.is_of_a_script
+    return state.job is not None and state.job.recipe.is_of_a_script
 
 
 def _open(
@@ -246,8 +242,7 @@ def _open(
             member.serving.deferrals += 1
     state.next_round += 1
     fragment.opened_at = now
-    if state.revision >= 17:
-        fragment.opened_rate = max((m.report.learning_rate or 0.0 for m in called if m.report), default=0.0)
+    fragment.opened_rate = max((m.report.learning_rate or 0.0 for m in called if m.report), default=0.0)
     state.next_fragment = (fragment.index + 1) % len(state.fragments)
     state.rounds[round_.number] = round_
     keep(fragment.recent, (round_.number, round_.base), ROUNDS_KEPT)

@@ -15,7 +15,7 @@ MAX_LEFT_OUT = 3  # After so many merges in a row without a worker, the fragment
 def merged(state: State, fragment: FragmentState, round_: Round) -> None:
     """Count the merges for which each of the job's workers had work, but was not called."""
     job = state.job
-    if state.revision < 13 or job is None or not job.recipe.is_of_a_script:
+    if job is None or not job.recipe.is_of_a_script:
         return
     included = round_.called | {offer.message.incarnation for offer, _ in round_.parts}
     workers = [state.members[number] for number in job.batches if number in state.members and number not in included]

@@ -23,7 +23,7 @@ OPPOSED_COSINE = -0.1  # mean cosine with recent merges; light workers on the sa
 
 def choose(state: State) -> Iterator[Instruction]:
     """Balance the weights once token weights drown out a site with its own data."""
-    if state.revision < 4 or state.spec.merge.weighting != AUTO:
+    if state.spec.merge.weighting != AUTO:
         return
     workers = [m for m in state.members.values() if m.live and m.standing.measured >= agreement.MIN_COMPARISONS]
     heaviest = max((m.weight for m in workers if m.standing.agreement >= agreement.MEANINGFUL_COSINE), default=0.0)

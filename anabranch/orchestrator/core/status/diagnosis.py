@@ -217,7 +217,7 @@ def _waits_to_open(state: State, now: float) -> Finding | None:
         return None
     if any(short_interval.awaits_workers(fragment, state, now) for fragment in state.fragments):
         return None  # A worker applies the last version when its step ends. This wait is usual, and bounded.
-    if state.revision >= 15 and link_waits.holds_rounds(state, now):
+    if link_waits.holds_rounds(state, now):
         return None
     longest_s = eligibility.longest_step_s(state, now)
     wanted = eligibility.workers_needed(state, now)

@@ -15,7 +15,7 @@ from functools import lru_cache
 
 MIN_SHAPES = 3  # shapes that a worker may always use, with the script's own
 MAX_SHAPES = 5  # Torch compiles a function for eight, evaluations included.
-TOLERATED_OVERSIZE = 1.3  # A step may exceed its part by the factor that the run tolerates (`core/tuning.py`).
+TOLERATED_OVERSIZE = 1.3  # A step may exceed its part by the factor that the run tolerates (`job/division.py`).
 MIN_KEPT_RATIO = 0.55  # A shape stays while it is at least this multiple of the part, since speeds are noisy,
 MAX_KEPT_RATIO = 1.45  # and at most this.
 STEPS_UNTIL_NEW_SHAPE = 6  # steps for which the part must ask for a further shape. Parts move while workers join.

@@ -1,7 +1,7 @@
 """Measures a worker's speed, and the smallest part of a micro-batch that is still worth training.
 
 A GPU hardly gets faster below some batch size. The run discounts an oversized batch by its square root
-(`orchestrator/core/job/division.py`), so doubling a step pays whenever it takes less than √2 times as long. Trials
+(`orchestrator/planning/stride.py`), so doubling a step pays whenever it takes less than √2 times as long. Trials
 alternate two sizes to find out. They are repeated, because other programs on the machine can change the answer.
 
 Step times are noisy, and a size that is wrongly too large costs quality, while one that is too small costs only time.

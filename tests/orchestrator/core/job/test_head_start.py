@@ -117,12 +117,6 @@ def test_a_worker_of_the_head_start_uploads_the_model_if_the_first_leaves():
     assert bench.state.job.done > 0
 
 
-def test_an_older_journal_has_no_head_start():
-    bench = waiting()
-    bench.state.revision = 6
-    assert (ask(bench, "a"), bench.state.job) == ([], None)
-
-
 def test_the_job_is_forgotten_if_its_worker_leaves_first():
     bench = waiting(a=0, b=30)
     train(bench, "a", ask(bench, "a"))
@@ -162,12 +156,10 @@ def test_the_estimated_speedup_counts_the_head_start_and_the_last_transfers():
     assert progress.speedup(bench.state, bench.state.job) == pytest.approx(100 / (20 / 0.5 + 80 / 1.5 + 2 * 5))
 
 
-@pytest.mark.parametrize(("revision", "is_in_order"), [(8, False), (9, True)])
-def test_a_worker_that_follows_another_at_once_begins_with_its_untrained_ranges(revision, is_in_order):
+def test_a_worker_that_follows_another_at_once_begins_with_its_untrained_ranges():
     bench = Bench()
-    bench.state.revision = revision
     bench.join("a")
     assert ask(bench, "a")[0].range == 0
     bench.leave("a")
     bench.join("b")
-    assert (ask(bench, "b")[0].range == 0) == is_in_order
+    assert ask(bench, "b")[0].range == 0

@@ -10,9 +10,8 @@ from tests.support.core.job_fleet import Fleet
 SLOW, FAST = 3.0, 0.01  # seconds for each of two fragments. An eighth of the batch takes a second.
 
 
-def started(workers=8, link_s=SLOW, revision=9, averaged=True, least=1, steps=60, rounds=None, **job):
+def started(workers=8, link_s=SLOW, averaged=True, least=1, steps=60, rounds=None, **job):
     fleet = Fleet(steps, 24, rounds=rounds or {}, job={"spares": False, **job})
-    fleet.world.state.revision = revision
     fleet.recipe = fleet.recipe.model_copy(update={"averaged": averaged})
     for number in range(workers):
         fleet.join(f"w{number}", 1 / 8, least=least, noise=0.05)
@@ -40,15 +39,15 @@ def test_eight_workers_on_slow_links_train_quarters_and_make_the_recipes_progres
     assert 4.5 < 8 * fleet.finish() < 6.2
     assert {mode(size for size, _ in script.steps) for script in fleet.scripts.values()} == {6}
     assert [script.progress for script in fleet.scripts.values()] == pytest.approx([120] * 8, rel=0.1)
-    assert 1.25 < len(fleet.trained) / (120 * 24) < 1.45
+    assert 1.4 < len(fleet.trained) / (120 * 24) < 1.55, "√2, and twice the examples until the stride is earned"
     [said] = notices(fleet)
-    assert "8 workers merge only every 8 steps" in said
+    assert "2 times the script's batch" in said
 
 
-@pytest.mark.parametrize(("workers", "inner_steps", "part"), [(2, 32, 12), (4, 8, 6), (4, 12, 12), (12, 4, 4)])
-def test_fewer_workers_tolerate_a_longer_interval(workers, inner_steps, part):
-    fleet = started(workers, FAST, rounds={"inner_steps": inner_steps})
-    assert part_after(fleet, 1.5 * inner_steps * 8 / workers + 5) == part
+@pytest.mark.parametrize(("workers", "inner_steps", "part"), [(2, 24, 12), (4, 8, 6), (4, 12, 8)])
+def test_fewer_workers_train_if_the_user_has_fixed_a_long_interval(workers, inner_steps, part):
+    fleet = started(workers, FAST, steps=200, rounds={"inner_steps": inner_steps}, spares=True)
+    assert part_after(fleet, 40) == part
 
 
 def test_the_last_worker_trains_the_recipes_batch_without_a_discount():
@@ -73,13 +72,6 @@ def test_the_last_worker_trains_the_recipes_batch_without_a_discount():
 def test_other_fleets_keep_their_parts(given, part):
     fleet = started(**given)
     assert (part_after(fleet, 35), notices(fleet)) == (part, [])
-
-
-def test_a_job_of_an_earlier_release_keeps_its_parts_under_a_new_leader():
-    fleet = started(revision=8)
-    fleet.world.engine.elapse(2)
-    fleet.world.state.revision = 9
-    assert part_after(fleet, 35) == 3
 
 
 @pytest.mark.slow
@@ -118,10 +110,8 @@ def test_the_host_warns_only_of_a_drift_that_remains(given, warns):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("workers", "link_s", "revision", "part"), [(8, 8.0, 9, 6), (8, 3.0, 10, 6), (8, 8.0, 10, 24), (3, 20.0, 10, 24)]
-)
-def test_parts_grow_until_slow_links_allow_a_short_interval(workers, link_s, revision, part):
-    fleet = started(workers, link_s, revision, steps=100)
+@pytest.mark.parametrize(("workers", "link_s", "part"), [(8, 3.0, 6), (8, 8.0, 24), (3, 20.0, 16)])
+def test_parts_grow_until_slow_links_allow_a_short_interval(workers, link_s, part):
+    fleet = started(workers, link_s, steps=100)
     assert part_after(fleet, 60) == part
     assert notices(fleet)

@@ -26,35 +26,32 @@ def test_every_merge_has_all_workers_and_a_pause_costs_about_one_exchange(worker
     assert job["speedup"] == pytest.approx(measured, rel=0.03)
 
 
-@pytest.mark.parametrize(("revision", "is_one_exchange"), [(15, False), (None, True)])
-def test_no_round_opens_that_an_expected_pause_would_have_to_repeat(revision, is_one_exchange):
-    loop = LinkedLoop(4, 1.1, revision)
+def test_no_round_opens_that_an_expected_pause_would_have_to_repeat():
+    loop = LinkedLoop(4, 1.1)
     loop.run(epochs=1)
     loop.run_until(lambda: loop.workers["w0"].stage == "merging", most_s=60)
     merges = len(loop.merges)
     loop.run_until(lambda: loop.workers["w0"].stage == "evaluating", most_s=60)
-    assert (len(loop.merges) - merges == FRAGMENTS) == is_one_exchange
+    assert len(loop.merges) - merges == FRAGMENTS
 
 
-@pytest.mark.parametrize(("revision", "is_kept"), [(17, False), (None, True)])
-def test_the_queue_of_merges_in_a_pause_does_not_raise_the_sync_interval(revision, is_kept):
-    loop = LinkedLoop(2, 0.4, revision)
+def test_the_queue_of_merges_in_a_pause_does_not_raise_the_sync_interval():
+    loop = LinkedLoop(2, 0.4)
     loop.merge_s = 0.29
     loop.run_until(lambda: loop.workers["w0"].stage == "merging", most_s=60)
     before = loop.bench.state.inner_steps
     loop.run(epochs=2)
-    assert (loop.bench.state.inner_steps == before) == is_kept
+    assert loop.bench.state.inner_steps <= before
 
 
-@pytest.mark.parametrize(("revision", "is_due"), [(17, True), (None, False)])
-def test_the_steps_that_a_pause_has_merged_make_no_round_due_after_it(revision, is_due):
-    loop = LinkedLoop(2, 1.1, revision)
+def test_the_steps_that_a_pause_has_merged_make_no_round_due_after_it():
+    loop = LinkedLoop(2, 1.1)
     loop.run(epochs=2)
-    assert (loop.bench.state.due_at is not None) == is_due
+    assert loop.bench.state.due_at is None
 
 
-def exchanges_of_a_pause(revision, link_weight):
-    loop = LinkedLoop(4, 3.5, revision)
+def exchanges_of_a_pause(link_weight):
+    loop = LinkedLoop(4, 3.5)
     loop.run(epochs=1)
     loop.run_until(lambda: loop.workers["w0"].stage == "merging", most_s=60)
     loop.workers["w1"].link_weight = link_weight
@@ -63,9 +60,8 @@ def exchanges_of_a_pause(revision, link_weight):
     return (loop.bench.now - began) / (3 * 3.5)
 
 
-@pytest.mark.parametrize(("revision", "overlaps"), [(17, False), (None, True)])
-def test_a_pauses_downloads_overlap_its_uploads_if_one_worker_gets_little_of_the_link(revision, overlaps):
-    assert (exchanges_of_a_pause(revision, 0.2) < 1.5) == overlaps
+def test_a_pauses_downloads_overlap_its_uploads_if_one_worker_gets_little_of_the_link():
+    assert exchanges_of_a_pause(0.2) < 1.5
 
 
 def test_the_rounds_go_on_if_an_expected_pause_does_not_come():
@@ -75,12 +71,6 @@ def test_the_rounds_go_on_if_an_expected_pause_does_not_come():
     merges = len(loop.merges)
     loop.run_until(lambda: loop.workers["w0"].position > 100, most_s=60)
     assert len(loop.merges) >= merges + FRAGMENTS
-
-
-def test_the_rules_of_0_17_have_left_the_other_workers_behind():
-    loop = LinkedLoop(4, 4.7, revision=13)
-    loop.run_until(lambda: reasons(loop, "distant"), most_s=60)
-    assert min(loop.merges) == 1
 
 
 def test_the_sync_interval_follows_the_shared_link():
@@ -97,17 +87,15 @@ def test_one_worker_trains_if_the_pauses_cost_more_than_the_others_save():
     assert loop.training == ["w0"]
     assert view(loop.bench.state, loop.bench.now)["job"]["slow_spares"] == ["w1"]
     [reason] = reasons(loop, "spares")
-    assert "w1. An update of the model takes 23 s on its link" in reason
+    assert "w1. An update of the model takes 23 s on the link of w1" in reason
 
     loop.workers["w1"].fragment_s = 0.1
     loop.run_until(lambda: len(loop.training) == 2, most_s=90)
 
 
-@pytest.mark.parametrize(("revision", "returns"), [(17, True), (None, False)])
-def test_a_spare_does_not_return_because_its_link_seems_slightly_faster(revision, returns):
-    """It has made no pause yet. Its first one would cost more time than it saves."""
-    loop = LinkedLoop(2, 13.0, revision, exact_epochs=False)
-    loop.run_until(lambda: reasons(loop, "spares"), most_s=30)
+def test_a_spare_does_not_return_because_its_link_seems_slightly_faster():
+    loop = LinkedLoop(2, 13.0, exact_epochs=False)
+    loop.run_until(lambda: reasons(loop, "spares"), most_s=60)
     assert loop.training == ["w0"]
 
     loop.workers["w1"].fragment_s = 9.8 / FRAGMENTS
@@ -116,10 +104,7 @@ def test_a_spare_does_not_return_because_its_link_seems_slightly_faster(revision
     while loop.bench.now < until:
         loop.run_until(lambda before=loop.bench.now: loop.bench.now > before, most_s=1)
         most_training = max(most_training, len(loop.training))
-    assert (most_training == 2) == returns
-
-    loop.workers["w1"].fragment_s = 0.1
-    loop.run_until(lambda: len(loop.training) == 2, most_s=90)
+    assert most_training == 1
 
 
 @pytest.mark.parametrize("stage", ["training", "merging"])

@@ -1,9 +1,11 @@
 """A trainer's parts grow where small ones waste time, and where the gradients and the job's length allow it."""
 
+from itertools import groupby
+
 import pytest
 
 from anabranch.orchestrator.core.job import progress
-from anabranch.orchestrator.core.state import REVISION
+from anabranch.orchestrator.planning.planner import Planner
 from anabranch.queue.protocol.messages import Capacity, JobRecipe, RangeRequest
 from anabranch.spec import parse_spec
 from anabranch.workers.member.steps.planner import StepPlanner
@@ -16,19 +18,26 @@ BATCH = 32
 class Job:
     """`fixed` is the share of a whole step's time that a smaller batch does not save."""
 
-    def __init__(self, workers=4, fixed=0.2, noise=300, steps=20_000, headroom=1.0, revision=REVISION, **settings):
+    def __init__(self, workers=4, fixed=0.2, noise=300, steps=20_000, headroom=1.0, **settings):
         bench = Bench(parse_spec(settings), sizes=[1000] * 8)
         self.state = bench.state
-        self.state.revision = revision
         self.fixed = fixed
         self.noise = noise
         self.headroom = headroom
         self.least = 1
+        self._engine = bench.engine
+        self._planner = Planner()
+        self._now = bench.now
         recipe = JobRecipe(steps=steps, batch=BATCH, averaged=True, response="normalized")
         fields = {"items": 1000, "fingerprint": "a" * 16, "wanted": 1, "after": 0, "recipe": recipe}
         for name in "abcdefgh"[:workers]:
             capacity = Capacity(least=1, most=BATCH, grain=1)
             bench.say(name, RangeRequest(incarnation=bench.worker(name).incarnation, capacity=capacity, **fields))
+
+    def review(self):
+        self._now += 1
+        self.state.ready = set(self.state.members)
+        self._engine.feed(self._planner.plan(self.state, self._now))
 
     def train(self, steps=400):
         """Return the workers' parts, and their stride."""
@@ -41,7 +50,7 @@ class Job:
                     noise=self.noise * BATCH, rate_headroom=self.headroom,
                 )  # fmt: skip
             job.settled += 4 * BATCH
-            list(progress.announce(self.state, job, always=True))
+            self.review()
         [part] = set(job.batches.values())
         return part, round(job.discount * sum(job.batches.values()) / BATCH, 1)
 
@@ -56,9 +65,8 @@ def test_the_parts_grow_up_to_a_stride_of_four(workers, expected):
     [
         {"fixed": 0.02},
         {"noise": 1},
-        {"steps": 600},
+        {"steps": 600, "job": {"min_inner_steps": 8}},
         {"headroom": 0.0},
-        {"revision": 16},
         {"job": {"exact_epochs": True}},
         {"rounds": {"inner_steps": 8}},
     ],
@@ -69,8 +77,8 @@ def test_the_parts_stay_small(case):
 
 
 def test_the_stride_of_larger_parts_is_earned():
-    part, stride = Job().train(60)
-    assert part == 16
+    part, stride = Job().train(140)
+    assert part == 32
     assert 1 < stride < 1.7
 
 
@@ -92,15 +100,14 @@ def test_a_setback_ends_them():
 
 def test_larger_parts_lower_the_sync_interval_at_once():
     job = Job(2)
-    job.state.spec = job.state.spec.paced(48)
-    assert job.train()[0] == 32
-    assert job.state.inner_steps == 32
+    job.state.averages.sync_s = 4.8  # The host needs 24 s for the model.
+    assert (job.train(100)[0], job.state.inner_steps) == (16, 40)
+    assert (job.train(60)[0], job.state.inner_steps) == (32, 24)
 
 
 def with_whole_batches(workers=4, inner_steps=8, **case):
-    job = Job(workers, **case)
+    job = Job(workers, rounds={"inner_steps": inner_steps}, job={"spares": False}, **case)
     job.least = BATCH
-    job.state.spec = job.state.spec.paced(inner_steps)
     return job
 
 
@@ -118,16 +125,20 @@ def test_one_worker_without_long_strides_sets_the_stride_of_all():
     job.train()
     member = job.state.members[1]
     member.capacity = member.capacity.model_copy(update={"rate_headroom": 0.0, "noise": 1.0 * BATCH})
-    list(progress.announce(job.state, job.state.job))
+    job.review()
     assert 4 * job.state.job.discount == 1.6
 
 
 def test_parts_that_keep_shrinking_grow_ever_more_rarely():
     job = Job(2)
-    for _ in range(400):
+    parts = []
+    for _ in range(200):
         part, _ = job.train(8)
+        parts.append(part)
         job.noise = 1 if part == BATCH else 300
-    assert job.state.part_growth.shrinks == 5
+    lengths = [len(list(run)) for part, run in groupby(parts) if part < BATCH]
+    assert 3 < len(lengths) < 10
+    assert lengths[-2] > 4 * lengths[1]
 
 
 @pytest.mark.parametrize(("takes_long_strides", "stride"), [(True, 3.96), (False, 2.6)])

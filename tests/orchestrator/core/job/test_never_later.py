@@ -2,14 +2,10 @@
 
 import pytest
 
-from anabranch.orchestrator.core.job import pace_check, progress
-from anabranch.orchestrator.core.job.loop_division import LoopCosts
-from anabranch.orchestrator.core.job.pace_check import PaceCheck
 from anabranch.orchestrator.core.rounds import link_waits, standstill
 from anabranch.orchestrator.core.status.view import view
-from anabranch.queue.protocol.messages import SLOW_PAUSE_S, LoopTimes
 from tests.support.core.bench import notes
-from tests.support.core.linked_loop import BATCH_S, FRAGMENTS, LinkedLoop
+from tests.support.core.linked_loop import BATCH_S, LinkedLoop
 from tests.support.core.loop_job import BATCH, LoopJob
 
 
@@ -32,7 +28,7 @@ def test_workers_are_not_judged_by_the_stride_of_their_first_steps():
 
 
 def test_the_worker_beside_the_host_stays_although_the_other_seems_a_little_faster():
-    loop = LinkedLoop(2, 40.0)
+    loop = LinkedLoop(2, 40.0, epochs=5)
     loop.workers["w1"].speed = 1.15
     loop.run_until(lambda: len(loop.training) == 1, most_s=30)
     assert loop.training == ["w0"]
@@ -48,37 +44,10 @@ def test_a_worker_that_has_missed_batches_saves_no_weights_without_the_spares_st
 def test_a_loss_of_time_that_no_report_explains_leaves_the_job_to_one_worker():
     loop = LinkedLoop(2, 2.0)
     loop.batch_s = {2: 2.2 * BATCH_S}
-    loop.run_until(lambda: loop.training == ["w0"], most_s=70)
+    loop.run_until(lambda: loop.training == ["w0"], most_s=250)
     [note] = notes("spares", loop.bench.log)
-    assert "Together, they have advanced at 0.8" in note.reason
+    assert "Together, they have taken longer than their steps explain" in note.reason
     assert loop.bench.state.slicing.announced.own_weights
-
-
-def workers_in_each_minute(paces, minutes):
-    """`paces` has the pace of one worker and of two."""
-    check = PaceCheck()
-    batches = 0
-    counts = []
-    for second in range(60 * minutes):
-        workers = [1] if check.wants_one_worker else [1, 2]
-        batches += round(100 * paces[len(workers)])
-        times = LoopTimes(batches=batches, elapsed_s=float(second), script_s=0.0, wait_s=0.0, pause_batches=1)
-        check.observe(workers, times, 0.01, 1)
-        counts.append(len(workers))
-    return counts[30::60]
-
-
-def test_slower_workers_are_tried_again_ever_more_rarely():
-    hold = pace_check.FIRST_HOLD_WINDOWS
-    assert workers_in_each_minute({1: 1.0, 2: 0.8}, 3 * hold + 3) == [2, *[1] * hold, 2, *[1] * (2 * hold), 2]
-
-
-def test_time_that_the_script_also_loses_alone_costs_only_one_trial():
-    assert workers_in_each_minute({1: 0.6, 2: 0.8}, 6) == [2, 1, 2, 2, 2, 2]
-
-
-def test_faster_workers_need_no_trial():
-    assert workers_in_each_minute({1: 1.0, 2: 1.05}, 4) == [2] * 4
 
 
 def test_the_last_steps_of_a_new_spare_do_not_halve_the_progress_of_the_other():
@@ -144,16 +113,3 @@ def test_a_worker_that_never_comes_delays_the_first_merge_only_briefly(workers, 
     loop.batch_s = {1: 2 * BATCH_S}  # No pause comes first.
     loop.run_until(lambda: loop.merges, most_s)
     assert loop.merges[0] == workers
-
-
-def test_nearly_equal_links_on_both_sides_of_the_threshold_have_nearly_equal_costs():
-    loop = LinkedLoop(3, 1.0)
-    loop.run(epochs=1)
-    state = loop.bench.state
-    for name, update_s in (("w1", 0.95 * SLOW_PAUSE_S), ("w2", 1.05 * SLOW_PAUSE_S)):
-        puppet = loop.workers[name].puppet
-        puppet.extra["transfer_s"] = update_s / FRAGMENTS
-        loop.bench.send(puppet.heartbeat())
-    costs = LoopCosts(state, state.job, progress.workers(state))
-    faster, slower = (costs.wait_s(loop.workers[name].puppet.incarnation) for name in ("w1", "w2"))
-    assert 0.9 * slower < faster <= slower

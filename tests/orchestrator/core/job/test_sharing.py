@@ -6,7 +6,7 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from anabranch.orchestrator.core import stored_state, tuning
+from anabranch.orchestrator.core import stored_state
 from anabranch.orchestrator.core.job import division, progress
 from anabranch.orchestrator.core.state import Member
 from anabranch.orchestrator.core.status.view import view
@@ -200,22 +200,21 @@ def test_extreme_reports_leave_the_job_finite():
     state.members[2].capacity = Capacity(least=1, most=1, grain=1, items_per_s=5e-324)
     *_, told = progress.announce(state, state.job)
     assert max(told.message.gains) < 1e30
-    assert view(state, 2)["job"]["discount"] == tuning.MIN_DISCOUNT
+    assert view(state, 2)["job"]["discount"] == division.MIN_DISCOUNT
     with pytest.raises(ValueError, match="a start within the job"):
         JobRecipe(steps=1, batch=1, start=2**53)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("revision", "ends"), [(5, False), (6, True)])
-def test_an_evaluation_that_hangs_holds_up_the_end_only_in_old_journals(revision, ends, monkeypatch):
+def test_an_evaluation_that_hangs_holds_up_the_end_only_in_old_journals(monkeypatch):
     fleet = Fleet(steps=60)
     fleet.join("a")
     fleet.join("hangs")
     fleet.world.engine.elapse(10)
-    fleet.world.state.revision, fleet.world.sharing["hangs"].seconds = revision, lambda items: 1e9
+    fleet.world.sharing["hangs"].seconds = lambda items: 1e9
     monkeypatch.setattr(Member, "evaluating", property(lambda member: member.name == "hangs"))
     fleet.world.engine.elapse(150)
-    assert (set(fleet.trained) == set(range(480))) == ends
+    assert set(fleet.trained) == set(range(480))
 
 
 @pytest.mark.parametrize(("steps", "reached"), [(100, 1.4), (409_600, 36)])

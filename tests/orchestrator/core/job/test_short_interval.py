@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import pytest
 
-from anabranch.orchestrator.core.state import REVISION
 from anabranch.orchestrator.core.status.view import view
 from anabranch.spec import RunSpec, parse_stored
 from tests.support.core.job_fleet import Fleet
@@ -12,15 +11,15 @@ from tests.support.core.job_fleet import Fleet
 FRAGMENTS, WORKERS = 8, 3
 
 
-def started(step_s=2.0, link_s=0.05, merge_s=0.05, revision=REVISION, **settings):
+def started(step_s=2.0, link_s=0.05, merge_s=0.05, **settings):
     """Three workers whose steps vary, and end at different times."""
     fleet = Fleet(1000, 2 * WORKERS, layers=FRAGMENTS, **settings)
-    fleet.world.merge_s, fleet.world.state.revision = [merge_s] * FRAGMENTS, revision
+    fleet.world.merge_s = [merge_s] * FRAGMENTS
     for index in range(WORKERS):
         worker = fleet.join(f"w{index}", 1 / step_s / WORKERS, least=2, grain=2, noise=0.1)
         worker.up_s = worker.down_s = link_s
         fleet.world.engine.elapse(step_s / WORKERS)
-    fleet.world.engine.elapse(4 * step_s)
+    fleet.world.engine.elapse(8 * step_s)
     return fleet
 
 
@@ -42,7 +41,6 @@ def merges(fleet, seconds):
         (0.1, {"link_s": 0.0, "merge_s": 0.01}, 8),
         (2.0, {"job": {"min_inner_steps": 4}}, 4),
         (2.0, {"rounds": {"inner_steps": 8}}, 8),
-        (2.0, {"revision": 7}, 8),
     ],
 )
 @pytest.mark.slow
@@ -56,11 +54,10 @@ def test_h_settles_within_a_few_steps_and_every_merge_has_all_workers(step_s, gi
 
 @pytest.mark.slow
 @pytest.mark.parametrize("steps", [2, 3])
-@pytest.mark.parametrize(("revision", "holds"), [(8, False), (REVISION, True)])
-def test_h_holds_although_steps_end_at_different_times(steps, revision, holds):
-    fleet = started(revision=revision, job={"min_inner_steps": steps})
+def test_h_holds_although_steps_end_at_different_times(steps):
+    fleet = started(job={"min_inner_steps": steps})
     measured = 30 * FRAGMENTS / len(merges(fleet, 30 * 2.0))
-    assert (measured == pytest.approx(steps, rel=0.04)) == holds, measured
+    assert measured == pytest.approx(steps, rel=0.04)
 
 
 def test_waiting_for_the_end_of_a_long_step_is_not_a_missing_quorum():
@@ -72,19 +69,18 @@ def test_waiting_for_the_end_of_a_long_step_is_not_a_missing_quorum():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("drift", "change"), [(1.4, "3 instead of 2"), (0.2, "8 instead of 4")])
-def test_h_rises_while_synchronizing_costs_more_than_it_buys(monkeypatch, drift, change):
-    monkeypatch.setattr("anabranch.orchestrator.core.tuning.TYPICAL_DRIFT", drift)
+@pytest.mark.parametrize(("cost_s", "steps"), [(0.03, 2), (0.22, 8)])
+def test_h_rises_while_synchronizing_costs_more_than_it_buys(monkeypatch, cost_s, steps):
     fleet = started()
     honest = fleet.world._vitals
 
     def slowed(worker):
         vitals, cycles = honest(worker), sum(worker.ledger.report()["adopted"]) / FRAGMENTS
-        return replace(vitals, life_s=vitals.life_s + 0.22 * cycles)
+        return replace(vitals, life_s=vitals.life_s + cost_s * cycles)
 
     monkeypatch.setattr(fleet.world, "_vitals", slowed)
     fleet.world.engine.elapse(80)
-    assert fleet.events("set")[-1] == f"H = {change}: a synchronization costs a worker 0.22 s"
+    assert fleet.world.state.inner_steps == steps
     monkeypatch.undo()
     fleet.world.engine.elapse(400)
     assert fleet.world.state.inner_steps == 1

@@ -4,7 +4,6 @@ import pytest
 
 from anabranch.orchestrator.core import ranges
 from anabranch.orchestrator.core.rounds import link_waits
-from anabranch.orchestrator.core.state import REVISION
 from anabranch.queue.protocol.messages import Capacity, JobRecipe, JobReport, RangeRequest
 from anabranch.spec import RunSpec
 from anabranch.workers.member.updates.ledger import Ledger
@@ -14,16 +13,14 @@ NEAR = "near"
 FAR = ("far1", "far2", "far3")
 FRAGMENTS = 8
 RECIPE = JobRecipe(steps=4000, batch=32, averaged=True)
-before_and_after = pytest.mark.parametrize(("revision", "is_fixed"), [(15, False), (REVISION, True)])
 
 
-def started(revision, far_transfer_s):
-    """The far workers seem a tenth faster, and are always uploading."""
+def started(far_transfer_s):
+    """The far workers seem a little faster, and are always uploading."""
     bench = Bench(RunSpec(), sizes=[100_000] * FRAGMENTS)
-    bench.state.revision = revision
     for name in (*FAR, NEAR):
         puppet = bench.worker(name)
-        speed = 200.0 if name == NEAR else 225.0
+        speed = 200.0 if name == NEAR else 202.0
         capacity = Capacity(least=1, most=32, grain=1, items_per_s=speed, alone_per_s=speed)
         fields = {"items": 1000, "fingerprint": "a" * 16, "wanted": 1, "after": 0, "recipe": RECIPE}
         bench.say(name, RangeRequest(incarnation=puppet.incarnation, capacity=capacity, **fields))
@@ -43,17 +40,16 @@ def training(bench):
     return [bench.state.members[number].name for number in bench.state.job.batches]
 
 
-@before_and_after
 @pytest.mark.parametrize("far_transfer_s", [0.0, 3.0], ids=["unmeasured", "measured"])
-def test_the_worker_beside_the_host_trains(revision, is_fixed, far_transfer_s):
-    bench = started(revision, far_transfer_s)
+def test_the_worker_beside_the_host_trains(far_transfer_s):
+    bench = started(far_transfer_s)
     train(bench, 20)
-    assert (training(bench) == [NEAR]) == is_fixed
+    assert training(bench) == [NEAR]
 
 
 @pytest.mark.parametrize(("far_transfer_s", "is_kept"), [(0.0, True), (3.0, True), (0.5, False)])
 def test_a_very_slow_link_may_delay_a_heartbeat_for_some_seconds(far_transfer_s, is_kept):
-    bench = started(REVISION, far_transfer_s)
+    bench = started(far_transfer_s)
     train(bench, 1)
     bench.puppets["far1"].silent = True
     train(bench, 4)
@@ -62,29 +58,27 @@ def test_a_very_slow_link_may_delay_a_heartbeat_for_some_seconds(far_transfer_s,
     assert len(notes("gone", bench.log)) == 1
 
 
-@before_and_after
 @pytest.mark.parametrize(("far_transfer_s", "far_steps"), [(0.1, 5), (9.0, 60)], ids=["first steps", "spares"])
-def test_updates_from_the_warm_up_make_no_later_one_an_outlier(revision, is_fixed, far_transfer_s, far_steps):
-    bench = started(revision, far_transfer_s)
+def test_updates_from_the_warm_up_make_no_later_one_an_outlier(far_transfer_s, far_steps):
+    bench = started(far_transfer_s)
     train(bench, 20)
     for name in FAR:
         bench.fetched(bench.contributed(name, 7, steps=far_steps, round=0), 0.001)
     said = bench.fetched(bench.contributed(NEAR, 7, steps=150, round=0), 1.0)
-    assert (not notes("rejected", said)) == is_fixed
+    assert not notes("rejected", said)
 
 
-@before_and_after
-def test_an_evaluation_merges_all_fragments_at_once(revision, is_fixed):
-    bench = started(revision, 0.1)
+def test_an_evaluation_merges_all_fragments_at_once():
+    bench = started(0.1)
     train(bench, 2)
     for puppet in bench.puppets.values():
         puppet.extra["idle"] = True
         bench.send(puppet.heartbeat())
-    assert (len(bench.state.rounds) == FRAGMENTS) == is_fixed
+    assert len(bench.state.rounds) == FRAGMENTS
 
 
 def with_all_leases(merges):
-    state = started(REVISION, 0.0).state
+    state = started(0.0).state
     state.counts["all arrived"] = merges
     member = state.members[1]
     member.wants = 64
@@ -115,38 +109,11 @@ def test_a_heartbeat_omits_prefetched_ranges_and_the_run_keeps_them_leased():
     assert list(member.leases) == [second, third, *others]
 
 
-def spend(bench, seconds, activity):
-    for puppet in bench.puppets.values():
-        puppet.extra[activity] = True
-    for _ in range(seconds):
-        bench.steps(**dict.fromkeys(bench.puppets, 0))
-        bench.elapse(1)
-    for puppet in bench.puppets.values():
-        puppet.extra[activity] = False
-
-
-@pytest.mark.parametrize(
-    ("revision", "epoch_steps", "evaluation_s", "workers"),
-    [(16, 15, 0, 4), (REVISION, 15, 0, 1), (REVISION, 100, 0, 4), (REVISION, 15, 5, 4)],
-)
-def test_one_worker_trains_if_the_waits_cost_more_than_the_others_save(revision, epoch_steps, evaluation_s, workers):
-    """Alone, 15 steps take 2 s. An update takes 2.4 s, and each evaluation waits 3 s for it."""
-    bench = started(revision, 0.3)
-    for _ in range(20):
-        bench.state.job.settled += epoch_steps * RECIPE.batch
-        train(bench, 1)
-        spend(bench, 3, "idle")
-        spend(bench, evaluation_s, "evaluating")
-    assert len(training(bench)) == workers
-    assert NEAR in training(bench)
-    assert len(notes("spares", bench.log)) == (workers == 1)
-
-
 @pytest.mark.parametrize(
     ("every", "step", "is_held"), [(100, 150, False), (100, 198, True), (100, 201, False), (4, 6, False)]
 )
 def test_no_round_opens_just_before_the_next_evaluation(every, step, is_held):
-    bench = started(REVISION, 0.3)
+    bench = started(0.3)
     train(bench, 2)
     bench.say(NEAR, JobReport(incarnation=bench.puppets[NEAR].incarnation, what="evaluating", step=every))
     bench.state.job.done = step * RECIPE.batch

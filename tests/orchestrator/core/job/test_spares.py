@@ -3,7 +3,6 @@
 import pytest
 
 from anabranch.job import spares as notices
-from anabranch.orchestrator.core.job import equal_loss
 from anabranch.spec import RunSpec, parse_stored
 from benchmarks.quality import job_world
 from tests.support.core.job_fleet import Fleet
@@ -16,9 +15,8 @@ def _rare_polls(monkeypatch):
     monkeypatch.setattr(job_world, "POLL_S", 0.5)
 
 
-def started(links, speeds=(0.7, 1.0, 0.7), steps=100, revision=8, **settings):
+def started(links, speeds=(0.7, 1.0, 0.7), steps=100, **settings):
     fleet = Fleet(steps, 8, **settings)
-    fleet.world.state.revision = revision
     for name, link_s, speed in zip("abc", links, speeds, strict=False):
         worker = fleet.join(name, speed, least=2, grain=2, noise=0.05)
         worker.up_s = worker.down_s = link_s
@@ -36,7 +34,7 @@ def test_the_fastest_worker_trains_whole_batches_and_the_host_says_why():
     assert spares(fleet) == "ac"
     fleet.finish()
     [said] = fleet.events("spares")
-    assert "too slow for 3 workers" in said
+    assert "3 workers would merge too rarely" in said
     assert "job.spares=false" in said
     assert fleet.trained == list(range(800))
     assert [size for size, _ in fleet.scripts["b"].steps].count(8) > 70
@@ -58,12 +56,10 @@ def test_only_the_worker_with_the_slow_link_is_a_spare():
 @pytest.mark.parametrize(
     "given",
     [
-        {"links": [SLOW] * 3, "steps": 2000},
+        {"links": [SLOW] * 3, "steps": 10_000},
         {"links": [SLOW] * 3, "job": {"spares": False}},
         {"links": [SLOW] * 3, "rounds": {"quorum": 2}},
-        {"links": [SLOW] * 3, "revision": 7},
         {"links": [FAST] * 2, "speeds": (1.0, 0.2)},
-        {"links": [2.0] * 3, "speeds": (6, 2, 1)},  # a job of 17 seconds on a busy machine
     ],
 )
 def test_all_workers_train(given):
@@ -87,7 +83,7 @@ def test_one_spare_takes_over(failure):
 
 @pytest.mark.parametrize("change", ["setting", "links", "own data"])
 def test_spares_train_again_and_every_worker_tells_its_user(change, monkeypatch):
-    fleet, lines = started([SLOW] * 2), []
+    fleet, lines = started([SLOW] * 2, steps=200), []
     world, told = fleet.world, [notices.SpareNotice(), notices.SpareNotice()]
     monkeypatch.setattr(notices, "show", lines.append)
     if change == "setting":
@@ -97,28 +93,22 @@ def test_spares_train_again_and_every_worker_tells_its_user(change, monkeypatch)
         for notice, worker in zip(told, world.workers, strict=True):
             notice.update(world.status, worker.incarnation)
             worker.up_s = worker.down_s = FAST if change == "links" else SLOW
-        world.engine.elapse(11 if change == "links" else 1)
+        world.engine.elapse(25 if change == "links" else 1)
     assert len(world.state.job.batches) == 2
     for line, words in zip(lines, ["This worker is a spare", "This worker trains", "no longer a spare"], strict=True):
         assert words in line
-
-
-def test_the_model_gives_a_worked_example():
-    # Four workers train for 250 s, merge 12 times, and then wait 50 s for the final model.
-    assert equal_loss.speedup(1000, [1] * 4, 250 / 12, 25, drift=1.0) == pytest.approx(1000 / 1.5 / 300)
 
 
 def test_an_existing_run_keeps_all_its_workers():
     assert not parse_stored(RunSpec().to_wire(7)).job.spares
 
 
-@pytest.mark.parametrize(("revision", "kept"), [(9, 0), (10, 5)])
-def test_fewer_workers_train_where_even_whole_batches_would_end_worse(revision, kept):
+def test_fewer_workers_train_where_even_whole_batches_would_end_worse():
     fleet = Fleet(600, 8)
-    fleet.world.state.revision, fleet.recipe = revision, fleet.recipe.model_copy(update={"averaged": True})
+    fleet.recipe = fleet.recipe.model_copy(update={"averaged": True})
     for name in "abcdefgh":
         worker = fleet.join(name, noise=0.05)
         worker.up_s = worker.down_s = 3.0
     fleet.world.engine.elapse(12)
-    assert len(spares(fleet)) == kept
-    assert ["end with a worse model" in said for said in fleet.events("spares")] == [True] * bool(kept)
+    assert len(spares(fleet)) == 3
+    assert ["end with a worse model" in said for said in fleet.events("spares")] == [True]

@@ -6,9 +6,11 @@ from dataclasses import replace
 import pytest
 
 from anabranch.orchestrator.core.instructions import Merge
-from anabranch.orchestrator.core.job import progress, strides, turns
+from anabranch.orchestrator.core.job import progress, strides
 from anabranch.orchestrator.core.job.earned_stride import LOSS_WINDOW, EarnedStride, LossWatch, Stability
-from anabranch.queue.protocol.messages import Capacity, JobReport, Stop
+from anabranch.orchestrator.planning.facts import GradientFacts
+from anabranch.orchestrator.planning.stride import of_turns
+from anabranch.queue.protocol.messages import JobReport, Stop
 from tests.support.core.bench import only, told
 from tests.support.core.job_fleet import Fleet
 from tests.support.core.loop_job import BATCH, RECIPE, LoopJob
@@ -63,11 +65,11 @@ def test_steps_on_one_worker_earn_no_stride_for_those_that_join_later():
     [("linear", 1, 1), ("linear", 50, 2), ("normalized", 5, 2.2), ("normalized", 50, 3.8)],
 )
 def test_four_workers_gain_as_much_as_their_optimizer_and_noise_allow(response, noise, gain):
-    assert 4 / turns.passes(dict.fromkeys(range(4), 1), 1, noise, 8, response) == pytest.approx(gain, abs=0.06)
+    assert 4 * of_turns(response, GradientFacts(noise), 4, 4, 8) == pytest.approx(gain, abs=0.06)
 
 
 def test_eight_workers_lengthen_the_stride_of_sgd_no_more_than_four():
-    assert turns.passes(dict.fromkeys(range(8), 1), 1, 50, 8, "linear") == 4
+    assert 8 * of_turns("linear", GradientFacts(50), 8, 8, 8) == 2
 
 
 def test_sgd_earns_a_longer_stride_only_while_a_worker_shows_that_the_model_is_scale_invariant():
@@ -84,9 +86,9 @@ def test_sgd_earns_a_longer_stride_only_while_a_worker_shows_that_the_model_is_s
 
 
 def test_a_scale_invariant_model_earns_no_longer_stride_with_rare_merges():
-    workers = {1: Capacity(least=BATCH, most=BATCH, grain=BATCH, scale_invariant=True)}
-    assert turns.response_in_turns("linear", workers, 8) == "normalized"
-    assert turns.response_in_turns("linear", workers, 16) == "linear"
+    invariant = GradientFacts(50, is_scale_invariant=True)
+    assert of_turns("linear", invariant, 4, 4, 8) == of_turns("normalized", invariant, 4, 4, 8) > 0.9
+    assert of_turns("linear", invariant, 4, 4, 16) == 0.5
 
 
 def test_an_exploded_update_is_refused_and_the_stride_stays_short_under_a_new_leader_too():
@@ -109,11 +111,9 @@ def test_an_update_that_a_warm_up_has_enlarged_is_no_explosion():
     assert not is_accepted(job, 64)
 
 
-@pytest.mark.parametrize(("revision", "is_kept"), [(16, False), (17, True)])
-def test_a_warm_up_that_goes_on_during_the_uploads_is_no_explosion(revision, is_kept):
+def test_a_warm_up_that_goes_on_during_the_uploads_is_no_explosion():
     job = robust_job("a", "b")
     state = job.bench.state
-    state.revision = revision
     job.run(5, "a", "b")
     job.report("a", learning_rate=1e-5)
     job.bench.steps(a=6, b=6)
@@ -124,7 +124,7 @@ def test_a_warm_up_that_goes_on_during_the_uploads_is_no_explosion(revision, is_
         return strides.judge(state, replace(job.bench.offer("a", round_.fragment, steps=steps), length=norm))
 
     assert not any(judge(0.001, 2, 7e-5) for _ in range(4))
-    assert (judge(1.7, 90, 3.6e-4) is None) == is_kept
+    assert judge(1.7, 90, 3.6e-4) is None
     assert judge(170, 90, 3.6e-4)
 
 

@@ -3,8 +3,8 @@
 import pytest
 
 from anabranch.orchestrator.core import stored_state
-from anabranch.orchestrator.core.job import division
 from anabranch.orchestrator.core.status.view import view
+from anabranch.orchestrator.planning import stride
 from tests.support.core.loop_job import BATCH, RECIPE, LoopJob
 
 
@@ -24,8 +24,8 @@ def test_turns_follow_the_speeds_but_not_their_noise():
     assert job.announced.turns == [2, 1]
 
 
-@pytest.mark.parametrize(("accumulation", "turns"), [(1, {}), (8, {"a": 6, "b": 1})])
-def test_a_slow_worker_gets_turns_only_if_its_stride_stays_short(accumulation, turns):
+@pytest.mark.parametrize(("accumulation", "turns"), [(1, {"a": 4, "b": 1}), (8, {"a": 6, "b": 1})])
+def test_a_slow_worker_gets_enough_turns_to_keep_its_stride_short(accumulation, turns):
     job = whole_batches("a", "b", accumulation=accumulation)
     job.speeds = {"a": 600.0, "b": 100.0}
     job.run(2, "a", "b")
@@ -36,7 +36,7 @@ def test_a_worker_that_repeats_a_batch_more_slowly_than_the_others_train_it_beco
     job = whole_batches("a", "b", accumulation=8)
     job.speeds = {"a": 640.0, "b": 160.0}
     job.repeat_s = {"b": 0.3}
-    job.run(2, "a", "b")
+    job.run(10, "a", "b")
     assert job.slices == {"a": BATCH}
 
 
@@ -70,7 +70,7 @@ def test_the_workers_train_further_batches_where_their_stride_would_be_too_long(
 
 @pytest.mark.parametrize(("noise", "inner_steps", "gain"), [(1, 1, 1.6), (10, 1, 2.0), (300, 1, 3.9), (300, 8, 2.6)])
 def test_the_gain_of_four_workers_is_as_documented(noise, inner_steps, gain):
-    assert 4 * division.discount(4, noise, inner_steps) == pytest.approx(gain, abs=0.06)
+    assert 4 * stride.discount(4, noise, stride.STRIDE_RISK * inner_steps) == pytest.approx(gain, abs=0.06)
 
 
 def test_each_workers_share_counts_the_scripts_examples_and_not_the_further_ones():
@@ -79,10 +79,6 @@ def test_each_workers_share_counts_the_scripts_examples_and_not_the_further_ones
     for name in "ab":
         job.report(name, processed=69 * BATCH)
     assert view(job.bench.state, job.bench.now)["job"]["shares"] == {"a": 0.69, "b": 0.69}
-
-
-def test_an_old_journal_keeps_its_short_stride():
-    assert division.discount(4, 300) == 0.5
 
 
 @pytest.mark.parametrize("rounds", [[{"a": 8, "b": 4}], [{"a": 8}, {"b": 4}]])

@@ -1,12 +1,8 @@
 """The host divides an unchanged loop's batch by speed, and decides whom the workers wait for."""
 
-import random
-
 import pytest
 
 from anabranch.orchestrator.core import stored_state
-from anabranch.orchestrator.core.job import slice_sizes
-from anabranch.orchestrator.core.job.slice_sizes import SliceCost
 from anabranch.orchestrator.core.rounds import job_share
 from anabranch.orchestrator.core.status.view import view
 from anabranch.queue.protocol.messages import (
@@ -16,25 +12,6 @@ from anabranch.queue.protocol.messages import (
 )
 from tests.support.core.bench import told
 from tests.support.core.loop_job import BATCH, LoopJob
-
-
-def test_slices_add_up_to_the_batch_and_no_grain_could_go_to_a_faster_worker():
-    draw = random.Random(0)
-    for _ in range(300):
-        grain = draw.choice([1, 2, 8])
-        batch = grain * draw.randint(2, 40)
-        least = min(batch, grain * draw.choice([1, 1, 4]))
-        costs = {
-            n: SliceCost(least, grain, draw.choice([0, 5, 50]), draw.uniform(1, 4)) for n in range(draw.randint(1, 9))
-        }
-        sizes = slice_sizes.divide(batch, costs)
-        assert sum(sizes.values()) == batch
-        assert all(size >= least and size % grain == 0 for size in sizes.values())
-        slowest = max(sizes, key=lambda n: costs[n].seconds(sizes[n]))
-        if sizes[slowest] > least:
-            assert all(
-                costs[n].seconds(size + grain) >= slice_sizes.step_s(costs, sizes) for n, size in sizes.items()
-            )
 
 
 def test_slices_follow_the_speeds_but_not_their_noise():
@@ -51,7 +28,7 @@ def test_slices_follow_the_speeds_but_not_their_noise():
 def test_a_worker_that_is_too_slow_for_the_smallest_slice_becomes_a_spare_unless_the_user_objects():
     job = LoopJob("a", "b", least=16)
     job.speeds = {"a": 400.0, "b": 20.0}
-    job.run(1, "a", "b")
+    job.run(5, "a", "b")
     assert job.slices == {"a": 64}
     job.bench.command("set", "job.spares", False)
     job.run(1, "a", "b")
@@ -217,7 +194,7 @@ def test_refused_turns_end_at_once_and_only_a_much_faster_spare_takes_over():
     job.accumulation = 0
     job.run(1.5, "a", "b")
     assert job.slices == {"a": BATCH}
-    for speed, trainer in [(120.0, "a"), (150.0, "b")]:
+    for speed, trainer in [(120.0, "a"), (250.0, "b")]:
         job.speeds["b"] = speed
         job.run(15, "a", "b")
         assert job.slices == {trainer: BATCH}

@@ -295,13 +295,11 @@ def test_who_cannot_answer_soon_does_not_say_how_long_a_round_waits():
     assert only(do.Merge, bench.contribute("gpu", call.fragment))
 
 
-@pytest.mark.parametrize(("revision", "stable"), [(2, False), (3, True)])
-def test_a_fast_worker_on_a_slow_link_stays_in_push_mode(revision, stable):
+def test_a_fast_worker_on_a_slow_link_stays_in_push_mode():
     bench = Bench(make_spec())
-    bench.state.revision = revision
     bench.worker("slow", step_s=1.0).extra["transfer_s"] = 0.01
     bench.worker("fast", step_s=0.0625).extra["transfer_s"] = 0.2
     for _ in range(30):
         turn(bench, fast=32, slow=2)
     assert notes("distant", bench.log)
-    assert (not notes("near", bench.log)) is stable
+    assert not notes("near", bench.log)

@@ -20,14 +20,12 @@ def asked(bench):
     return [message.incarnation for message in told(SendInit, bench.log)]
 
 
-@pytest.mark.parametrize(("revision", "expected"), [(2, [1]), (3, [1, 2])])
-def test_one_more_worker_is_asked_after_a_while(revision, expected):
+def test_one_more_worker_is_asked_after_a_while():
     bench = waiting()
-    bench.state.revision = revision
     bench.elapse(ASK_ANOTHER_S - 1)
     assert asked(bench) == [1]
     bench.elapse(3 * ASK_ANOTHER_S)
-    assert asked(bench) == expected
+    assert asked(bench) == [1, 2]
 
 
 @pytest.mark.parametrize(("name", "accepted"), [("a", True), ("b", True), ("c", False)])

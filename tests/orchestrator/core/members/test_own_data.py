@@ -70,8 +70,9 @@ def test_a_narrower_setting_releases_workers(own, scope):
 @pytest.mark.parametrize("own", [(), ALL])
 def test_an_upgrade_releases_only_workers_with_their_own_data(own, monkeypatch):
     crew = Crew(own=own)
-    crew.state.revision = 1
+    crew.command("set", "limits.quarantine", "all")  # as before 0.3.0
     assert disagree(crew).member().standing.aside
+    crew.state.spec = crew.state.spec.changed("limits.quarantine", "shared-data")
     monkeypatch.setitem(stored_state.MEMBER_NOT_STORED, "shares_data", "as before 0.3.0")
     upgraded = crew.successor()
     upgraded.engine.start()
@@ -84,13 +85,6 @@ def test_a_site_keeps_its_weight_when_it_disagrees_but_its_tokens_are_capped():
     claim(crew, TOKENS * MILLION)
     assert crew.weight() == 2.0
     assert notes("claim cut", crew.log)
-
-
-def test_an_older_journal_refuses_the_new_settings_as_its_release_did():
-    crew = Crew()
-    crew.state.revision = 1
-    assert "unknown key" in note("refused", crew.command("set", "merge.weighting", "equal")).reason
-    assert "data.epochs, limits.speed_factor, rounds" in note("refused", crew.command("set", "seed", 1)).reason
 
 
 def test_equal_weighting_ignores_tokens():
@@ -173,11 +167,10 @@ def test_token_weights_stay_unless_they_drown_out_a_site(own, cosine, slower):
     assert slow_site(Crew(own=own), cosine, slower).state.spec.merge.weighting == "auto"
 
 
-def test_token_weights_stay_if_the_user_or_an_older_journal_has_them():
-    chosen, older = Crew(own=ALL), Crew(own=ALL)
+def test_token_weights_stay_if_the_user_has_chosen_them():
+    chosen = Crew(own=ALL)
     chosen.command("set", "merge.weighting", "tokens")
-    older.state.revision = 3
-    assert [slow_site(crew, -0.3).weight() for crew in (chosen, older)] == [0.25, 0.25]
+    assert slow_site(chosen, -0.3).weight() == 0.25
 
 
 @pytest.mark.parametrize(("weight", "quarantined"), [(0.05, False), (1.0, True)])

@@ -1,11 +1,11 @@
 """`rounds.inner_steps = "auto"`: H goes with the networks, one step at a time, and says why."""
 
 import pytest
+from anabranch.orchestrator.core.tuning import H_CHECKS_TO_LOWER, H_SETTLING_PERIODS
 
 from anabranch.errors import SpecError
 from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core.rounds import grace, inner_steps
-from anabranch.orchestrator.core.tuning import H_CHECKS_TO_LOWER, H_SETTLING_PERIODS
 from anabranch.queue.protocol.messages import Call, Command, Setting
 from anabranch.spec import parse_spec
 from tests.support.core.bench import Bench, cycle, make_spec, one, only, told
@@ -134,11 +134,6 @@ def test_it_is_said_in_run_toml():
         parse_spec({"rounds": {"inner_steps": "auto", "later_inner_steps": 32}})
 
 
-@pytest.mark.parametrize(
-    ("revision", "values"), [(5, [1.0, 0.845, 0.23, 0.125, 0.002, 0.002]), (4, [1.0, 0.92, 0.44, 0.29, 0.02, 0.02])]
-)
-def test_late_work_helps_less_the_more_versions_came_meanwhile(revision, values):
-    state = Bench().state
-    state.revision = revision
-    periods = (0.0, 0.075, 0.5, 1.0, 16.0, 99.0)
-    assert [inner_steps._stale_value(each, state) for each in periods] == pytest.approx(values)
+def test_late_work_helps_less_the_more_versions_came_meanwhile():
+    values = [inner_steps._stale_value(periods) for periods in (0.0, 0.075, 0.5, 1.0, 16.0, 99.0)]
+    assert values == pytest.approx([1.0, 0.845, 0.23, 0.125, 0.002, 0.002])

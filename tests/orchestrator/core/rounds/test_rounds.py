@@ -139,14 +139,12 @@ def test_within_the_grace_window_the_last_arrival_closes_the_round() -> None:
     assert not only(do.Merge, bench.elapse(1.0)), "the grace timer finds nothing to do"
 
 
-@pytest.mark.parametrize(("revision", "closed_s"), [(2, "1.80"), (1, "1.00")])
-def test_without_slack_the_round_still_waits_except_in_old_journals(revision: int, closed_s: str) -> None:
+def test_without_slack_the_round_still_waits() -> None:
     bench = Bench()
-    bench.state.revision = revision
     opened(bench, "a", "b")
     bench.elapse(1.0)  # ξ_quorum is more than τ·(H/P)·ξ_step
     said = [*bench.contribute("a"), *bench.elapse(1.0)]
-    assert one(do.Merge, said).reason == f"grace expired after {closed_s} s: 1 of 2, without b"
+    assert one(do.Merge, said).reason == "grace expired after 1.80 s: 1 of 2, without b"
 
 
 def test_quorum_all_waits_for_everyone_called() -> None:

@@ -1,3 +1,0 @@
-"""Forwards to the account that all front ends share."""
-
-from anabranch.job.time_account import TimeAccount as TimeAccount

@@ -1,0 +1,44 @@
+"""The constraint on a plan's quality: workers that merge too rarely drift apart, and end with a worse model.
+
+One machine reaches their loss with about 1 / (1 + drift · √((workers − 1) / merges)) of the job's steps. `workers`
+counts equal ones, and `merges` the synchronizations of the whole model. The constants come from small jobs on CPUs
+(benchmarks/quality/README.md).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+
+from anabranch.orchestrator.core.job.plan import USUAL_INNER_STEPS
+
+TYPICAL_DRIFT = 0.2  # It fits the trials best, and decides how short an H is worth its cost.
+MERGES_PER_WORKER = 31.4  # With so many for each further worker, a drift of 1.4 still leaves a share of 0.8.
+FREQUENT_MERGES = 32  # Up to this value of H · (workers − 1), a short job keeps its quality too.
+
+
+def equal_workers(speeds: Collection[float]) -> float:
+    """Return the number of equal workers that these resemble. A slow worker has little weight in a merge."""
+    return sum(speeds) ** 2 / sum(speed**2 for speed in speeds)
+
+
+def useful_share(workers: float, merges: float, drift: float = TYPICAL_DRIFT) -> float:
+    return 1 / (1 + drift * math.sqrt(max(0.0, workers - 1) / merges))
+
+
+def longest_stride(workers: float, inner_steps: float, steps: int) -> float:
+    """Return the stride that leaves a job of so many steps just enough merges."""
+    return steps / inner_steps / max(1.0, MERGES_PER_WORKER * (workers - 1))
+
+
+def rarity(workers: float, inner_steps: float, steps: int) -> float:
+    """Return by which factor H exceeds the frequent merges. A very short job needs the usual H, or several merges."""
+    longest = max(USUAL_INNER_STEPS, steps / USUAL_INNER_STEPS)
+    return max(inner_steps * (workers - 1) / FREQUENT_MERGES, inner_steps / longest)
+
+
+def excess(workers: float, inner_steps: float, stride: float, steps: int) -> float:
+    """Return how many times more often the workers would have to merge. Up to 1, they keep the quality."""
+    if workers <= 1:
+        return 0.0
+    return min(rarity(workers, inner_steps, steps), stride / longest_stride(workers, inner_steps, steps))

@@ -1,0 +1,204 @@
+"""Turns the workers' reports into the planner's facts. It smooths their noise, and remembers a spare's speed."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from statistics import fmean
+
+from anabranch.orchestrator.core.job import division, plan, progress
+from anabranch.orchestrator.core.state import JobState, State
+from anabranch.orchestrator.planning.corrections import WINDOW_S, Corrections, times_of
+from anabranch.orchestrator.planning.facts import (
+    NEGLIGIBLE,
+    TOLERANCE,
+    GradientFacts,
+    NetworkFacts,
+    Situation,
+    TrainingFacts,
+    WorkerFacts,
+)
+from anabranch.orchestrator.planning.network import LinkEstimates
+from anabranch.queue.protocol.messages import Capacity
+
+ASSUMED_STEPS = 1000  # of a loop that reveals no length. Later, it is assumed to be half done.
+MEASURING_STEPS = 128  # of the script, in which the workers measure their gradients' noise
+
+
+@dataclass
+class _Speed:
+    batch_s: float
+    overhead: float = 0.0
+    measured_s: float = 0.0
+    reported: float = 0.0  # A spare repeats its last report, which has more noise than the average.
+
+
+def _weight(passed_s: float, measured_s: float) -> float:
+    """Return the weight of a new measurement. An average soon forgets a job's first seconds, and later a minute."""
+    memory_s = min(measured_s / 2, 2 * WINDOW_S)
+    return passed_s / (passed_s + memory_s) if memory_s else 1.0
+
+
+class Measurements:
+    """Call `observe` before each `situation`."""
+
+    def __init__(self) -> None:
+        self.corrections = Corrections()
+        self.speeds: dict[int, _Speed] = {}
+        self._links = LinkEstimates()
+        self._divided_evaluation = 0.0
+        self._age_s = 0.0
+
+    def observe(self, state: State, job: JobState, passed_s: float) -> None:
+        fleet = progress.workers(state)
+        self.speeds = {number: speed for number, speed in self.speeds.items() if number in fleet}
+        self._links.observe(
+            state, fleet, _weight(passed_s, self._age_s) if state.merges > len(state.fragments) else 1.0
+        )
+        self._age_s += passed_s
+        for number, capacity in fleet.items():
+            known = self.speeds.get(number)
+            is_news = number in job.batches or known is None or known.reported != capacity.alone_per_s
+            if is_news and capacity.alone_per_s > division.MIN_ITEMS_PER_S:
+                self._observe_speed(job, number, capacity, passed_s)
+            times = capacity.times
+            if times is not None and times.saved_s and number in job.batches and len(job.batches) > 1:
+                others = 1 - job.batches[number] / sum(job.batches.values())
+                saved = times.saved_s / (times.saved_s + times.script_s)
+                self._divided_evaluation = min(1.0, max(self._divided_evaluation, saved / others))
+
+    def _observe_speed(self, job: JobState, number: int, capacity: Capacity, passed_s: float) -> None:
+        batch = job.recipe.batch
+        batch_s = batch / capacity.alone_per_s
+        speed = self.speeds.setdefault(number, _Speed(batch_s))
+        if max(batch_s, speed.batch_s) > TOLERANCE * min(batch_s, speed.batch_s):
+            speed.measured_s = 0.0  # The machine has changed.
+        weight = _weight(passed_s, speed.measured_s)
+        speed.batch_s += weight * (batch_s - speed.batch_s)
+        speed.measured_s += passed_s
+        speed.reported = capacity.alone_per_s
+        part = job.batches.get(number, batch)
+        if capacity.pace is not None:
+            speed.overhead = capacity.pace.overhead
+        elif TOLERANCE * part < batch and capacity.items_per_s > division.MIN_ITEMS_PER_S:
+            time_share = min(1 - NEGLIGIBLE, part / capacity.items_per_s / batch_s)
+            speed.overhead += weight * (max(0.0, time_share * batch - part) / (1 - time_share) - speed.overhead)
+
+    def forget_spares(self, state: State, job: JobState) -> None:
+        """Whatever has made them slow may have passed. The trial of a resting one would cost too much."""
+        following = job.spares.keys() - state.plan.resting
+        self.speeds = {number: speed for number, speed in self.speeds.items() if number not in following}
+        self.corrections = Corrections()
+
+    def situation(self, state: State, job: JobState, tried: Collection[int]) -> Situation:
+        """Only a worker that was `tried` may rest. The others are still catching up."""
+        fleet = progress.workers(state)
+        speeds = self.speeds.values() or [_Speed(1.0)]
+        usual = _Speed(fmean(speed.batch_s for speed in speeds), fmean(speed.overhead for speed in speeds))
+        reports = {number: times for number in fleet if (times := times_of(state.members[number]))}
+        evaluations_s = {number: times.evaluation_s for number, times in reports.items() if times.pauses}
+        in_batches = [seconds / self.speeds.get(number, usual).batch_s for number, seconds in evaluations_s.items()]
+        evaluation_batches = fmean(in_batches or [0.0])
+        usual_sync_s = max((state.members[number].sync_cost.cycle_s for number in fleet), default=0.0)
+        workers = {}
+        for number in sorted(fleet, key=lambda number: (number not in job.batches, number)):
+            capacity = fleet[number]
+            speed = self.speeds.get(number, usual)
+            pace = capacity.pace
+            is_resting = number in state.plan.resting
+            workers[number] = WorkerFacts(
+                batch_s=speed.batch_s,
+                least=capacity.least if pace is None else min(capacity.least, job.recipe.batch),
+                most=capacity.most,
+                grain=capacity.grain,
+                overhead=speed.overhead,
+                repeat_s=pace.repeat_s if pace is not None and pace.accumulation else None,
+                evaluation_s=evaluations_s.get(number, evaluation_batches * speed.batch_s),
+                sync_s=state.members[number].sync_cost.cycle_s or usual_sync_s,
+                link_s=self._links.own_s(number),
+                shares_host_link=number in self._links.far,
+                can_train=number in state.ready or is_resting,
+                can_rest=number in tried and plan.can_rest(capacity),
+                is_resting=is_resting,
+            )
+        return Situation(self._job(state, job, fleet), workers, self._network(state), self.corrections.slowdowns)
+
+    def _job(self, state: State, job: JobState, fleet: Mapping[int, Capacity]) -> TrainingFacts:
+        recipe = job.recipe
+        training = {number: capacity for number, capacity in fleet.items() if number in job.batches} or fleet
+        members = [state.members[number] for number in training]
+        paces = [capacity.pace for capacity in training.values() if capacity.pace is not None]
+        accumulation = max([1, *(pace.accumulation for pace in paces)])
+        done = job.done / recipe.batch
+        steps = recipe.steps - recipe.start
+        steps_left = recipe.steps - done
+        if recipe.is_unchanged_loop:
+            revealed = max((pace.expected_batches for pace in paces), default=0)
+            steps = max(ASSUMED_STEPS, int(max(revealed, 2 * done if revealed < done else 0) / accumulation))
+            steps_left = (revealed - done) / accumulation if revealed > done else math.inf
+        times = max(filter(None, map(times_of, members)), key=lambda times: times.elapsed_s, default=None)
+        has_paused = times is not None and times.script_s > 0
+        allows_spares = state.allows_spares
+        # Rounds that do not wait for every worker follow the rule of independent workers.
+        are_called = not any(m.serving is not None or (m.distant and not allows_spares) for m in members)
+        chooses_interval = state.spec.rounds.adaptive and state.spec.rounds_follow_links and are_called
+        return TrainingFacts(
+            recipe=recipe,
+            steps=max(1, steps),
+            steps_left=steps_left,
+            accumulation=accumulation,
+            pause_batches=max(1, times.pause_batches) if times and (has_paused or paces) else 0,
+            has_paused=has_paused,
+            divided_evaluation=self._divided_evaluation,
+            can_run_ahead=all(one.pace is not None and one.pace.expected_batches for one in fleet.values()),
+            gradients=gradients(job, training, is_settled=done - recipe.start >= MEASURING_STEPS * accumulation),
+            fixed_inner_steps=0 if chooses_interval and state.initialized else state.spec.rounds.inner_steps,
+            min_inner_steps=state.spec.job.min_inner_steps,
+            allows_spares=allows_spares,
+            exact_epochs=state.spec.job.exact_epochs,
+        )
+
+    def _network(self, state: State) -> NetworkFacts:
+        return NetworkFacts(
+            host_link_s=self._links.host_s,
+            merge_s=len(state.fragments) * (state.averages.sync_s or 0.0),
+            in_flight=state.spec.rounds.in_flight,
+            late_s=self.corrections.late_s,
+            extra_wait_s=self.corrections.extra_wait_s or 0.0,
+        )
+
+    def speedup(self, state: State, job: JobState) -> float | None:
+        """Compare the job's time so far with that of its batches and evaluations on the fastest worker."""
+        reports = {number: times for number in self.speeds if (times := times_of(state.members[number]))}
+        training = [times for number, times in reports.items() if number in job.batches and times.elapsed_s]
+        if not training:
+            return None
+        oldest = max(training, key=lambda times: times.elapsed_s)
+        fastest = min(reports, key=lambda number: self.speeds[number].batch_s)
+        script_s = oldest.script_s + oldest.saved_s
+        if reports[fastest].pauses and oldest.evaluation_s:
+            script_s *= reports[fastest].evaluation_s / oldest.evaluation_s
+        return (oldest.batches * self.speeds[fastest].batch_s + script_s) / oldest.elapsed_s
+
+
+def gradients(job: JobState, fleet: Mapping[int, Capacity], *, is_settled: bool = True) -> GradientFacts:
+    """Combine the reports. A joiner has no evidence yet and has missed the peak rate, so the best report counts."""
+    workers = fleet.values()
+    ceiling = job.stability.stride.ceiling if job.stability else None
+    headroom = max((worker.rate_headroom for worker in workers), default=0.0)
+    noise = division.noise(job.recipe.batch, fleet)
+    if not job.recipe.is_unchanged_loop:
+        # A trainer's worker that takes long strides reports a higher noise, which must not count for the others.
+        plain = {number: worker for number, worker in fleet.items() if not worker.rate_headroom}
+        noise = division.noise(job.recipe.batch, plain) or noise
+        if plain or ceiling is not None or job.stability is None:
+            headroom = 0.0
+    return GradientFacts(
+        noise=noise,
+        is_settled=is_settled,
+        is_scale_invariant=any(worker.scale_invariant for worker in workers),
+        is_damped=all(worker.damps_stride for worker in workers),
+        rate_headroom=headroom,
+        ceiling=1.0 if job.recipe.response == "unknown" else ceiling,
+    )

@@ -1,0 +1,15 @@
+"""Runs Anabranch's command line with a host that keeps every worker that can train.
+
+The tests' tiny loops are always faster alone. A host soon notices that, and leaves the job to one worker, which then
+saves its own weights. The machine's load would thus decide whether a test's workers save the same model.
+`tests/orchestrator/` tests those decisions in virtual time.
+"""
+
+import math
+
+from anabranch.cli import main
+from anabranch.orchestrator.planning import switching
+
+if __name__ == "__main__":
+    switching.REGROUP_S = math.inf
+    main()
