@@ -132,7 +132,7 @@ bench-steps: $(STAMP)  ## the time and the waits that `launch` adds to a step (7
 bench-data: $(STAMP)  ## what 2 GB in 100,000 files cost a first and a second launch on three machines (5 minutes, as root)
 	$(BIN)/python -m benchmarks.speed.data_transfer
 
-bench-full-size: $(STAMP)  ## jobs with real models' bytes under `launch --on`, beside DDP (DATA=folder; twelve hours, resumable, as root)
+bench-full-size: $(STAMP)  ## jobs with real models' bytes under `launch --on`, beside DDP (DATA=folder; six hours, resumable, as root)
 	$(BIN)/python -m benchmarks.full_size all --data '$(or $(DATA),data)' $(if $(FASHION_MNIST),--fashion-mnist '$(FASHION_MNIST)') $(if $(LOGS),--logs '$(LOGS)')
 
 bench-quality: $(STAMP)  ## model quality compared with one machine and FedAvg (DATA=folder; hours, resumable); writes docs/design/quality.md

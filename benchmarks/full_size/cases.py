@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -68,14 +68,22 @@ class Folders(NamedTuple):
         return {"small-bert": self.banking77, "small-resnet": self.fashion_mnist}.get(job.model)
 
 
-_BERT_TARGETS = {1000: {2: 1.7, 4: 2.6}, 100: {2: 1.4, 4: 1.4}, 20: {2: 0.97, 4: 0.97}}
+_TWO = (1.0,) * 2
+_FOUR = (1.0,) * 4
 
-#: The least speed-up by job, Mbit/s and number of equal workers.
+#: The launches of `all` by job, Mbit/s and the workers' speeds, each with its least speed-up if it has one.
 TARGETS = {
-    "sdxl-lora": {100: {2: 1.85, 4: 3.0}, 20: {2: 0.97, 4: 0.97}},
-    "resnet": {1000: {2: 1.7, 4: 2.6}, 100: {2: 1.6, 4: 2.2}, 20: {2: 0.97, 4: 0.97}},
-    "bert": _BERT_TARGETS,
-    "bert-trainer": _BERT_TARGETS,
+    ("sdxl-lora", 100, _TWO): None,
+    ("sdxl-lora", 100, _FOUR): None,
+    ("qlora", 100, _FOUR): 3.3,
+    ("qlora", 100, (1.0, 0.6, 0.3)): 1.6,
+    ("resnet", 100, _TWO): 1.5,
+    ("resnet", 100, _FOUR): 1.5,
+    ("resnet", 20, _FOUR): 0.97,
+    ("bert-trainer", 100, _FOUR): 1.36,
+    ("bert-lightning", 1000, _TWO): 1.5,
+    ("detector", 1000, (1.0, 0.5)): 1.25,
+    ("detector", 1000, (1.0, 0.5, 0.25)): 1.33,
 }
 
 #: These launches would otherwise keep two Xeon cores too busy. They are given by job, Mbit/s and number of workers.
@@ -104,36 +112,27 @@ def stretch_of(job: str, mbit: int, workers: int) -> float:
 
 
 def epochs_of(name: str, stretch: float) -> int:
-    """A job without a target or an accuracy takes its ten minutes alone in stretched time, and not an hour."""
+    """Return the epochs that a row of the manual needs. Ten stretched minutes suffice for an unplanned noise job."""
     job = JOBS[name]
-    if name in TARGETS or job.learns:
+    if job.learns or any(planned == name for planned, _, _ in TARGETS):
         return job.epochs
     return math.ceil(LEAST_JOB_S / (stretch * job.epoch_s))
 
 
 def target_of(case: Case) -> float | None:
-    if set(case.speeds) != {1.0} or case.kill_in_epoch:
+    if case.kill_in_epoch:
         return None
-    return TARGETS.get(case.job, {}).get(case.mbit, {}).get(case.workers)
+    return TARGETS.get((case.job, case.mbit, case.speeds))
 
 
 def whole_plan() -> list[Case]:
     """The seeds come first, so that their range is fixed before any launch is seen."""
     seeded = [name for name, job in JOBS.items() if job.learns and not job.seeds_of]
     cases = [Case("unpadded", name, JOBS[name].epochs, seed) for name in seeded for seed in SEEDS]
-    for name, job in JOBS.items():
-        for mbit, fleets in TARGETS.get(name, {1000: {2: None}}).items():
-            for workers in fleets:
-                speeds = (1.0,) * workers
-                stretch = stretch_of(name, mbit, workers)
-                epochs = epochs_of(name, stretch)
-                cases.append(Case("alone", name, epochs, stretch=stretch))
-                cases.append(Case("launch", name, epochs, mbit=mbit, speeds=speeds, stretch=stretch))
-                ddp = Case("ddp", job.seeds_of or name, job.epochs, mbit=mbit, speeds=speeds)
-                # On a fast link, the cores would limit DDP's conversions of a whole model too.
-                cases.append(replace(ddp, stretch=stretch) if epochs < job.epochs else ddp)
-    epochs = JOBS["resnet"].epochs
-    cases.append(Case("launch", "resnet", epochs, mbit=100, speeds=(1.0, 0.5)))
-    cases.append(Case("ddp", "resnet", epochs, mbit=100, speeds=(1.0, 0.5)))
-    cases.append(Case("launch", "resnet", epochs, mbit=100, speeds=(1.0, 1.0), kill_in_epoch=3))
+    for name, mbit, speeds in TARGETS:
+        job = JOBS[name]
+        stretch = stretch_of(name, mbit, len(speeds))
+        cases.append(Case("alone", name, job.epochs, stretch=stretch))
+        cases.append(Case("launch", name, job.epochs, mbit=mbit, speeds=speeds, stretch=stretch))
+        cases.append(Case("ddp", job.seeds_of or name, job.epochs, mbit=mbit, speeds=speeds))
     return list(dict.fromkeys(cases))

@@ -144,13 +144,14 @@ def _whole_command(case: Case, row: Row, finished: Mapping[Case, Row]) -> str:
 
 
 def _planned_launches(rows: Sequence[Row]) -> list[tuple[Case, Row]]:
-    """Return the latest launch of each job and fleet of equal workers, with default settings and any stretch."""
+    """Return the latest launch of each job on equal workers or a planned fleet, with the defaults and any stretch."""
     latest = {}
     for row in rows:
         case = results.case_of(row)
         usual = replace(case, epochs=case.definition.epochs, stretch=1.0)
         is_long_enough = case.epochs >= epochs_of(case.job, case.stretch)
-        if case.method == "launch" and "seconds" in row and is_long_enough and not usual.variation:
+        variation = replace(usual, speeds=(1.0,)).variation if target_of(case) else usual.variation
+        if case.method == "launch" and "seconds" in row and is_long_enough and not variation:
             latest[usual] = (case, row)
     return [latest[usual] for usual in sorted(latest, key=_order)]
 

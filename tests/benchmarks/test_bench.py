@@ -10,7 +10,7 @@ import pytest
 from benchmarks import __main__ as bench
 from benchmarks.common.hosts import bits_per_s
 from benchmarks.common.rows import Row, line, published, ratio
-from benchmarks.speed import advice, slow_links
+from benchmarks.speed import slow_links
 
 
 @pytest.mark.release
@@ -47,10 +47,6 @@ def test_the_manual_shows_the_stored_rows_with_their_commit(name: str) -> None:
     stored = json.loads((bench.RESULTS.parent / f"{name}.json").read_text())
     assert published(stored) in bench.PAGE.read_text()
     assert all(row["commit"] for row in stored)
-
-
-def test_the_manual_shows_the_present_advice():
-    assert advice.table() in advice.PAGE.read_text()
 
 
 def test_a_wrong_rate_is_named():

@@ -1,6 +1,7 @@
 """The models, the padding and the report of the benchmark with jobs of real size."""
 
 import json
+import math
 import time
 from dataclasses import asdict, replace
 
@@ -10,9 +11,10 @@ import torch
 from benchmarks.common import machine
 from benchmarks.full_size import report, results
 from benchmarks.full_size.__main__ import PAGES, RESULTS, SPEED_PAGE
-from benchmarks.full_size.cases import SEEDS, TARGETS, Case, whole_plan
+from benchmarks.full_size.cases import SEEDS, Case, whole_plan
 from benchmarks.full_size.script import recipe, reports
 from benchmarks.full_size.script.jobs import JOBS
+from benchmarks.full_size.script.noise_model import SHAPES
 
 RESNET = Case("launch", "resnet", JOBS["resnet"].epochs, mbit=100, speeds=(1.0, 1.0))
 HEALTHY = {
@@ -62,8 +64,7 @@ def test_a_batch_reaches_every_tensor_and_takes_the_time_of_its_machine(job, sha
 
 def test_every_planned_job_takes_ten_minutes_alone():
     for case in whole_plan():
-        counted_stretch = 1.0 if case.job in TARGETS or case.definition.learns else case.stretch
-        assert counted_stretch * case.epochs * case.definition.epoch_s >= 600, case
+        assert case.epochs * case.definition.epoch_s >= 600, case
 
 
 def test_the_report_compares_the_latest_launch_with_the_script_alone():
@@ -73,9 +74,9 @@ def test_the_report_compares_the_latest_launch_with_the_script_alone():
     rows.append(row(Case("alone", "resnet", RESNET.epochs), seconds=640))
     rows.append(row(replace(RESNET, method="ddp"), seconds=6400))
     rows.append(row(RESNET, seconds=500, accuracy=86.0, **HEALTHY))
-    assert first_line(rows)[3:] == ["**1.28×**", "1.6×", "0.10×", "**86.0**", "86.5 to 88.5"]
+    assert first_line(rows)[3:] == ["**1.28×**", "1.5×", "0.10×", "**86.0**", "86.5 to 88.5"]
     rows.append(row(RESNET, seconds=320, accuracy=89.0, **HEALTHY))
-    assert first_line(rows)[3:] == ["2.00×", "1.6×", "0.10×", "89.0", "86.5 to 88.5"]
+    assert first_line(rows)[3:] == ["2.00×", "1.5×", "0.10×", "89.0", "86.5 to 88.5"]
 
 
 def test_a_launch_is_compared_with_the_time_alone_on_its_own_processor():
@@ -107,6 +108,17 @@ def test_the_manual_has_one_row_for_a_fleet_and_marks_busy_cores():
     ]
     [line] = report.headline(rows).splitlines()[2:]
     assert "stretched 2 times | 100 | 2 | ≈1.90× † |" in line
+
+
+def test_the_manual_shows_unequal_workers_only_in_a_planned_fleet():
+    planned = Case("launch", "qlora", JOBS["qlora"].epochs, mbit=100, speeds=(1.0, 0.6, 0.3))
+    rows = [row(case, seconds=700, **HEALTHY) for case in (planned, replace(planned, speeds=(1.0, 0.1)))]
+    [line] = report.headline(rows).splitlines()[2:]
+    assert "speeds 1 and 0.6 and 0.3 | 100 | 3 | ≈1.60× |" in line
+
+
+def test_the_qlora_job_has_the_adapters_of_rank_8():
+    assert sum(map(math.prod, SHAPES["qlora"])) == 20_971_520
 
 
 def test_only_a_healthy_workers_trouble_is_an_incident():

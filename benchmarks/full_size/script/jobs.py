@@ -56,6 +56,7 @@ _BERT = Job("BERT-base's scale model", "small-bert", 32, 0.13, 313, 49, scale=47
 
 JOBS = {
     "sdxl-lora": Job("SDXL LoRA", "sdxl-lora", 1, 1.0, 100),
+    "qlora": Job("QLoRA of an 8B model", "qlora", 2, 1.75, 320, accumulation=8),
     "resnet": Job("ResNet-50's scale model", "small-resnet", 64, 0.15, 200, 50, scale=28.0),
     "bert": _BERT,
     "bert-trainer": replace(_BERT, label="BERT-base's scale model, Trainer", script="trainer"),

@@ -24,6 +24,12 @@ def _sdxl_adapters(rank: int) -> list[Shape]:
     return shapes
 
 
+def _llama_adapters(rank: int) -> list[Shape]:
+    """LoRA for all linear layers in the 32 blocks of Llama 3.1 8B."""
+    layers = [(4096, 4096)] * 2 + [(1024, 4096)] * 2 + [(14336, 4096)] * 2 + [(4096, 14336)]
+    return [shape for outputs, inputs in layers for shape in ((rank, inputs), (outputs, rank))] * 32
+
+
 def _resnet_50() -> list[Shape]:
     shapes: list[Shape] = []
     for width, blocks in ((64, 3), (128, 4), (256, 6), (512, 3)):
@@ -38,6 +44,7 @@ def _with_norms(shapes: Sequence[Shape]) -> list[Shape]:
 
 SHAPES = {
     "sdxl-lora": _sdxl_adapters(16),
+    "qlora": _llama_adapters(8),
     "detector": _with_norms([(64, 64, 3, 3)] * 40 + [(128, 192, 1, 1)] * 46),
     "resnet-50": _with_norms(_resnet_50()),
     "unet-3d": _with_norms([(width, width, 3, 3, 3) for width in [32, 64, 128, 256, 320] * 5 + [320] * 2]),

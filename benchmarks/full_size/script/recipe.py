@@ -82,7 +82,7 @@ def optimizer_for(job: Job, model: nn.Module) -> torch.optim.Optimizer:
         return torch.optim.AdamW(model.parameters(), ADAM_RATE, fused=True)
     if job.model == "small-resnet":
         return torch.optim.SGD(model.parameters(), 0.05, momentum=0.9, weight_decay=5e-4, fused=True)
-    if job.model == "sdxl-lora":  # The kind of optimizer decides how long a stride may be.
+    if job.model in ("sdxl-lora", "qlora"):  # The kind of optimizer decides how long a stride may be.
         return torch.optim.AdamW(model.parameters(), 1e-4, fused=True)
     return torch.optim.SGD(model.parameters(), 1e-4)  # It has no state, which spares the CPU.
 
