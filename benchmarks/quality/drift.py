@@ -1,4 +1,4 @@
-"""Fits the host's model of drift (`orchestrator/core/job/equal_loss.py`), and tests it on other jobs."""
+"""Fits the host's model of drift (`orchestrator/planning/drift.py`), and tests it on other jobs."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ from itertools import pairwise
 from statistics import fmean
 from typing import NamedTuple
 
-from anabranch.orchestrator.core.job.equal_loss import useful_share
-from anabranch.orchestrator.core.tuning import CAUTIOUS_DRIFT
+from anabranch.orchestrator.planning.drift import useful_share
 from benchmarks.common.tables import markdown
 from benchmarks.quality.definition import Trial
 from benchmarks.quality.tables import Records
@@ -18,6 +17,7 @@ from benchmarks.quality.trials import workload_of
 from benchmarks.quality.workloads import Folders
 
 LENGTHS = (1.0, 0.75, 0.5, 0.25)  # of the runs alone that convert a loss into a share of the steps
+CAUTIOUS_DRIFT = 1.4  # from which `MERGES_PER_WORKER` follows
 CANDIDATES = [number / 20 for number in range(101)]
 
 

@@ -1,8 +1,8 @@
 """Trains a script alone or on several workers, in one process.
 
 The product's own code deals the batches, measures the gradients, chooses the stride, scales the steps, judges the
-updates and merges them. The rest is simulated: the workers advance together, no update is late or quantized, and a
-worker skips the batches of the others instead of repeating its last one.
+updates and merges them. The rest is simulated: the workers advance together, and a worker skips the batches of the
+others instead of repeating its last one. Updates are late and quantized only in `slow_links.py`.
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ from anabranch.job.optimizer.response import RESPONSE_SCHEMA, response_of, summa
 from anabranch.job.optimizer.step import OptimizerStep
 from anabranch.merge.fragments import Fragment
 from anabranch.model import flatten, merger_for
-from anabranch.orchestrator.core.job import strides, turns
+from anabranch.orchestrator.core.job import strides
 from anabranch.orchestrator.core.job.earned_stride import Stability
 from anabranch.orchestrator.core.state import JobState
+from anabranch.orchestrator.planning import drift, measurements, stride
 from anabranch.queue.protocol.messages import Capacity, JobRecipe, JobStatus
 from anabranch.spec import RunSpec
 from anabranch.workers.model.description import described
@@ -116,35 +117,46 @@ class Fleet:
         self._merger = replace(merger, rules=replace(merger.rules, averaged=True))
         self._fragments = layout_of(RunSpec(), first.model, {}).fragments
         self._theta = [first.read(fragment) for fragment in self._fragments]
+        self._rounds = 0
 
     def train(self) -> Outcome:
         first = self._workers[0]
-        rounds = 0
         for step in range(self._script.steps):
             if step % REVIEW_STEPS == 0:
                 self._review(step)
             for number, worker in enumerate(self._workers):
                 worker.pass_batch(step, turns_of(self._dealt, number, 1 / self._job.discount))
-            while rounds < first.steps * len(self._fragments) // self._inner_steps:
-                self._merge(self._fragments[rounds % len(self._fragments)])
-                rounds += 1
-        for fragment in self._fragments:
-            self._merge(fragment)
+            self._synchronize(first.steps)
+        self._finish()
         share = sum(worker.steps for worker in self._workers) / len(self._workers) / self._script.steps
         stability = self._stability
         return Outcome(self._script.score(first.model), share, stability.stride.setbacks, bool(stability.divergence))
+
+    def _synchronize(self, steps: int) -> None:
+        while self._rounds < steps * len(self._fragments) // self._inner_steps:
+            self._merge(self._fragments[self._rounds % len(self._fragments)])
+            self._rounds += 1
+
+    def _finish(self) -> None:
+        for fragment in self._fragments:
+            self._merge(fragment)
 
     def _review(self, step: int) -> None:
         job = self._job
         job.done = step * job.recipe.batch
         status = JobStatus(recipe=job.recipe, done=job.done, tuned_rates=self._stability.stride.tuned_rates)
         reports = {number: worker.report(status) for number, worker in enumerate(self._workers)}
-        job.discount = 1 / turns.passes_of_fleet(job.recipe, self._dealt, reports, 1, self._inner_steps)
+        job.discount = self._discount(reports)
         strides.limit_turns(job, self._dealt, reports, exact=False)
+
+    def _discount(self, reports: dict[int, Capacity]) -> float:
+        gradients = measurements.gradients(self._job, reports)
+        oversize = drift.equal_workers(self._dealt.values())
+        return stride.of_turns(self._job.recipe.response, gradients, oversize, len(reports), self._inner_steps)
 
     def _merge(self, fragment: Fragment) -> None:
         theta = self._theta[fragment.index]
-        updates = [theta - worker.read(fragment) for worker in self._workers]
+        updates = [self._upload(worker, fragment) for worker in self._workers]
         has_exploded = False
         for worker, update in zip(self._workers, updates, strict=True):
             if not self._accepts(worker, fragment.index, update[: fragment.weights]):
@@ -152,10 +164,16 @@ class Fleet:
                 update.fill(0)
         theta, _ = self._merger.advance(fragment, theta.copy(), None, updates, list(self._dealt.values()))
         self._theta[fragment.index] = theta
-        for worker in self._workers:
-            worker.write(fragment, theta)
+        self._broadcast(fragment)
         if has_exploded and self._stability.stride.value > 1:
             self._go_back()
+
+    def _upload(self, worker: Worker, fragment: Fragment) -> np.ndarray:
+        return self._theta[fragment.index] - worker.read(fragment)
+
+    def _broadcast(self, fragment: Fragment) -> None:
+        for worker in self._workers:
+            worker.write(fragment, self._theta[fragment.index])
 
     def _accepts(self, worker: Worker, fragment: int, update: np.ndarray) -> bool:
         steps = max(1, worker.steps - worker.merged_steps.get(fragment, 0))
