@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from anabranch.orchestrator.core.rounds.grace import GRACE_HEADROOM, average
+from anabranch.orchestrator.core.rounds.grace import average
 from anabranch.orchestrator.core.state import JobState, Member, State
 from anabranch.orchestrator.planning.cost import PlanCost, PlanForecast
 from anabranch.orchestrator.planning.facts import TOLERANCE
@@ -85,4 +85,4 @@ class Corrections:
             return
         self.late_s = 0.0
         if state.real_inner_steps > TOLERANCE * state.inner_steps:
-            self.late_s = max(0.0, state.real_inner_steps * min(cost.steps_s) - cost.period_s / GRACE_HEADROOM)
+            self.late_s = max(0.0, state.real_inner_steps * min(cost.steps_s) - cost.exchange_s)

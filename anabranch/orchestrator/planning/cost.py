@@ -56,7 +56,8 @@ class PlanCost:
     """Holds whatever does not depend on H.
 
     Attributes:
-        period_s: The shortest time between two merges of a fragment.
+        exchange_s: The shortest time between two merges of a fragment.
+        period_s: The same, with time to wait for a late worker.
         steps_s: The time from each worker's step to its next.
         oversize: The examples that all workers train meanwhile, in steps of the script.
     """
@@ -69,7 +70,8 @@ class PlanCost:
         self._total = sum(candidate.shares.values())
         network = situation.network
         self.update_s = update_s(situation, candidate.shares, candidate.resting)
-        self.period_s = GRACE_HEADROOM * max(self.update_s, (self.update_s + network.merge_s) / network.in_flight)
+        self.exchange_s = max(self.update_s, (self.update_s + network.merge_s) / network.in_flight)
+        self.period_s = GRACE_HEADROOM * self.exchange_s
         self.steps_s = [self._step_s(number) for number in candidate.shares]
         self.speeds = [float(share) for share in candidate.shares.values()]
         self.oversize = 1.0
@@ -100,7 +102,7 @@ class PlanCost:
         job = self._job
         step_s = min(self.steps_s)
         shortest_stride = max(1.0, self.oversize * stride.cautious(job, self.oversize))
-        real_steps = max(inner_steps, (self.period_s / GRACE_HEADROOM + self.situation.network.late_s) / step_s)
+        real_steps = max(inner_steps, (self.exchange_s + self.situation.network.late_s) / step_s)
         if job.has_paused and job.recipe.is_unchanged_loop:  # Each pause is a merge.
             real_steps = min(real_steps, math.ceil(job.pause_batches / job.accumulation / shortest_stride))
         discount = stride.expected(job, self.oversize, self.speeds, real_steps)

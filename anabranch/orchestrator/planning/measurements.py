@@ -20,7 +20,7 @@ from anabranch.orchestrator.planning.facts import (
     WorkerFacts,
 )
 from anabranch.orchestrator.planning.network import LinkEstimates
-from anabranch.queue.protocol.messages import Capacity
+from anabranch.queue.protocol.messages import Capacity, ScriptPace
 
 ASSUMED_STEPS = 1000  # of a loop that reveals no length. Later, it is assumed to be half done.
 MEASURING_STEPS = 128  # of the script, in which the workers measure their gradients' noise
@@ -49,6 +49,7 @@ class Measurements:
         self._links = LinkEstimates()
         self._divided_evaluation = 0.0
         self._age_s = 0.0
+        self._knows_length = False
 
     def observe(self, state: State, job: JobState, passed_s: float) -> None:
         fleet = progress.workers(state)
@@ -134,9 +135,9 @@ class Measurements:
         steps = recipe.steps - recipe.start
         steps_left = recipe.steps - done
         if recipe.is_unchanged_loop:
-            revealed = max((pace.expected_batches for pace in paces), default=0)
-            steps = max(ASSUMED_STEPS, int(max(revealed, 2 * done if revealed < done else 0) / accumulation))
-            steps_left = (revealed - done) / accumulation if revealed > done else math.inf
+            batches, batches_left = self._length(paces, done)
+            steps = max(ASSUMED_STEPS, int(batches / accumulation))
+            steps_left = batches_left / accumulation
         times = max(filter(None, map(times_of, members)), key=lambda times: times.elapsed_s, default=None)
         has_paused = times is not None and times.script_s > 0
         allows_spares = state.allows_spares
@@ -158,6 +159,14 @@ class Measurements:
             allows_spares=allows_spares,
             exact_epochs=state.spec.job.exact_epochs,
         )
+
+    def _length(self, paces: list[ScriptPace], done: float) -> tuple[float, float]:
+        """Return a loop's batches, and those that are left. An end within the present epoch is only a lower bound."""
+        revealed = max((pace.expected_batches for pace in paces), default=0)
+        self._knows_length |= any(p.times and p.expected_batches > p.position + p.times.pause_batches for p in paces)
+        if self._knows_length and any(pace.expected_batches > pace.position for pace in paces):
+            return revealed, max(0.0, revealed - done)
+        return max(revealed, 2 * done), math.inf
 
     def _network(self, state: State) -> NetworkFacts:
         return NetworkFacts(

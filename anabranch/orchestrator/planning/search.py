@@ -9,7 +9,7 @@ from dataclasses import replace
 from anabranch.orchestrator.core.job.plan import USUAL_INNER_STEPS
 from anabranch.orchestrator.planning import drift, shares
 from anabranch.orchestrator.planning.cost import CandidatePlan, PlanCost, PlanForecast
-from anabranch.orchestrator.planning.facts import NEGLIGIBLE, TOLERANCE, Situation
+from anabranch.orchestrator.planning.facts import MARGIN, NEGLIGIBLE, TOLERANCE, Situation
 
 MIN_SYNC_PERIOD_S = 0.8  # of a short H. A worker's I/O thread takes time from training, which no heartbeat shows.
 MIN_GAIN_OF_STRIDES = 1.04  # Small parts keep the script's steps, so larger ones must be so much faster.
@@ -102,7 +102,10 @@ def with_best_interval(situation: Situation, candidate: CandidatePlan) -> PlanFo
     cost = PlanCost(situation, candidate)
     if situation.job.fixed_inner_steps:
         return cost.forecast(situation.job.fixed_inner_steps)
-    best = cost.forecast(_least_interval(cost))
+    best = cost.forecast(_least_interval(cost, max(cost.steps_s) / 2, cost.period_s))
+    if best.drift > 1 or best.discount < 1:  # Rounds with less time to spare may allow a longer stride.
+        tight = cost.forecast(_least_interval(cost, 0.0, MARGIN * cost.exchange_s))
+        best = min(best, tight, key=rank)
     while best.seconds["synchronization"] > NEGLIGIBLE * best.batch_s:
         steps = min(math.ceil(TOLERANCE**2 * best.inner_steps), _longest_interval(cost))
         if steps <= best.inner_steps:
@@ -114,12 +117,12 @@ def with_best_interval(situation: Situation, candidate: CandidatePlan) -> PlanFo
     return best
 
 
-def _least_interval(cost: PlanCost) -> int:
+def _least_interval(cost: PlanCost, awaited_step_s: float, period_s: float) -> int:
     step_s = min(cost.steps_s)
     short = USUAL_INNER_STEPS
     if len(cost.steps_s) > 1:
-        short = min(short, math.ceil(max(MIN_SYNC_PERIOD_S, max(cost.steps_s) / 2) / step_s))
-    return max(cost.situation.job.min_inner_steps, short, math.ceil(cost.period_s / step_s))
+        short = min(short, math.ceil(max(MIN_SYNC_PERIOD_S, awaited_step_s) / step_s))
+    return max(cost.situation.job.min_inner_steps, short, math.ceil(period_s / step_s))
 
 
 def _longest_interval(cost: PlanCost) -> int:

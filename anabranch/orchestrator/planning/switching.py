@@ -120,9 +120,7 @@ class PlanSwitch:
         workers = [situation.workers[number] for number in old.candidate.shares]
         loss = old_s / new_s - 1 - NEGLIGIBLE
         if new_drift < old_drift and (new_drift == 1 or TOLERANCE * new_drift < old_drift):
-            # A busy host may delay the merges for a moment, but a slow link or a fixed H lasts.
-            is_lasting = situation.job.fixed_inner_steps or any(worker.shares_host_link for worker in workers)
-            loss = max(loss, old_drift**2 if is_lasting else 1.0)
+            loss = max(loss, _urgency(situation, old))
         elif len(workers) == len(new.candidate.shares) == 1 and workers[0].repeat_s is None:
             loss = old_s / new_s - TOLERANCE  # The spare's script has not seen the same steps.
         if loss <= 0 or new_drift > old_drift:
@@ -139,6 +137,14 @@ class PlanSwitch:
         if self.current is not None:
             self.current = replace(self.current, resting=self.current.resting - needed)
         return bool(needed)
+
+
+def _urgency(situation: Situation, drifting: PlanForecast) -> float:
+    """Return the lost time that each second of this drift counts as. A measured one may be noise, or a busy host."""
+    if situation.job.fixed_inner_steps:
+        return drifting.drift**2
+    has_slow_link = any(situation.workers[number].shares_host_link for number in drifting.candidate.shares)
+    return min(drifting.drift**2 - 1, math.inf if has_slow_link else 1.0)
 
 
 def _without_resting(situation: Situation) -> Situation:

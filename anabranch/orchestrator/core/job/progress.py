@@ -176,7 +176,10 @@ def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[I
 
 def divide(job: JobState, fleet: dict[int, Capacity], factor: int) -> tuple[dict[int, int], float]:
     """Return the parts and their oversize. That leaves out joiners, whose first step may compile for minutes."""
-    parts = division.divide(job.recipe.batch * factor, fleet, job.batches)
+    speeds = fleet
+    if factor > 1:  # A small part lowers a worker's speed, which would make its part smaller still.
+        speeds = {number: one.model_copy(update={"items_per_s": one.alone_per_s}) for number, one in fleet.items()}
+    parts = division.divide(job.recipe.batch * factor, speeds, job.batches)
     measured = {number: capacity for number, capacity in fleet.items() if capacity.items_per_s}
     return parts, division.oversize(job.recipe.batch, measured or fleet, parts)
 
