@@ -6,6 +6,8 @@ import re
 from functools import partial
 from typing import Any
 
+from anabranch.frontends.trainers.step_checks import is_plain_optimizer
+
 #: The `Trainer`'s methods that only compute or load something. Any other may read the latest evaluation.
 _BLIND_METHODS = re.compile(r"__init__|compute_loss|prediction_step|create_\w+|_?get_\w+_(dataloader|sampler)")
 _EVENTS_OF_OWN_STEPS = ("on_substep_end", "on_pre_optimizer_step", "on_optimizer_step")
@@ -36,9 +38,6 @@ def has_plain_steps(trainer: Any, optimizer: Any) -> bool:
     """Whether only the model can have code of the script's that a skipped step leaves out."""
     if not is_of_library(trainer.compute_loss) or trainer.compute_loss_func is not None:
         return False
-    if not type(optimizer).__module__.startswith(("torch.", "transformers.", "bitsandbytes.")):
-        return False
-    hooks = [*optimizer._optimizer_step_pre_hooks.values(), *optimizer._optimizer_step_post_hooks.values()]
-    if not all(map(is_of_library, hooks)):
+    if not is_plain_optimizer(optimizer, is_of_library):
         return False
     return has_plain_methods(trainer) and not any(has_own_callback(trainer, event) for event in _EVENTS_OF_OWN_STEPS)

@@ -27,6 +27,7 @@ from anabranch.frontends.lightning.checks import callbacks_of_kind
 from anabranch.frontends.lightning.counters import Counters, SavedCounters
 from anabranch.frontends.lightning.monitors import Monitors
 from anabranch.frontends.lightning.script import optimizer_steps, steps_done
+from anabranch.frontends.lightning.step_effects import watch_steps
 from anabranch.identity.script import Script
 from anabranch.job.progress import EpochPosition
 from anabranch.job.worker import JobWorker
@@ -76,6 +77,7 @@ class SharedEpochLoop:
         stack.enter_context(session.notice.watching(leave_on=[signal.SIGTERM]))
         stack.enter_context(training_draws(session.data_seed, reseed=callback.reseed, own_data=script.own_data))
         self.worker = JobWorker(session, script, stack)
+        watch_steps(trainer, self.worker, lambda: self.is_training, stack)
         self._monitors = Monitors(trainer, self.worker, lambda: self._step, stack)
         self._leave_if_necessary()
         if self._step:

@@ -82,7 +82,7 @@ SUPPORTED = {
             """,
             "lightning_module": "_on_before_batch_transfer hparams_initial optimizer_step optimizer_zero_grad",
             "precision_plugin": "convert_input train_step_context val_step_context",
-            "strategy": "batch_to_device checkpoint_io save_checkpoint validation_step",
+            "strategy": "backward batch_to_device checkpoint_io save_checkpoint training_step validation_step",
         },
     ),
 }

@@ -1,12 +1,15 @@
-"""A Trainer asks for long strides only if its script cannot tell that it makes fewer steps."""
+"""A trainer asks for long strides only if its script cannot tell that it makes fewer steps."""
 
 import asyncio
 
 import pytest
+import pytorch_lightning
 import torch
+import torchmetrics
 import transformers
 
 from anabranch.frontends.huggingface.callback import AnabranchCallback
+from anabranch.frontends.lightning.callback import AnabranchCallback as LightningCallback
 from anabranch.job.host_client import HostClient
 from anabranch.job.optimizer import stride_evidence
 from tests.support.harness import bench
@@ -86,6 +89,39 @@ def hooked_adam(parameters):
     return optimizer
 
 
+class Module(pytorch_lightning.LightningModule):
+    def __init__(self, net=Plain, habit=lambda module, index: None):
+        super().__init__()
+        self.net, self.habit, self.mean = net(), habit, torchmetrics.MeanMetric()
+
+    def training_step(self, batch, index):
+        self.habit(self, index)
+        loss = self.net(**batch)["loss"]
+        self.mean(loss)
+        self.log_dict({"loss": loss, "mean": self.mean})
+        return loss
+
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.parameters())
+
+
+class WithHook(Module):
+    def on_before_zero_grad(self, optimizer):
+        pass
+
+
+class AfterBatch(pytorch_lightning.Callback):
+    def on_train_batch_end(self, *_):
+        pass
+
+
+def fit(module, callbacks, folder):
+    trainer = pytorch_lightning.Trainer(
+        accelerator="cpu", max_steps=STEPS, callbacks=callbacks, logger=False, default_root_dir=folder
+    )
+    trainer.fit(module, torch.utils.data.DataLoader(ROWS, 2))
+
+
 @pytest.fixture
 def long_strides_of(run_url, run_name, monkeypatch, tmp_path):
     """Train a script, and return for each step whether its worker would take a long stride."""
@@ -106,6 +142,9 @@ def long_strides_of(run_url, run_name, monkeypatch, tmp_path):
 
         def script(url):
             net = model()
+            if isinstance(net, pytorch_lightning.LightningModule):
+                fit(net, [LightningCallback(url, share_job=True), *callbacks], tmp_path)
+                return
             optimizers = (optimizer and optimizer(net.parameters()), None)
             with_ours = [AnabranchCallback(url, share_job=True), *callbacks]
             kind(net, arguments, None, ROWS, callbacks=with_ours, optimizers=optimizers).train()
@@ -118,7 +157,7 @@ def long_strides_of(run_url, run_name, monkeypatch, tmp_path):
     return train
 
 
-@pytest.mark.parametrize("model", [Plain, bert])
+@pytest.mark.parametrize("model", [Plain, bert, Module])
 async def test_a_plain_script_takes_them_after_the_first_check(long_strides_of, model):
     assert await long_strides_of(model) == [False] * 8 + [True] * (STEPS - 8)
 
@@ -136,6 +175,12 @@ OBSTACLES = {
     "SGD": {"optimizer": torch.optim.SGD},
     "a short job": {"steps": STEPS - 1},
     "exact epochs": {"exact_epochs": True},
+    "Lightning with a counter": {"model": lambda: Module(Counting)},
+    "Lightning with a teacher": {"model": lambda: Module(with_teacher)},
+    "Lightning with a hook": {"model": WithHook},
+    "Lightning with a callback": {"model": Module, "callbacks": [AfterBatch()]},
+    "Lightning's batch index": {"model": lambda: Module(habit=lambda _, index: index % 100)},
+    "Lightning's step": {"model": lambda: Module(habit=lambda module, _: module.global_step > 1000)},
 }
 
 
