@@ -181,7 +181,7 @@ class ScriptedRun:
     def _ignored(self, *_, **__):
         pass
 
-    begin_epoch = begin = announce_end = discard_step_time = suspect_shared_folder = _ignored
+    begin_epoch = begin = announce_end = discard_step_time = mark_step = suspect_shared_folder = _ignored
 
 
 def parts(batches=4):
