@@ -76,7 +76,10 @@ class PlanSwitch:
         if plan.mode == "slices":
             return all(size >= group[number].least for number, size in plan.shares.items())
         self.current = replace(plan, shares=shares.parts(plan.factor * job.recipe.batch, group))  # as the core does
-        return plan.factor == 1 or not job.exact_epochs
+        if plan.factor == 1 or job.exact_epochs:
+            return plan.factor == 1
+        # Once a script has shown that it counts on every step, only drift justifies larger parts.
+        return bool(job.gradients.rate_headroom) or TOLERANCE * next(search.forecasts(situation, group)).drift > 1
 
     def improve(self, situation: Situation, passed_s: float) -> None:
         assert self.current is not None

@@ -1,10 +1,14 @@
 """The planner directs the real core in virtual time."""
 
+import random
+
 import pytest
 
 from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.core.status.view import view
-from anabranch.orchestrator.planning import planner
+from anabranch.orchestrator.planning import planner, search
+from anabranch.orchestrator.replay.decisions import replay_decisions
+from anabranch.orchestrator.replay.journal import Journal, JournaledCore
 from anabranch.queue.protocol.messages import Capacity, JobRecipe, JobReport, LoopTimes, RangeRequest, Recall
 from anabranch.spec import RunSpec
 from tests.support.core.bench import Bench, notes, told
@@ -39,6 +43,7 @@ def test_the_others_train_and_merge_during_a_slow_workers_evaluation_and_it_is_n
     assert view(loop.bench.state, loop.bench.now)["job"]["speedup"] == pytest.approx(speedup, rel=0.05)
 
 
+@pytest.mark.slow
 def test_a_slow_worker_that_has_joined_first_neither_delays_the_job_nor_flatters_its_speedup():
     loop = unequal([0.3, 1], evaluation_s=20)
     loop.run_until(lambda: loop.workers["w1"].epochs == 3, most_s=190)
@@ -47,6 +52,7 @@ def test_a_slow_worker_that_has_joined_first_neither_delays_the_job_nor_flatters
     assert progress.speedup(loop.bench.state, loop.bench.state.job) == pytest.approx(180 / loop.bench.now, rel=0.05)
 
 
+@pytest.mark.slow
 def test_a_single_workers_long_evaluation_is_no_hang_although_a_spare_waits_for_its_weights():
     loop = LinkedLoop(2, 30.0)
     loop.evaluation_s = 90.0
@@ -70,6 +76,7 @@ def test_a_loop_in_turns_is_warned_of_rare_merges_if_it_may_have_no_spares():
     assert "rare merges" in [finding["kind"] for finding in view(loop.bench.state, loop.bench.now)["findings"]]
 
 
+@pytest.mark.slow
 def test_time_that_the_script_also_loses_alone_costs_only_one_trial():
     loop = LinkedLoop(2, 0.1)
     loop.batch_s = {1: 0.5, 2: 0.6}
@@ -87,6 +94,34 @@ def test_a_slow_spare_is_judged_anew_after_a_while(monkeypatch):
     assert job.slices == {"a": BATCH}
     job.run(40, "a", "b")
     assert job.slices.keys() == {"a", "b"}
+
+
+def test_a_journal_replays_without_the_planner(tmp_path, monkeypatch):
+    loop = LinkedLoop(4, 4.0, epochs=0)
+    journal = Journal(tmp_path)
+    loop.bench.engine.core = JournaledCore(loop.bench.state, journal, "a test")
+    loop.run_until(lambda: loop.bench.state.slicing.deferred, most_s=30)
+    journal.close()
+    monkeypatch.delattr(search, "with_best_interval")
+    replayed = replay_decisions(sorted((tmp_path / "journal").iterdir()))
+    assert replayed.difference is None
+    assert replayed.decisions > 100
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_extreme_reports_always_leave_a_plan_that_covers_the_batch(seed):
+    draw = random.Random(seed)
+    job = LoopJob("a", "b", "c")
+    extremes = [0.0, 5e-324, 1e-8, 1.0, 400.0, 1e12]
+    for _ in range(30):
+        job.speeds = {name: draw.choice(extremes) for name in "abc"}
+        job.repeat_s = {name: draw.choice(extremes) for name in "abc"}
+        job.overhead, job.noise = draw.choices(extremes, k=2)
+        job.least = draw.choice([2, 32, BATCH, 2 * BATCH])
+        job.accumulation = draw.choice([0, 1, 1000])
+        job.report(draw.choice("abc"), transfer_s=draw.choice(extremes))
+        job.run(0.6, "a", "b", "c")
+        assert sum(job.slices.values()) == BATCH * max(1, len(job.turns))
 
 
 def trainers(transfer_s, **times):

@@ -110,6 +110,8 @@ def _watch_stalls(state: State, paces: Mapping[int, ScriptPace], now: float) -> 
     resting = state.slicing.deferred or ()  # Those wait until the others have evaluated, and nobody waits for them.
     furthest = max((at for number, at in reached.items() if number not in resting), default=(0, False))
     longest_step_s = max((state.members[number].step_s for number in paces), default=0.0)
+    speeds = {number: worker.alone_per_s for number, worker in progress.workers(state).items()}
+    fastest = max(speeds.values(), default=0.0)
     for number, pace in paces.items():
         stall = earlier.get(number)
         if stall is None or stall.position != pace.position:
@@ -124,13 +126,15 @@ def _watch_stalls(state: State, paces: Mapping[int, ScriptPace], now: float) -> 
         is_progress = is_transferring and now - stall.since < link_waits.patience_s(state, member)
         if stall.awaited_since is None or is_progress:
             stall.awaited_since = now
+        slowness = fastest / speeds[number] if speeds[number] else 1.0
+        pause_s = _pause_s(state, number, slowness * (stall.awaited_since - stall.since))
         patience_s = max(HANG_S, HANG_STEPS * longest_step_s)
         if number in state.slicing.turns:
             patience_s = max(patience_s, _turn_s(member))
         if member.evaluating or member.idle:
-            patience_s = max(patience_s, _pause_s(state, number, stall))
+            patience_s = max(patience_s, pause_s)
         if member.loading:
-            patience_s = max(patience_s, LONG_WAIT_S + _pause_s(state, number, stall))
+            patience_s = max(patience_s, LONG_WAIT_S + pause_s)
         is_busy = member.loading or member.evaluating
         if stall.was_busy and not is_busy:  # Its next step begins only now.
             stall.awaited_since = now
@@ -154,12 +158,9 @@ def _is_waiting_for_others(member: Member) -> bool:
     return _is_waiting(member) and not member.downloading
 
 
-def _pause_s(state: State, number: int, stall: Stall) -> float:
+def _pause_s(state: State, number: int, own_pause_s: float) -> float:
     """The lead worker gets longer, because it may have stopped early, and be testing its model before it exits."""
     announced = state.slicing.announced
-    speeds = {other: worker.alone_per_s for other, worker in progress.workers(state).items()}
-    slowness = max(speeds.values()) / speeds[number] if speeds[number] else 1.0
-    own_pause_s = slowness * ((stall.awaited_since or stall.since) - stall.since)
     if announced is not None and announced.lead == number and announced.own_weights:
         return LONE_PAUSE_S
     if announced is not None and announced.lead == number:

@@ -91,6 +91,13 @@ def test_the_parts_shrink_when_the_noise_falls_and_grow_when_the_rate_does():
     assert job.train()[0] == 32
 
 
+def test_the_parts_shrink_at_once_when_the_script_shows_that_it_counts_on_every_step():
+    job = Job(fixed=0.8)
+    assert job.train()[0] == BATCH
+    job.headroom = 0.0
+    assert job.train(4) == (8, 1)
+
+
 def test_a_setback_ends_them():
     job = Job()
     job.train()

@@ -41,6 +41,7 @@ def test_a_worker_that_has_missed_batches_saves_no_weights_without_the_spares_st
     assert not any(loop.workers["w1"].puppet.held)
 
 
+@pytest.mark.slow
 def test_a_loss_of_time_that_no_report_explains_leaves_the_job_to_one_worker():
     loop = LinkedLoop(2, 2.0)
     loop.batch_s = {2: 2.2 * BATCH_S}
