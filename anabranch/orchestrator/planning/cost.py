@@ -109,7 +109,7 @@ class PlanCost:
         workers = drift.equal_workers(self.speeds)
         merges = job.steps / real_steps / max(1.0, self.oversize * discount)
         seconds = self._seconds(discount, real_steps * step_s)
-        excess = drift.excess(workers, real_steps, shortest_stride, job.steps)
+        excess = drift.excess(workers, real_steps, shortest_stride, job.steps, is_fragile=job.is_fragile)
         return PlanForecast(
             self.candidate, inner_steps, discount, seconds, excess, drift.useful_share(workers, merges)
         )

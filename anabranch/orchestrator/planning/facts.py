@@ -25,6 +25,7 @@ class GradientFacts:
     is_settled: bool = True  # The first measurements understate the noise.
     is_scale_invariant: bool = False
     is_damped: bool = False
+    has_tuned_rate: bool = False  # as Prodigy has
     rate_headroom: float = 0.0  # 0 if a trainer's script cannot take long strides
     ceiling: float | None = None  # of the stride, after an explosion
 
@@ -46,6 +47,13 @@ class TrainingFacts:
     min_inner_steps: int = 1
     allows_spares: bool = True
     exact_epochs: bool = False
+
+    @property
+    def is_fragile(self) -> bool:
+        """Whether SGD trains a model that no normalization protects. Only a loop's workers can tell."""
+        gradients = self.gradients
+        is_sgd = self.recipe.response == "linear" and not gradients.has_tuned_rate
+        return is_sgd and self.recipe.is_unchanged_loop and gradients.is_settled and not gradients.is_scale_invariant
 
 
 @dataclass(frozen=True)

@@ -208,6 +208,7 @@ def gradients(job: JobState, fleet: Mapping[int, Capacity], *, is_settled: bool 
         is_settled=is_settled,
         is_scale_invariant=any(worker.scale_invariant for worker in workers),
         is_damped=all(worker.damps_stride for worker in workers),
+        has_tuned_rate=any(any(worker.tuned_rates) for worker in workers),
         rate_headroom=headroom,
         ceiling=1.0 if job.recipe.response == "unknown" else ceiling,
     )

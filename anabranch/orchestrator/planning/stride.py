@@ -76,7 +76,10 @@ def allowed(job: TrainingFacts, oversize: float, speeds: list[float], inner_step
         worth = of_turns(job.recipe.response, gradients, oversize, len(speeds), inner_steps)
     else:
         worth = discount(oversize, gradients.noise, STRIDE_RISK * inner_steps, job.recipe.response)
-    return max(cautious(job, oversize), min(worth, round(longest / oversize, 2)))
+    worth = max(cautious(job, oversize), min(worth, round(longest / oversize, 2)))
+    if job.is_fragile and not job.exact_epochs:
+        return min(worth, drift.fragile_stride(inner_steps) / oversize)
+    return worth
 
 
 def expected(job: TrainingFacts, oversize: float, speeds: list[float], inner_steps: float) -> float:
