@@ -78,8 +78,9 @@ class Advice:
         if status.turns.passes > MANY_PASSES:
             self._once(
                 "passes",
-                f"the workers now train {status.turns.passes:.1f} times the script's batches, because longer steps "
-                "are not known to be safe for this model. They therefore gain less time",
+                f"this worker trains {status.turns.share:.0%} of the batches instead of "
+                f"{status.turns.own_share:.0%}, until longer steps are known to be safe for this model. "
+                "The job gains less time meanwhile",
             )
 
     def after_passing(self, position: int, status: LoopStatus) -> None:
