@@ -17,7 +17,7 @@ import pytest
 import torch
 
 from anabranch.frontends import ATTACH
-from anabranch.host.jobs.assignment import Situation, decide
+from anabranch.host.jobs.assignment import HostSituation, decide
 from anabranch.host.jobs.records import JobRecord
 from anabranch.launch.hook.options import LaunchOptions
 from anabranch.queue.protocol.host import AssignmentRequest, Outline
@@ -122,7 +122,7 @@ def decisions(ours, theirs):
     """Beside a running, an interrupted and a finished job."""
     jobs, request = [JobRecord(number=1, outlines=[theirs])], AssignmentRequest(outline=ours, member="a")
     states = ("running", True), ("running", False), ("finished", False)
-    return [decide(request, jobs, Situation(phase, busy, has_trained=True, stays=True)) for phase, busy in states]
+    return [decide(request, jobs, HostSituation(phase, busy, has_trained=True, stays=True)) for phase, busy in states]
 
 
 @pytest.mark.processes

@@ -37,7 +37,7 @@ HOW_TO_TRAIN_AGAIN = "`anabranch launch --again` trains it anew"
 
 
 @dataclass(frozen=True)
-class Situation:
+class HostSituation:
     """The state of the current job."""
 
     phase: Phase
@@ -99,7 +99,7 @@ class Comparisons:
 def decide(
     request: AssignmentRequest,
     jobs: Sequence[JobRecord],
-    situation: Situation,
+    situation: HostSituation,
     comparisons: Comparisons | None = None,
 ) -> Decision:
     """Decide which job a script gets. `jobs` ends with the current one, which `situation` describes.
@@ -149,7 +149,7 @@ def _rank(match: _Match, related: set[int]) -> tuple[int, ...]:
     return (doubts, 1, -number)
 
 
-def _state_of(job: JobRecord, jobs: Sequence[JobRecord], situation: Situation) -> str:
+def _state_of(job: JobRecord, jobs: Sequence[JobRecord], situation: HostSituation) -> str:
     if job is not jobs[-1]:
         is_continued = any(later.continues == job.number for later in jobs)
         if is_continued:
@@ -163,7 +163,7 @@ def _state_of(job: JobRecord, jobs: Sequence[JobRecord], situation: Situation) -
 
 
 def _obstacle(
-    request: AssignmentRequest, match: _Match, jobs: Sequence[JobRecord], situation: Situation, related: set[int]
+    request: AssignmentRequest, match: _Match, jobs: Sequence[JobRecord], situation: HostSituation, related: set[int]
 ) -> str:
     """Say why a script does not get a job from which it has no decisive difference, or return ""."""
     job, differing = match
@@ -190,7 +190,7 @@ def _obstacle(
     return ""
 
 
-def _related_jobs(request: AssignmentRequest, jobs: Sequence[JobRecord], situation: Situation) -> set[int]:
+def _related_jobs(request: AssignmentRequest, jobs: Sequence[JobRecord], situation: HostSituation) -> set[int]:
     """Return the jobs that were not over when the program was launched, and those that their launches had before."""
     if request.first_job is not None:
         first = request.first_job
@@ -210,7 +210,7 @@ def _related_jobs(request: AssignmentRequest, jobs: Sequence[JobRecord], situati
 
 
 def _decide_named_job(
-    request: AssignmentRequest, jobs: Sequence[JobRecord], situation: Situation, comparisons: Comparisons
+    request: AssignmentRequest, jobs: Sequence[JobRecord], situation: HostSituation, comparisons: Comparisons
 ) -> Decision:
     """Follow `launch --job`, to the latest continuation of that job."""
     chosen = None
@@ -226,7 +226,7 @@ def _decide_named_job(
     return _give_job(_Match(chosen, comparisons.with_job(chosen)), jobs[-1], situation)
 
 
-def _give_job(match: _Match, current: JobRecord, situation: Situation) -> Decision:
+def _give_job(match: _Match, current: JobRecord, situation: HostSituation) -> Decision:
     """Let a script join the job that it matches, receive its result, or continue it."""
     job = match.job
     number = job.number
@@ -252,13 +252,13 @@ def _give_job(match: _Match, current: JobRecord, situation: Situation) -> Decisi
     return Decision("next", number, f"it continues the interrupted job {number}{why}")
 
 
-def _start_next_job(current: int, why: str, situation: Situation) -> Decision:
+def _start_next_job(current: int, why: str, situation: HostSituation) -> Decision:
     if situation.busy:
         return Decision("wait", says=f"the workers of job {current} are finishing")
     return Decision("next", says=why)
 
 
-def _decide_beside_unknown_job(request: AssignmentRequest, job: int, situation: Situation) -> Decision:
+def _decide_beside_unknown_job(request: AssignmentRequest, job: int, situation: HostSituation) -> Decision:
     """Decide while no script has described the current job."""
     if situation.phase == "unused":
         return Decision("join", job, f"this script starts job {job}", belongs="yes")
@@ -271,7 +271,7 @@ def _decide_beside_unknown_job(request: AssignmentRequest, job: int, situation: 
     return _start_next_job(job, f"it is not known to be job {job}", situation)
 
 
-def _may_be_scripts_job(request: AssignmentRequest, situation: Situation) -> bool:
+def _may_be_scripts_job(request: AssignmentRequest, situation: HostSituation) -> bool:
     """Whether a job without outlines, from an earlier release or a loop of `anabranch.Job`, may be the script's.
     The script compares itself with it once it has joined."""
     if situation.phase != "finished":
@@ -282,7 +282,7 @@ def _may_be_scripts_job(request: AssignmentRequest, situation: Situation) -> boo
 
 
 def _decide_beside_running_job(
-    request: AssignmentRequest, job: JobRecord, differing: list[ScriptDifference], why: str, situation: Situation
+    request: AssignmentRequest, job: JobRecord, differing: list[ScriptDifference], why: str, situation: HostSituation
 ) -> Decision:
     """Let another experiment wait for its turn, unless it looks like a mistake."""
     if _draws_its_own_trials(request, job, differing):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 
-from anabranch.host.jobs.assignment import Phase, Situation
+from anabranch.host.jobs.assignment import HostSituation, Phase
 from anabranch.host.jobs.job_list import JobList
 from anabranch.host.jobs.tickets import Tickets
 from anabranch.host.jobs.visitors import JOIN_S
@@ -37,7 +37,7 @@ class SituationReader:
         """Give a script that was just admitted the full time, even if the job has ended long ago."""
         self._over_at = math.inf
 
-    def read(self) -> Situation | None:
+    def read(self) -> HostSituation | None:
         """Describe the current job, or return None while the synchronizer does not lead."""
         term = self._synchronizer.term
         if term is None or not term.has_stored:
@@ -60,7 +60,7 @@ class SituationReader:
         if state.job is not None:
             steps = state.job.recipe.steps
             items = steps * state.job.recipe.batch
-        return Situation(
+        return HostSituation(
             phase=phase,
             busy=is_closing or ((has_workers or expects_workers) and not is_overdue),
             has_trained=state.tokens > 0,

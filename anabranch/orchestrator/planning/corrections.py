@@ -47,7 +47,7 @@ class Corrections:
         last = self._last or times
         self._last = times
         pauses = times.pauses - last.pauses
-        if pauses and len(shares) > 1:
+        if times.script_s > last.script_s and len(shares) > 1:
             self._observe_wait(state, cost)
         training_s = forecast.batch_s - forecast.pause_s - forecast.seconds["unexplained"] - forecast.seconds["end"]
         self._predicted_s += (times.batches - last.batches) * training_s * forecast.discount / job.discount

@@ -76,7 +76,7 @@ class Measurements:
         if max(batch_s, speed.batch_s) > TOLERANCE * min(batch_s, speed.batch_s):
             speed.measured_s = 0.0  # The machine has changed.
         weight = _weight(passed_s, speed.measured_s)
-        speed.batch_s = weight * batch_s + (1 - weight) * speed.batch_s
+        speed.batch_s = batch_s + (1 - weight) * (speed.batch_s - batch_s)
         speed.measured_s += passed_s
         speed.reported = capacity.alone_per_s
         part = job.batches.get(number, batch)

@@ -96,7 +96,8 @@ class _JobPlanner:
         chosen = cost.candidate
         forecast = search.with_best_interval(situation, chosen)
         is_measured = chosen.shares.keys() <= self._measurements.speeds.keys()
-        if self._is_recalling():
+        has_leaving_workers = any(any(state.members[number].held) for number in chosen.resting & state.members.keys())
+        if has_leaving_workers or self._is_recalling():
             self._measurements.corrections.restart()
         elif is_measured:
             self._measurements.corrections.observe(state, job, cost, forecast)

@@ -4,14 +4,14 @@ import pytest
 import torch
 
 from anabranch.host.jobs import assignment
-from anabranch.host.jobs.assignment import Comparisons, Situation, decide
+from anabranch.host.jobs.assignment import Comparisons, HostSituation, decide
 from anabranch.host.jobs.records import JobRecord
 from anabranch.job.history import JobHistory
 from anabranch.queue.protocol.host import VISIT_BYTES, AssignmentRequest, Visit
 from tests.identity.outlines import ROWS, changed, fine_tuned, network, outline, unsealed, usual_outline
 
-IDLE = Situation("running", has_trained=True)
-RUNNING, FINISHED = Situation("running", busy=True, has_trained=True), Situation("finished", has_trained=True)
+IDLE = HostSituation("running", has_trained=True)
+RUNNING, FINISHED = HostSituation("running", busy=True, has_trained=True), HostSituation("finished", has_trained=True)
 
 
 def job(number, *outlines, state="finished", **more):
@@ -55,13 +55,13 @@ def test_a_running_job_is_not_joined_with_another_length_or_batch():
 def test_another_experiment_is_refused_or_waits_while_a_job_runs():
     jobs, other = [job(1, usual_outline(), state="training")], outline(rate=0.02, words="--lr 0.02")
     assert ask(other, jobs, RUNNING)[0] == "refuse"
-    assert ask(other, jobs, Situation("running", busy=True, has_trained=True, stays=True))[0] == "wait"
+    assert ask(other, jobs, HostSituation("running", busy=True, has_trained=True, stays=True))[0] == "wait"
     assert ask(other, jobs, RUNNING, allows_differences=True) == ("join", 1)
-    assert ask(other, jobs, Situation("finished", busy=True))[0] == "wait", "its workers still load the result"
-    assert ask(other, jobs, Situation("unused"))[0] == "next", "the first script failed before its first step"
+    assert ask(other, jobs, HostSituation("finished", busy=True))[0] == "wait", "its workers still load the result"
+    assert ask(other, jobs, HostSituation("unused"))[0] == "next", "the first script failed before its first step"
 
 
-STAYING = Situation("running", busy=True, has_trained=True, stays=True)
+STAYING = HostSituation("running", busy=True, has_trained=True, stays=True)
 
 
 @pytest.mark.parametrize(
@@ -162,7 +162,7 @@ def test_the_user_can_choose_a_job_and_that_does_not_mislead_later_scripts():
 
 
 def test_one_command_that_draws_other_settings_on_each_machine_is_told_to_seed_them():
-    jobs, now = [job(1, usual_outline())], Situation("running", busy=True, stays=True)
+    jobs, now = [job(1, usual_outline())], HostSituation("running", busy=True, stays=True)
     assert "seed the search" in decide(AssignmentRequest(outline=outline(rate=0.02), member="a"), jobs, now).says
     assert ask(outline(rate=0.02), jobs, now, joined=[1])[0] == "wait", "it has pruned that trial before the others"
 
@@ -213,7 +213,7 @@ def test_a_stopped_job_is_not_a_result():
 
 
 def test_a_finished_job_of_an_earlier_release_is_told_by_its_length():
-    now = Situation("finished", has_trained=True, steps=100, items=800)
+    now = HostSituation("finished", has_trained=True, steps=100, items=800)
     assert ask(usual_outline(), [job(1)], now) == ("join", 1)
     assert ask(outline(steps=200), [job(1)], now)[0] == ask(usual_outline(), [job(1)], now, again=True)[0] == "next"
 

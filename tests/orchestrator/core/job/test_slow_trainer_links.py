@@ -87,7 +87,7 @@ def with_all_leases(merges):
     return state, member
 
 
-@pytest.mark.parametrize(("merges", "seconds"), [(0, 5), (2 * FRAGMENTS, 9)])
+@pytest.mark.parametrize(("merges", "seconds"), [(0, 5), (2 * FRAGMENTS, 10)])
 def test_a_worker_holds_few_examples_until_the_links_are_known(merges, seconds):
     _, member = with_all_leases(merges)
     assert round(sum(lease.stop for lease in member.leases.values()) / member.capacity.items_per_s) == seconds

@@ -109,6 +109,6 @@ def test_fewer_workers_train_where_even_whole_batches_would_end_worse():
     for name in "abcdefgh":
         worker = fleet.join(name, noise=0.05)
         worker.up_s = worker.down_s = 3.0
-    fleet.world.engine.elapse(12)
+    fleet.world.engine.elapse(25)
     assert len(spares(fleet)) == 3
     assert ["end with a worse model" in said for said in fleet.events("spares")] == [True]
