@@ -6,8 +6,10 @@ import pytest
 import torch
 
 from anabranch.orchestrator.core.job.earned_stride import EarnedStride
+from benchmarks.quality.loops import long_runs
 from benchmarks.quality.loops.__main__ import PAGE, RESULTS, table
 from benchmarks.quality.loops.fleet import alone, in_turn
+from benchmarks.quality.loops.planned import as_planned
 from benchmarks.quality.loops.scripts import DeepRegression, NormalizedRegression
 
 
@@ -47,3 +49,12 @@ def test_sgd_trains_few_further_batches_only_in_a_normalized_model():
 
 def test_the_page_shows_the_recorded_runs():
     assert table(json.loads(RESULTS.read_text())) in PAGE.read_text()
+    assert long_runs.table(json.loads(long_runs.RESULTS.read_text())) in PAGE.read_text()
+
+
+@pytest.mark.slow
+def test_the_planner_retires_workers_once_sgd_proves_fragile():
+    script = StiffRegression()
+    outcome = as_planned(script, 0, 24)
+    assert 1 < outcome.workers < 2
+    assert outcome.loss < 1.05 * alone(script, 0).loss

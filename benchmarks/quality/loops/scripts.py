@@ -256,3 +256,43 @@ class Autoencoder(DeepRegression):
 
     def optimizer(self, parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
         return torch.optim.SGD(parameters, self.rate, momentum=0.9)
+
+
+@cache
+def _random_matrix(seed: int, rows: int, columns: int) -> torch.Tensor:
+    return torch.randn(rows, columns, generator=torch.Generator().manual_seed(seed))
+
+
+class Recommender(Script):
+    """Embeddings and an MLP predict noisy ratings of 100 items by 100 users. No rule was fitted to this job."""
+
+    rate = 1e-2
+    warmup_steps = 100
+
+    def model(self) -> nn.Module:
+        return nn.Sequential(nn.Embedding(200, 12), nn.Flatten(), nn.Linear(24, 64), nn.GELU(), nn.Linear(64, 1))
+
+    def examples(self, count: int, *, held_out: bool = False) -> Batch:
+        pairs = torch.randint(100, (count, 2)) + torch.tensor([0, 100])
+        return pairs, _random_matrix(1, 200, 6)[pairs].prod(1).sum(1, keepdim=True) / 2 + 0.3 * torch.randn(count, 1)
+
+    def loss(self, model: nn.Module, batch: Batch) -> torch.Tensor:
+        pairs, ratings = batch
+        return functional.mse_loss(model(pairs), ratings)
+
+
+class TabularClassifier(Script):
+    """An MLP with BatchNorm learns the classes of a random network by SGD. No rule was fitted to this job."""
+
+    rate = 0.1
+
+    def model(self) -> nn.Module:
+        hidden = [_normalized(nn.Linear(inputs, 64, bias=False)) for inputs in (20, 64)]
+        return nn.Sequential(*hidden, nn.Linear(64, 8))
+
+    def examples(self, count: int, *, held_out: bool = False) -> Batch:
+        inputs = torch.randn(count, 20)
+        return inputs, (torch.tanh(inputs @ _random_matrix(2, 20, 32) / 2) @ _random_matrix(3, 32, 8)).argmax(1)
+
+    def optimizer(self, parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
+        return torch.optim.SGD(parameters, self.rate, momentum=0.9, weight_decay=5e-4)
