@@ -25,7 +25,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # Add the programs that tests/support/tools.py installs, including the server that the tests use.
 tools test test-slow test-release test-changed test-oldest cases flaky record-release: export PATH := $(PATH):$(CURDIR)/$(VENV)/programs/bin
 
-.PHONY: help setup tools demo test test-slow test-release test-changed test-all test-oldest test-windows cases record-release audit flaky soak promises lint docs format bench bench-steps bench-data bench-full-size bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
+.PHONY: help setup tools demo test test-slow test-release test-changed test-all test-oldest test-windows cases record-release audit flaky soak promises lint docs format bench bench-steps bench-data bench-full-size bench-planning bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
 .DEFAULT_GOAL := help
 
 help:  ## list the targets
@@ -135,9 +135,13 @@ bench-data: $(STAMP)  ## what 2 GB in 100,000 files cost a first and a second la
 bench-full-size: $(STAMP)  ## jobs with real models' bytes under `launch --on`, beside DDP (DATA=folder; six hours, resumable, as root)
 	$(BIN)/python -m benchmarks.full_size all --data '$(or $(DATA),data)' $(if $(FASHION_MNIST),--fashion-mnist '$(FASHION_MNIST)') $(if $(LOGS),--logs '$(LOGS)')
 
+bench-planning: $(STAMP)  ## the planner on 200 simulated fleets (6 minutes); writes docs/design/speed.md
+	$(BIN)/python -m benchmarks.planning
+
 bench-quality: $(STAMP)  ## model quality compared with one machine and FedAvg (DATA=folder; hours, resumable); writes docs/design/quality.md
 	$(BIN)/python -m benchmarks.quality $(if $(DATA),--data '$(DATA)') $(if $(FASHION_MNIST),--fashion-mnist '$(FASHION_MNIST)')
 	$(BIN)/python -m benchmarks.quality.loops
+	$(BIN)/python -m benchmarks.quality.loops.long_runs
 
 chaos: $(STAMP)  ## a real fleet under kill -9 and SIGSTOP, compared with barriers (15 minutes); writes docs/design/speed.md
 	$(BIN)/python -m benchmarks.resilience.chaos

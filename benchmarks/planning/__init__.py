@@ -1,0 +1,1 @@
+"""Tests the planner on seeded fleets and long jobs, in virtual time. README.md describes the method."""
