@@ -143,7 +143,8 @@ def test_every_row_of_the_table_is_a_layer_that_is_there() -> None:
 
 def test_every_file_and_folder_that_the_page_names_is_there() -> None:
     """The page may leave out the first folders of a path."""
-    paths = [path for top in ("anabranch", "tests", "docs") for path in (ROOT / top).rglob("*")]
+    tops = ("anabranch", "benchmarks", "docs", "scripts", "tests")
+    paths = [path for top in tops for path in (ROOT / top).rglob("*")]
     existing = [path.as_posix() for path in paths if "__pycache__" not in path.parts]
     named = set(re.findall(r"`([\w/]+(?:\.py|\.md|/))`", (ROOT / "ARCHITECTURE.md").read_text()))
     assert len(named) > 50
