@@ -6,6 +6,7 @@ import pickle
 import weakref
 from contextlib import ExitStack, nullcontext
 from types import SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -20,6 +21,7 @@ from anabranch.frontends.unchanged_loop.patches.loaders import watch_loaders
 from anabranch.frontends.unchanged_loop.repetition.stand_in_gradients import StandInGradients
 from anabranch.frontends.unchanged_loop.repetition.stand_ins import StandIn
 from anabranch.frontends.unchanged_loop.states import BatchContent, TrackedBatch
+from anabranch.frontends.unchanged_loop.stepping.passes import BackwardPasses
 from anabranch.frontends.unchanged_loop.tracking.accumulation import AccumulationCheck
 from anabranch.frontends.unchanged_loop.turns.dealing import Dealer, further_indices, turns_of
 from anabranch.frontends.unchanged_loop.turns.running_statistics import RunningStatistics
@@ -210,6 +212,26 @@ def test_stand_ins_have_the_norms_of_the_last_gradients_and_never_add_to_real_on
     model(INPUTS).sum().backward()
     stand_ins.fill(stand_ins.vacancies(are_cleared=False), is_beside_real=True)
     assert torch.equal(model.weight.grad, real)
+
+
+def test_an_accumulated_step_measures_its_norms_once_although_its_last_batch_is_anothers():
+    model = nn.Linear(4, 4)
+    steps = mock.MagicMock()
+    steps.strides.accumulation = 3
+    passes = BackwardPasses([torch.optim.SGD(model.parameters())], steps, mock.MagicMock(), "mean")
+    norms = []
+    with mock.patch.object(torch, "_foreach_norm", wraps=torch._foreach_norm) as measure:
+        for turns in ([True, True, False], [False, False, False]):
+            model.zero_grad()
+            for index, is_own in enumerate(turns):
+                batch = mock.Mock(is_own=is_own)
+                passes.begin(mock.Mock(), batch, is_first=True, begins_step=not index)
+                if is_own:
+                    model(INPUTS).sum().backward()
+                passes.end(mock.Mock(), batch, may_be_repeated=True, has_stepped=False)
+            norms.append(model.weight.grad.norm())
+    torch.testing.assert_close(*norms)
+    assert measure.call_count == 1
 
 
 def test_an_output_that_a_batch_computes_twice_is_not_a_carried_one(stack):

@@ -20,6 +20,7 @@ class StandInGradients:
     def __init__(self, parameters: Iterable[torch.Tensor]) -> None:
         self._parameters = list(parameters)
         self._reached: dict[int, torch.Tensor] = {}  # The others must keep None, as they do alone.
+        self._norms: dict[int, torch.Tensor] = {}  # of the gradients whose `_values` are outdated
         self._values: dict[int, torch.Tensor] = {}  # of every element of each stand-in
         self._filled: dict[int, tuple[torch.Tensor, bool]] = {}  # a parameter, and whether it had a gradient before
 
@@ -33,11 +34,18 @@ class StandInGradients:
                 self._reached[id(parameter)] = parameter
                 groups[gradient.device, gradient.dtype][id(parameter)] = gradient
         for gradients in groups.values():
-            norms = torch._foreach_norm(list(gradients.values()))
-            factors = [1 / math.sqrt(max(1, gradient.numel())) for gradient in gradients.values()]
-            values = torch.stack(torch._foreach_mul(norms, factors))
+            self._norms.update(zip(gradients, torch._foreach_norm(list(gradients.values())), strict=True))
+
+    def _update_values(self) -> None:
+        groups: dict[Any, dict[int, torch.Tensor]] = defaultdict(dict)
+        for key, norm in self._norms.items():
+            groups[norm.device, norm.dtype][key] = norm
+        for norms in groups.values():
+            factors = [1 / math.sqrt(max(1, self._reached[key].numel())) for key in norms]
+            values = torch.stack(torch._foreach_mul(list(norms.values()), factors))
             values = values.nan_to_num(0, 0, 0)  # A repeated overflow would lower the scale twice.
-            self._values.update(zip(gradients, values.unbind(), strict=True))
+            self._values.update(zip(norms, values.unbind(), strict=True))
+        self._norms.clear()
 
     def vacancies(self, *, are_cleared: bool) -> list[tuple[torch.Tensor, bool]]:
         """Return the parameters without a real gradient, and whether each has a tensor of zeros instead."""
@@ -61,6 +69,7 @@ class StandInGradients:
         if is_beside_real:
             torch._foreach_zero_(gradients)
             return
+        self._update_values()
         for gradient, (parameter, _) in zip(gradients, vacancies, strict=True):
             gradient.copy_(self._values[id(parameter)])
 

@@ -31,12 +31,18 @@ class BackwardPasses:
         self._is_summed = loss == "sum"
         self._has_one_optimizer = len(optimizers) == 1
         self._vacancies: list[tuple[torch.Tensor, bool]] = []
+        self._step_batches = 0
+        self._has_new_gradients = False
         with examination.evidence.guarding("standing in for gradients"):
             self.stand_ins.after_real_pass()  # The script has made one before it joined.
 
     def begin(self, backward: BackwardPass, batch: TrackedBatch, *, is_first: bool, begins_step: bool) -> float:
         """Return the factor on the loss. The pass `is_first` of its batch, and may also begin a step."""
         self._examination.before_backward(backward)
+        if begins_step:
+            self._step_batches = 0
+            self._has_new_gradients = False
+        self._step_batches += is_first
         if batch.is_own:
             self.stand_ins.remove()
         self.slower_optimizers.before_backward()
@@ -56,13 +62,20 @@ class BackwardPasses:
             factor *= batch.whole / batch.size
         return factor
 
+    @property
+    def _is_accumulating(self) -> bool:
+        """Whether further batches will add to the gradients. Only their final norms matter to the next step."""
+        return self._has_one_optimizer and self._step_batches < self._steps.strides.accumulation
+
     def end(self, backward: BackwardPass, batch: TrackedBatch, *, may_be_repeated: bool, has_stepped: bool) -> None:
         """A script that `has_stepped` within the pass has used and freed its gradients already."""
         with self._examination.evidence.guarding("standing in for gradients"):
+            self._has_new_gradients |= batch.is_own and may_be_repeated
+            if self._has_new_gradients and not self._is_accumulating:
+                self._has_new_gradients = False
+                self.stand_ins.after_real_pass()
             if not batch.is_own and not has_stepped:
                 self.stand_ins.fill(self._vacancies, is_beside_real=self._steps.state is StepState.TRAINING)
-            elif batch.is_own and may_be_repeated:
-                self.stand_ins.after_real_pass()
         self._vacancies = []
         if not has_stepped:
             self.slower_optimizers.after_backward(batch)
