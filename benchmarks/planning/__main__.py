@@ -23,7 +23,7 @@ from benchmarks.planning.world import Orders, World
 NOTES = Path(__file__).with_name("README.md")
 PAGE = Path(__file__).parents[2] / "docs/design/speed.md"
 RESULTS = PAGE.parents[1] / "results/planning.json"
-SEEDS = range(1000, 1200)  # The planner was developed on lower ones.
+SEEDS = range(2000, 2200)  # The planner was developed on lower ones.
 NEIGHBORS = {"worker": Scenario.without_last_worker, "link": Scenario.with_faster_link}
 
 

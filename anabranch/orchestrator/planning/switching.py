@@ -168,4 +168,6 @@ def _first_division(situation: Situation, training: list[int], factor: int) -> P
 
 def _is_small_change(old: PlanForecast, new: PlanForecast) -> bool:
     """The times of another mode are less certain, so a slight gain by it must last as long as for other workers."""
+    if new.candidate.factor != old.candidate.factor and old.drift <= 1 < MARGIN * new.drift:
+        return False  # Noise would soon undo that.
     return new.candidate.mode == old.candidate.mode or old.batch_s > TOLERANCE * new.batch_s

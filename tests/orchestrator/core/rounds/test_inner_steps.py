@@ -1,11 +1,11 @@
 """`rounds.inner_steps = "auto"`: H goes with the networks, one step at a time, and says why."""
 
 import pytest
-from anabranch.orchestrator.core.tuning import H_CHECKS_TO_LOWER, H_SETTLING_PERIODS
 
 from anabranch.errors import SpecError
 from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core.rounds import grace, inner_steps
+from anabranch.orchestrator.core.rounds.inner_steps import H_CHECKS_TO_LOWER, H_SETTLING_PERIODS
 from anabranch.queue.protocol.messages import Call, Command, Setting
 from anabranch.spec import parse_spec
 from tests.support.core.bench import Bench, cycle, make_spec, one, only, told
