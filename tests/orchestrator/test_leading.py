@@ -285,7 +285,7 @@ class Acting:
         told = {"returned": None, "redefined": None, "restored": None, "broadcast": 0, "replaced": (), "unlogged": ()}
         self._loaded = SimpleNamespace(**{**told, **(loaded or {})})
         state = {"stopped": False, "initialized": True, "draining": False, "members": {}, "rounds": {}, **state}
-        self.core = SimpleNamespace(state=SimpleNamespace(**state), step=self.note("step"))
+        self.core = SimpleNamespace(state=SimpleNamespace(wants_plan=False, **state), step=self.note("step"))
         self._context = SimpleNamespace(
             instance=SimpleNamespace(run_id="life"), fresh=True, init=init,
             metrics=SimpleNamespace(receive=self.note("heartbeat")),

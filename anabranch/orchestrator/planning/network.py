@@ -16,6 +16,12 @@ from anabranch.orchestrator.planning.facts import TOLERANCE
 from anabranch.queue.protocol.messages import SLOW_PAUSE_S
 
 
+def is_clearing(state: State) -> bool:
+    """Whether spares that will rest still exchange their last work, so that no measurement shows the new plan."""
+    resting = (state.members[number] for number in state.plan.resting if number in state.members)
+    return any(member.live and (member.uploading or member.downloading) for member in resting)
+
+
 class LinkEstimates:
     """Call `observe` regularly.
 
@@ -36,7 +42,7 @@ class LinkEstimates:
     def observe(self, state: State, workers: Collection[int], weight: float) -> None:
         """The new measurements get this `weight` in the averages."""
         downloading = set(workers) - (state.slicing.deferred or set())
-        if downloading != self._downloading and self.far:
+        if is_clearing(state) or (downloading != self._downloading and self.far):
             self._settled_at = state.merges + len(state.fragments)
         self._downloading = downloading
         self._seen = {number: self._seen.get(number, {}) for number in workers}

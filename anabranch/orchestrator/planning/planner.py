@@ -7,7 +7,7 @@ from anabranch.orchestrator.core.job import links, progress, resting_spares
 from anabranch.orchestrator.core.job.plan import JobPlan
 from anabranch.orchestrator.core.port import Core
 from anabranch.orchestrator.core.state import JobState, State
-from anabranch.orchestrator.planning import reasons, search, stride
+from anabranch.orchestrator.planning import network, reasons, search, stride
 from anabranch.orchestrator.planning.corrections import WINDOW_S
 from anabranch.orchestrator.planning.cost import CandidatePlan, PlanCost, PlanForecast
 from anabranch.orchestrator.planning.facts import MARGIN, NEGLIGIBLE, TOLERANCE, Situation
@@ -96,8 +96,7 @@ class _JobPlanner:
         chosen = cost.candidate
         forecast = search.with_best_interval(situation, chosen)
         is_measured = chosen.shares.keys() <= self._measurements.speeds.keys()
-        has_leaving_workers = any(any(state.members[number].held) for number in chosen.resting & state.members.keys())
-        if has_leaving_workers or self._is_recalling():
+        if network.is_clearing(state) or self._is_recalling():
             self._measurements.corrections.restart()
         elif is_measured:
             self._measurements.corrections.observe(state, job, cost, forecast)

@@ -153,3 +153,13 @@ def test_a_trainers_spares_rest_until_the_job_ends_and_its_speedup_is_measured()
     assert (job["speedup"], job["is_measured"]) == (pytest.approx((160 + 15) / 100), True)
     [recall] = told(Recall, bench.say("w0", JobReport(incarnation=1, what="stop")))
     assert recall.incarnations == [3, 4]
+
+
+@pytest.mark.parametrize(("is_clearing", "resting"), [(True, (3, 4)), (False, ())])
+def test_a_link_is_not_blamed_while_new_spares_still_use_the_hosts(is_clearing, resting):
+    bench = trainers(2.5, pause_batches=200)
+    bench.puppets["w3"].extra["downloading"] = is_clearing
+    for merges in range(20):
+        bench.state.counts["all arrived"] = merges
+        bench.elapse(3)
+    assert bench.state.plan.resting == resting

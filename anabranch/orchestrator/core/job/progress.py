@@ -137,9 +137,9 @@ def may_lease(state: State, data: DataQueue, member: Member) -> bool:
 
 
 def _may_soon_have_spares(state: State, job: JobState) -> bool:
-    """Whether a job's links have yet to carry two updates. A new spare trains all the examples that it holds."""
-    is_young = state.merges < 2 * len(state.fragments)
-    return is_young and len(job.batches) > 1 and sum(state.sizes) >= LARGE_MODEL_PARAMETERS
+    """Whether a job's links are untried, or near their limit. A new spare trains all the examples that it holds."""
+    is_doubtful = state.merges < 2 * len(state.fragments) or bool(state.plan.resting) or state.plan.drifts
+    return is_doubtful and len(job.batches) > 1 and sum(state.sizes) >= LARGE_MODEL_PARAMETERS
 
 
 def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[Instruction]:

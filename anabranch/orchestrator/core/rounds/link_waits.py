@@ -65,6 +65,8 @@ def _is_about_to_answer(member: Member, fragment: FragmentState, state: State, n
     merged_at = fragment.merged_at
     if merged_at is None or eligibility.has_work_for(member, fragment) or now - merged_at > patience_s(state, member):
         return False
+    if member.evaluating and member.downloading:  # Rounds without it would outrun its link.
+        return True
     if member.evaluating:
         return (
             state.job is not None and state.job.recipe.is_unchanged_loop and not _is_left_behind(member, state, now)

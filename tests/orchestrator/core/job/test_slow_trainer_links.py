@@ -118,3 +118,14 @@ def test_no_round_opens_just_before_the_next_evaluation(every, step, is_held):
     bench.say(NEAR, JobReport(incarnation=bench.puppets[NEAR].incarnation, what="evaluating", step=every))
     bench.state.job.done = step * RECIPE.batch
     assert link_waits.awaits_pause(bench.state.fragments[0], bench.state) == is_held
+
+
+@pytest.mark.parametrize("is_downloading", [True, False])
+def test_the_rounds_do_not_outrun_the_downloads_of_a_worker_that_evaluates(is_downloading):
+    bench = started(0.3)
+    fragment = bench.state.fragments[0]
+    fragment.merged_at = bench.now
+    bench.puppets["far1"].held[0] = 0
+    bench.puppets["far1"].extra |= {"evaluating": True, "downloading": is_downloading}
+    bench.elapse(1)
+    assert link_waits.awaits_downloads(fragment, bench.state, bench.now) == is_downloading
