@@ -46,6 +46,7 @@ class _JobPlanner:
         self._searched_at = now
         self._changed_at = now
         self._interval_fit_at = now
+        self._safe_at = now  # A brief drift needs no warning, since the plan changes if it lasts.
         self._retry_s = RETRY_S
         self._has_retired = False
 
@@ -100,6 +101,8 @@ class _JobPlanner:
             self._measurements.corrections.restart()
         elif is_measured:
             self._measurements.corrections.observe(state, job, cost, forecast)
+        if forecast.drift <= 1 or not is_measured:
+            self._safe_at = now
         # A trainer's worker that hangs keeps its part, since nobody waits for it.
         spares = tuple(sorted(state.ready.union(job.spares) - chosen.shares.keys()))
         oversize = cost.oversize
@@ -119,7 +122,7 @@ class _JobPlanner:
             inner_steps=0 if situation.job.fixed_inner_steps else self._interval(forecast, now),
             extra_lead=cost.extra_lead,
             own_weights=bool(spares) and (self._has_retired or bool(links.slow_spares(state, job))),
-            drifts=is_measured and forecast.drift > 1,
+            drifts=now - self._safe_at > (WINDOW_S if situation.job.allows_spares else 0.0),
             seconds=forecast.seconds,
             measured_speedup=self._measurements.speedup(state, job),
         )

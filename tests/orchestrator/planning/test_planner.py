@@ -62,7 +62,7 @@ def test_a_single_workers_long_evaluation_is_no_hang_although_a_spare_waits_for_
 
 def test_a_loop_of_unknown_length_trains_on_fewer_workers_and_the_host_names_the_link():
     loop = LinkedLoop(4, 4.0, epochs=0)
-    loop.run_until(lambda: said(loop.bench), most_s=10)
+    loop.run_until(lambda: said(loop.bench) or loop.bench.state.plan.drifts, most_s=10)
     assert loop.training == ["w0", "w1"]
     assert "4 workers would merge too rarely" in said(loop.bench)[0]
     assert "on the link of the host, which would have to be" in said(loop.bench)[0]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from anabranch.orchestrator.core.rounds.inner_steps import H_SETTLING_PERIODS
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.status.findings import Finding
 
@@ -12,8 +11,6 @@ def rare_merges(state: State, now: float) -> Finding | None:
     job = state.job
     if job is None or job.stage != "training" or not state.plan.drifts or state.merges < len(state.fragments):
         return None
-    if state.allows_spares and state.merges < H_SETTLING_PERIODS * len(state.fragments):
-        return None  # The first rounds are slow, and the plan changes if that lasts.
     length = "" if job.recipe.is_unchanged_loop else f", in a job of {job.recipe.steps:,} steps"
     if state.spec.rounds.adaptive:
         rounds = ""
