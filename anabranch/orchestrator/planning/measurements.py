@@ -88,8 +88,10 @@ class Measurements:
 
     def forget_spares(self, state: State, job: JobState) -> None:
         """Whatever has made them slow may have passed. The trial of a resting one would cost too much."""
-        following = job.spares.keys() - state.plan.resting
-        self.speeds = {number: speed for number, speed in self.speeds.items() if number not in following}
+        usual_s = fmean([speed.batch_s for speed in self.speeds.values()] or [0.0])
+        for number in (job.spares.keys() - state.plan.resting) & self.speeds.keys():
+            if self.speeds[number].batch_s > usual_s:  # The speed-up is measured against the fastest.
+                del self.speeds[number]
         self.corrections = Corrections()
 
     def situation(self, state: State, job: JobState, tried: Collection[int]) -> Situation:
