@@ -51,7 +51,11 @@ class Corrections:
             self._observe_wait(state, cost)
         training_s = forecast.batch_s - forecast.pause_s - forecast.seconds["unexplained"] - forecast.seconds["end"]
         self._predicted_s += (times.batches - last.batches) * training_s * forecast.discount / job.discount
-        self._predicted_s += pauses * forecast.pause_s * cost.situation.job.pause_batches
+        # An unusually long evaluation would be as long alone, so it counts as several.
+        alone_s = times.script_s + times.saved_s - last.script_s - last.saved_s
+        evaluations = alone_s / times.evaluation_s if times.evaluation_s else pauses
+        pauses_s = pauses * forecast.seconds["waiting"] + evaluations * forecast.seconds["evaluation"]
+        self._predicted_s += pauses_s * cost.situation.job.pause_batches
         if state.paused or not cost.situation.job.gradients.is_settled:
             self._began = None
         elif pauses or not times.script_s:
