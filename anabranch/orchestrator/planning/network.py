@@ -42,7 +42,8 @@ class LinkEstimates:
     def observe(self, state: State, workers: Collection[int], weight: float) -> None:
         """The new measurements get this `weight` in the averages."""
         downloading = set(workers) - (state.slicing.deferred or set())
-        if is_clearing(state) or (downloading != self._downloading and self.far):
+        # Until the first spare rests, all of them count as downloading, so their measurements are valid.
+        if (state.slicing.deferred and is_clearing(state)) or (downloading != self._downloading and self.far):
             self._settled_at = state.merges + len(state.fragments)
         self._downloading = downloading
         self._seen = {number: self._seen.get(number, {}) for number in workers}
