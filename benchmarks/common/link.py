@@ -12,6 +12,7 @@ import sys
 import tempfile
 import threading
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -22,13 +23,13 @@ BUFFER = 1 << 16  # bytes that the relay's own sockets hold: they are no part of
 DELAY_S = 0.01
 
 
-def start(port: int, bits_per_s: float, folder: Path, *, below: bool = False) -> tuple[subprocess.Popen[bytes], int]:
-    """A line to `port` on this machine; the process, and the port to connect to instead: the next free one above, or
-    `below`."""
+def start(
+    port: int, bits_per_s: float, folder: Path, entries: Sequence[int] = (0,)
+) -> tuple[subprocess.Popen[bytes], int]:
+    """Start a relay to `port`. Return its process and its own port, which is the first free one of `entries`."""
     said = Path(tempfile.mkdtemp(dir=folder)) / "port"
-    step = "-1" if below else "1"
-    process = live.start(["benchmarks.common.link", str(port), step, str(bits_per_s), str(said)])
-    return process, int(live.until(lambda: said.exists() and said.read_text(), "the line is there"))
+    process = live.start(["benchmarks.common.link", str(port), str(bits_per_s), str(said), *map(str, entries)])
+    return process, int(live.until(lambda: said.exists() and said.read_text(), "the line is there", by=[process]))
 
 
 def pass_on(source: socket.socket, target: socket.socket, throttle: Throttle) -> None:
@@ -58,15 +59,17 @@ def pass_on(source: socket.socket, target: socket.socket, throttle: Throttle) ->
         waiting.put((time.monotonic() + DELAY_S, data))
 
 
-def main(port: str, step: str, bits_per_s: str, said: str) -> None:
+def main(port: str, bits_per_s: str, said: str, *entries: str) -> None:
     """Relay until somebody ends it."""
     up, down = (Throttle(float(bits_per_s) / 8) for _ in range(2))
     with socket.socket() as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER)
-        for other in range(int(port) + int(step), 1 << 16 if step == "1" else 1 << 10, int(step)):
+        for entry in entries:
             with suppress(OSError):
-                listener.bind(("127.0.0.1", other))
+                listener.bind(("127.0.0.1", int(entry)))
                 break
+        else:
+            sys.exit("all offered ports are taken")
         listener.listen()
         Path(f"{said}.new").write_text(str(listener.getsockname()[1]))
         Path(f"{said}.new").rename(said)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import re
+import socket
 import sys
 import tempfile
 import time
@@ -102,6 +103,16 @@ def data_parallel(rate: float, width: int, layers: int, steps: int) -> float:
             live.end(ranks)
 
 
+def ports_like(own: int, other: int) -> list[int]:
+    """List ports that Gloo orders like `own`. That order decides who connects, so both would otherwise wait.
+
+    Gloo compares the ports in network byte order, in which a neighboring port may lie on the other side.
+    """
+    direction = socket.htons(own) - socket.htons(other)
+    ports = range(65535, 1023, -1)
+    return [port for port in ports if direction * (socket.htons(port) - socket.htons(other)) > 0][:100]
+
+
 class Detour(dist.Store):  # type: ignore[misc, name-defined]
     """Tells the other of two processes to come by a line. Gloo publishes where it listens as a socket's address."""
 
@@ -114,12 +125,12 @@ class Detour(dist.Store):  # type: ignore[misc, name-defined]
         value = value.encode() if isinstance(value, str) else value
         if self._rate and (found := re.search(rb"\x02\x00(..)\x7f\x00\x00\x01", value, re.DOTALL)):
             port = int.from_bytes(found[1], "big")
-            _, line = link.start(port, self._rate, self._folder, below=port < self._others(port))
+            _, line = link.start(port, self._rate, self._folder, ports_like(port, self._others(port)))
             value = value[: found.start(1)] + line.to_bytes(2, "big") + value[found.end(1) :]
         self._store.set(key, value)
 
     def _others(self, port: int) -> int:
-        """Where the other one listens. Gloo tells by the order of these ports who connects: lines keep it."""
+        """Return the port on which the other process listens."""
         self._published += 1
         self._store.set(f"{self._published} of {self._rank}", str(port))
         return int(self._store.get(f"{self._published} of {1 - self._rank}"))

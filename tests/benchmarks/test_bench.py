@@ -34,6 +34,17 @@ def test_slow_links_compare_both_methods():
     assert point.decoupled > 0 < point.data_parallel
 
 
+@pytest.mark.parametrize(
+    ("lower", "higher"), [(0x9001, 0x8003), (0x8001, 0x9001), (0x8001, 0x90FF), (0xEDFF, 0xEEFF)]
+)
+def test_a_relay_keeps_the_order_in_which_gloo_sees_two_ports(lower, higher):
+    def seen(port):
+        return port.to_bytes(2, "little")
+
+    assert max(map(seen, slow_links.ports_like(lower, higher))) < seen(higher)
+    assert min(map(seen, slow_links.ports_like(higher, lower))) > seen(lower)
+
+
 def test_what_falls_short_is_bold() -> None:
     short, kept = (ratio("a", value, "b", "", least=0.5) for value in (0.4, 0.5))
     assert (short.ok, kept.ok) == (False, True)
