@@ -27,7 +27,9 @@ _PLACEHOLDER = "URL"  # in advice whose author does not know how the user names 
 app = Commands(
     cls=Group,
     name="anabranch",
-    help="Fault-tolerant, low-communication distributed training for PyTorch. Start here: `anabranch demo`.",
+    help="Add machines to a PyTorch script, over any network.\n\n"
+    "Start here: `anabranch launch --on gpu1,gpu2 -- python train.py`\n\n"
+    "Without a script, try `anabranch demo`. A launch needs only the first group of commands.",
     epilog="Exit status: 0 success (including Ctrl-C for commands that run until stopped, such as `worker`), 1 a "
     "check failed (such as `replay` or `doctor`), 2 error (explained in one line), 130 interrupted by Ctrl-C.",
     no_args_is_help=True,

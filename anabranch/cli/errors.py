@@ -71,14 +71,23 @@ def require(package: str) -> None:
 
 
 def _missing(package: str) -> str | None:
-    extra = _EXTRAS.get(package)
-    if extra is None:
+    if package not in _EXTRAS:
         return None
-    for mark, installer in _TOOL_INSTALLERS.items():
-        if Path(sys.prefix, mark).exists():
-            extras = ",".join(dict.fromkeys(["worker", extra]))
-            return (
-                f"this command needs {package} in Anabranch's own environment, which is apart from your script's; "
-                f"in the Anabranch checkout, run: {installer} '.[{extras}]'"
-            )
-    return f"{package} is not installed; in the Anabranch checkout, run: pip install '.[{extra}]'"
+    problem = f"{package} is not installed"
+    if _tool_installer():
+        problem = f"this command needs {package} in Anabranch's own environment, which is apart from your script's"
+    return f"{problem}; {installation_advice(package)}"
+
+
+def installation_advice(package: str) -> str:
+    """Say how to add an optional dependency to the environment of this process."""
+    extra = _EXTRAS[package]
+    installer = _tool_installer()
+    if not installer:
+        return f"in the Anabranch checkout, run: pip install '.[{extra}]'"
+    extras = ",".join(dict.fromkeys(["worker", extra]))
+    return f"in the Anabranch checkout, run: {installer} '.[{extras}]'"
+
+
+def _tool_installer() -> str:
+    return next((installer for mark, installer in _TOOL_INSTALLERS.items() if Path(sys.prefix, mark).exists()), "")

@@ -8,15 +8,20 @@ from typer.core import TyperCommand
 
 #: The top-level commands by purpose. Aliases are not listed.
 COMMANDS = {
-    "Train": "launch attach demo",
-    "Host a run": "up url synchronizer merger",
+    "Train your script on several machines": "launch attach status gpu-check demo",
+    "Host a run yourself": "up url synchronizer merger",
     "Join a run": "worker evaluator",
-    "Inspect": "status workers events runs doctor gpu-check report",
+    "Inspect": "workers events runs doctor report",
     "Control": "pause resume checkpoint stop set drain drop admit restore remove",
     "Access and data": "invite invitations revoke acl share preview scrub",
     "Use the model": "jobs checkpoints sample export",
     "Study": "simulate chaos replay calibrate hours",
 }
+
+
+def summary_of(help_text: str) -> str:
+    """Return the whole first paragraph, where click would cut it off at the end of the line."""
+    return " ".join(help_text.partition("\n\n")[0].split())
 
 
 class GroupedCommand(TyperCommand):

@@ -31,6 +31,7 @@ from anabranch.cli.common import (
     run_url,
     running_url,
 )
+from anabranch.cli.script_python import continue_with_torch
 from anabranch.cli.workers import Lora, Model, TaskName, task_options
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.queue.client.url import SCHEMES, without_passwords
@@ -207,6 +208,7 @@ def sample(
     best: Best = False,
 ) -> None:
     """Generate text from a checkpoint."""
+    continue_with_torch()
     from anabranch.terminal.console import busy
     from anabranch.workers.export.sample import sample_checkpoint
 

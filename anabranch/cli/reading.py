@@ -17,10 +17,8 @@ from typer.models import CommandFunctionType, ParameterInfo
 
 from anabranch._util.values import folder, with_unit
 from anabranch.cli import windows_limits
-from anabranch.cli.help_text import COMMANDS, GroupedCommand
+from anabranch.cli.help_text import COMMANDS, GroupedCommand, summary_of
 from anabranch.queue.client.url import without_passwords
-
-#: These commands need file locks, POSIX signals or the embedded server.
 
 Command = Callable[..., Any]
 _Complaint: Any = typer.BadParameter.__base__  # from click, or from typer's vendored copy
@@ -32,11 +30,14 @@ class Group(TyperGroup):
     def format_help(self, ctx: Any, formatter: Any) -> None:
         super(TyperGroup, self).format_help(ctx, formatter)  # Older releases of typer would draw their own panels.
 
-    def format_commands(self, ctx: Any, formatter: Any) -> None:
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        """The commands come before the options, which few users need."""
         for title, names in COMMANDS.items():
-            rows = [(name, self.commands[name].get_short_help_str(formatter.width - 18)) for name in names.split()]
             with formatter.section(title):
-                formatter.write_dl(rows)
+                formatter.write_dl([(name, summary_of(self.commands[name].help or "")) for name in names.split()])
+        records = [parameter.get_help_record(ctx) for parameter in self.get_params(ctx)]
+        with formatter.section("Options"):
+            formatter.write_dl(list(filter(None, records)))
 
     def invoke(self, ctx: Any) -> Any:
         try:

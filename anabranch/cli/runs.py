@@ -34,6 +34,7 @@ from anabranch.cli.common import (
 )
 from anabranch.cli.errors import require
 from anabranch.cli.lead_flags import OMITTED, LeadFlags, PagePort, leads
+from anabranch.cli.script_python import continue_with_torch
 from anabranch.errors import AnabranchError, ServerError
 from anabranch.host.allocator import keep_freed_memory
 from anabranch.launch.ssh.remote import log_only
@@ -115,8 +116,8 @@ def demo(
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Train a small language model on local workers of unequal speed."""
-    require("torch")  # fail before the server starts, not later in the workers
+    """Watch unequal workers train a small model on this machine."""
+    continue_with_torch()
     if model is not None or adapter:
         from anabranch.commands.demo.adapter import MODEL, fetch
 

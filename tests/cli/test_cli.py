@@ -559,9 +559,14 @@ def test_a_plain_installation_says_what_a_command_needs_before_anything_starts(t
     away = "redis://127.0.0.1:0/0?run=x"  # no port: nothing is reached
     commands = [f"demo --dir {tmp_path}/run", f"worker {away}", f"evaluator {away}", f"sample {tmp_path}"]
     child = [sys.executable, "-c", WITHOUT_EXTRAS, *commands]
-    said = subprocess.run(child, capture_output=True, text=True, check=True, timeout=PATIENCE_S).stdout
-    needs = "torch is not installed; in the Anabranch checkout, run: pip install '.[worker]'"
-    assert said.splitlines() == [f"{command.split()[0]} {needs}" for command in commands]
+    python = Path(sys.executable).with_name("python")
+    said = subprocess.check_output(
+        child, text=True, env=os.environ | {"PATH": str(python.parent)}, timeout=PATIENCE_S
+    )
+    install = "in the Anabranch checkout, run: pip install '.[worker]'"
+    needs = f"torch is not installed; {install}"
+    seeks = f"{python} has no torch: activate the environment in which your script runs. Or, {install}"
+    assert said.splitlines() == [f"demo {seeks}", f"worker {needs}", f"evaluator {needs}", f"sample {seeks}"]
     assert list(tmp_path.iterdir()) == []
 
 

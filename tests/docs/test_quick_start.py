@@ -136,6 +136,5 @@ def test_the_quick_start_trains_with_a_launcher_that_has_no_torch(tmp_path):
         (clone / "anabranch").rename(tmp_path / "source")
         before = sorted(packages.iterdir())
         terminals.setup = f"{path}; export PATH=$HOME/.local/bin:$PATH"
-        assert "uv tool install --force" in terminals.run("sh -c '! anabranch demo'")
         assert "the script has written runs/sorter/" in terminals.run(locally)
         assert sorted(packages.iterdir()) == before

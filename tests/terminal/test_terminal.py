@@ -272,6 +272,7 @@ def test_the_demos_panel_shows_how_it_goes_and_where_the_page_is(width: int, pic
 
 SUMMARY = """\
 held-out loss of the global model: 5.600 → 1.788 nats/byte in 120 s of training
+tokens merged: full 2.5k
 rounds: 571 all arrived, 5 grace expired
 goodput: 94.5% of workers' time went into merged steps
 payload sent by workers: 1.23MB
@@ -287,12 +288,13 @@ def test_the_summary_has_every_figure_and_who_ended_too_early() -> None:
     out = io.StringIO()
     summary = {
         "rounds": {"all arrived": 571, "grace expired": 5}, "goodput": 0.945, "page": {"answers": 3, "failures": 1},
-        "heldout_loss_start": 5.6, "heldout_loss_end": 1.788, "seconds": 120.0, "workers": EVERYTHING["ledger"],
+        "heldout_loss_start": 5.6, "heldout_loss_end": 1.788, "seconds": 120.0,
+        "workers": [{"name": "full", "tokens_applied": 2500}],
         "bytes_sent": 1_234_567, "checkpoint": "runs/demo/checkpoints/1", "ended": {"half": -9},
     }  # fmt: skip
     print_summary(plain_console(file=out, width=120), summary, "runs/demo")
-    first, others = plain(out).split("ledger (tokens", 1)
-    assert first + others[others.index("rounds:") :] == SUMMARY
+    assert plain(out).startswith(SUMMARY)
+    assert plain(out).endswith("anabranch launch --on gpu1,gpu2 -- python train.py\n")
     answers = {"question": "Who\n are you?", "before": "x" * 201, "after": "A model."}
     out = io.StringIO()
     print_summary(plain_console(file=out, width=300), {**summary, "answers": answers, "goodput": None}, "a b/demo")

@@ -16,11 +16,15 @@ from rich.progress_bar import ProgressBar
 from rich.text import Text
 
 from anabranch.commands.demo.adapter import question
-from anabranch.terminal.tables import ledger_table, members_table
+from anabranch.terminal.tables import members_table
 from anabranch.terminal.wording import loss_text, quantity
 
 _MAX_SHOWN = 200  # characters of an answer
 LINE_EVERY_S = 10.0  # without a terminal: one line of progress
+NEXT_STEP = """
+Next, put `anabranch launch` before your own script, in its folder and environment:
+  on this machine's GPUs:  anabranch launch --per-gpu -- python train.py
+  on machines with SSH:    anabranch launch --on gpu1,gpu2 -- python train.py"""
 
 
 @dataclass
@@ -106,7 +110,8 @@ def print_summary(console: Console, summary: dict[str, Any], directory: str) -> 
             if not (len(line) <= _MAX_SHOWN):
                 line = f"{line[:_MAX_SHOWN]} …"
             console.print(f"{title + ':':<8}{line}", highlight=False)
-    console.print(ledger_table(summary["workers"], console.width))
+    merged = [f"{row['name']} {quantity(row['tokens_applied'])}" for row in summary["workers"]]
+    console.print(f"tokens merged: {', '.join(merged) or '–'}")
     console.print(f"rounds: {how}")
     console.print(f"goodput: {goodput:.1%} of workers' time went into merged steps" if goodput else "goodput: –")
     console.print(f"payload sent by workers: {quantity(summary['bytes_sent'])}B")
@@ -118,3 +123,4 @@ def print_summary(console: Console, summary: dict[str, Any], directory: str) -> 
     ask = f" --prompt '{question('str.split')}'" if answers else ""
     sample = f"anabranch sample {shlex.quote(directory)}{ask}"
     console.print(f"\nsample from the model:  {sample}", soft_wrap=True, highlight=False)
+    console.print(NEXT_STEP, soft_wrap=True, highlight=False)
