@@ -166,12 +166,19 @@ class World:
             trained_s = self._move_loop(rates, seconds)
         else:
             trained_s = self._move_trainer(rates, seconds)
-        merges = min(trained_s, seconds) / self.pace.period_s
+        merges = min(min(trained_s, seconds) / self.pace.period_s, self._most_merges(seconds))
         self.merges += merges
         for worker in self.workers:
             if worker.index not in self.orders.amounts:
                 worker.missed += self.position - before
             self._download(worker, merges, seconds)
+
+    def _most_merges(self, seconds: float) -> float:
+        """The rounds of a single worker wait until its spares have downloaded the last version."""
+        if len(self.training) > 1:
+            return math.inf
+        downloads = self.pace.traffic.download_s.items()
+        return max(0.0, min(1 - self.workers[index].backlog + seconds / one_s for index, one_s in downloads))
 
     def _move_loop(self, rates: list[float], seconds: float) -> float:
         """Return the time for which any worker has trained."""
