@@ -14,6 +14,7 @@ from anabranch.job import time_account
 from anabranch.job.attachments import outlasting_outages
 from anabranch.job.evaluation.merge_wait import MergeWait, ResultUse
 from anabranch.job.job_times import JobTimes
+from anabranch.job.optimizer.scale_invariance import ScaleInvariance
 from anabranch.job.optimizer.scaling import Factors, Scaling, exchange_tuned_rates, noise_of
 from anabranch.job.optimizer.stride_evidence import StrideEvidence
 from anabranch.job.spares import SpareNotice, adopt_missed_versions
@@ -78,6 +79,7 @@ class HostClient:
         feed = DataFeed(items, fingerprint, incarnation.record.spec.seed, incarnation.ledger, wake, request)
         self.planner = StepPlanner(feed, sizes, lambda: client.job, lambda: client.incarnation)
         self.scalings: list[Scaling] = []  # for each optimizer, if the job's updates are averaged
+        self.invariances: list[ScaleInvariance] = []
         self.stride_evidence: StrideEvidence | None = None
         self._reserved: deque[Items] = deque()
         self._current: Items | None = None
@@ -175,6 +177,7 @@ class HostClient:
             self.planner.sizes.noise = noise_of(self.scalings) if self._reports_noise else 0.0
             capacity = exchange_tuned_rates(self.scalings, self.planner.status, self.planner.sizes.capacity)
             capacity = self._with_times(self._with_stride_evidence(capacity))
+            capacity = self._with_invariance(capacity)
             self.planner.takes_long_strides = capacity.rate_headroom > 0
             self._vitals.capacity = capacity.model_copy(update={"expected_workers": self._expected_workers})
             self._current = None
@@ -187,6 +190,12 @@ class HostClient:
         if not self._reports_times:
             return capacity
         return capacity.model_copy(update={"times": self.times.report()})
+
+    def _with_invariance(self, capacity: Capacity) -> Capacity:
+        """A host that reads no times does not ask this of a trainer, and may lack the field."""
+        if self._reports_times and self.invariances and all(one.holds for one in self.invariances):
+            return capacity.model_copy(update={"scale_invariant": True})
+        return capacity
 
     def _with_stride_evidence(self, capacity: Capacity) -> Capacity:
         evidence = self.stride_evidence

@@ -102,6 +102,8 @@ class JobWorker:
         self.stride_evidence = None if rank_zero.client is None else rank_zero.client.stride_evidence
         noises = [scaling.noise for scaling in scalings]
         self.optimizer_step.install(stack, scales_clipping=admission.scales_clipping, noises=noises)
+        if rank_zero.client is not None:
+            rank_zero.client.invariances = self.optimizer_step.try_invariance()
         self._memory_guard = MemoryGuard(self, session._model, session.name, stack)
         if admission.status is not None and admission.status.stage == "trained":
             self.reserve()

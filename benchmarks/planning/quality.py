@@ -14,10 +14,10 @@ from benchmarks.planning.world import Orders, Pace
 
 @lru_cache(maxsize=64)
 def _facts(job: Job, done: float) -> TrainingFacts:
-    is_protected = job.is_loop and job.optimizer == "SGD with BatchNorm"
+    is_protected = job.optimizer == "SGD with BatchNorm"
     headroom = job.rate_headroom(done * job.steps) if job.takes_long_strides else 0.0
     gradients = GradientFacts(
-        job.noise, is_scale_invariant=is_protected, is_damped=is_protected, rate_headroom=headroom
+        job.noise, is_scale_invariant=is_protected, is_damped=is_protected and job.is_loop, rate_headroom=headroom
     )
     return TrainingFacts(recipe_of(job), job.steps, job.accumulation if job.is_loop else 1, gradients=gradients)
 
@@ -41,13 +41,16 @@ class Quality:
     def discount(self, done: float) -> float:
         """Return the highest that is allowed once this share of the job is done."""
         facts = _facts(self._job, done)
+        discount = stride.allowed(facts, self._oversize, self._weights, self._inner_steps)
         if self._has_larger_parts and not self._job.takes_long_strides:
-            return stride.cautious(facts, self._oversize)
-        return stride.allowed(facts, self._oversize, self._weights, self._inner_steps)
+            discount = min(discount, stride.cautious(facts, self._oversize))
+        return max(discount, stride.least(facts, "turns" if self._job.is_loop else "parts", self._oversize))
 
     def excess(self, discount: float) -> float:
         """Return how many times more often the workers would have to merge."""
         workers = drift.equal_workers(self._weights)
         facts = _facts(self._job, 0.0)
+        if facts.is_fragile:
+            return drift.fragile_excess(workers, self._inner_steps, discount * workers, facts.steps)
         gain = max(1.0, discount * self._oversize)
-        return drift.excess(workers, self._inner_steps, gain, facts.steps, is_fragile=facts.is_fragile)
+        return drift.excess(workers, self._inner_steps, gain, facts.steps)

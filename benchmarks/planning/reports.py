@@ -95,7 +95,7 @@ class Reporter:
         job = self._job
         worker = self._worker
         grain = self._batch if job.is_loop else GRAIN
-        is_protected = job.is_loop and job.optimizer == "SGD with BatchNorm"
+        is_protected = job.optimizer == "SGD with BatchNorm"
         times = self._times()
         return Capacity(
             least=grain,
@@ -105,7 +105,7 @@ class Reporter:
             alone_per_s=self._alone_per_s,
             noise=self._batch * self._measured(job.noise, NOISE_ERROR) * min(1.0, int(worker.steps) / NOISE_STEPS),
             scale_invariant=is_protected,
-            damps_stride=is_protected,
+            damps_stride=is_protected and job.is_loop,
             rate_headroom=job.rate_headroom(worker.position) if job.takes_long_strides else 0.0,
             pace=self._pace(times) if job.is_loop else None,
             times=None if job.is_loop else times,

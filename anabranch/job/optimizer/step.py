@@ -20,6 +20,7 @@ from anabranch.job.optimizer.fixed_scaling import fixed_factors
 from anabranch.job.optimizer.gradient_noise import GradientNoise
 from anabranch.job.optimizer.prodigy import raise_tuned_rate
 from anabranch.job.optimizer.rates import ScaledRates, ShortenedMomentum
+from anabranch.job.optimizer.scale_invariance import ScaleInvariance
 from anabranch.job.optimizer.scaling import Factors
 from anabranch.workers.common.patching import replace
 from anabranch.workers.model.optimizer_copies import has_hooks, inner
@@ -53,6 +54,7 @@ class OptimizerStep:
         self._decays = ScaledRates("weight_decay")
         self._momentum = ShortenedMomentum()
         self._noises: dict[int, GradientNoise] = {}
+        self._invariances: dict[int, ScaleInvariance] = {}
         self._limits: list[ClippingLimit] = []
         self._after_all: Callable[[], None] = lambda: None
         self._before_each: Callable[[Any], None] = lambda _: None
@@ -72,6 +74,11 @@ class OptimizerStep:
         if scales_clipping:
             self._limits = [ClippingLimit(optimizer, stack) for optimizer in self.optimizers]
         stack.callback(self.end)
+
+    def try_invariance(self) -> list[ScaleInvariance]:
+        """Return an observer for each optimizer, which sees its steps from now on."""
+        self._invariances = {id(optimizer): ScaleInvariance() for optimizer in self.optimizers}
+        return list(self._invariances.values())
 
     def watch(
         self,
@@ -202,6 +209,7 @@ class OptimizerStep:
         closure = named.get("closure", positional_closure)
         if not callable(closure):
             self._observe(optimizer)
+            self._observe_invariance(optimizer)
             return None
 
         def as_alone() -> Any:  # Lightning runs the whole training step in the closure.
@@ -212,6 +220,7 @@ class OptimizerStep:
             finally:
                 self._is_in_closure = False
             self._prepare(optimizer)
+            self._observe_invariance(optimizer)
             return loss
 
         if "closure" in named:
@@ -235,6 +244,11 @@ class OptimizerStep:
         noise = self._unobserved.pop(id(optimizer), None)
         if noise is not None and not self.is_no_op:
             noise.observe(_parameters(optimizer), self._part.items)
+
+    def _observe_invariance(self, optimizer: Any) -> None:
+        """The gradients must be complete, and the weights still those that gave them."""
+        if id(optimizer) in self._invariances and self._depth == 1 and not self.is_no_op:
+            self._invariances[id(optimizer)].observe(optimizer)
 
     def _restore(self) -> None:
         self._momentum.restore()  # It may have changed a scaled rate again.

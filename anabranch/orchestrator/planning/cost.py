@@ -105,11 +105,15 @@ class PlanCost:
         real_steps = max(inner_steps, (self.exchange_s + self.situation.network.late_s) / step_s)
         if job.has_paused and job.recipe.is_unchanged_loop:  # Each pause is a merge.
             real_steps = min(real_steps, math.ceil(job.pause_batches / job.accumulation / shortest_stride))
-        discount = stride.expected(job, self.oversize, self.speeds, real_steps)
+        least_discount = stride.least(job, self.candidate.mode, self.oversize)
+        discount = max(least_discount, stride.expected(job, self.oversize, self.speeds, real_steps))
         workers = drift.equal_workers(self.speeds)
         merges = job.steps / real_steps / max(1.0, self.oversize * discount)
         seconds = self._seconds(discount, real_steps * step_s)
-        excess = drift.excess(workers, real_steps, shortest_stride, job.steps, is_fragile=job.is_fragile)
+        excess = drift.excess(workers, real_steps, shortest_stride, job.steps)
+        if job.is_fragile:
+            gain = 1.0 if job.exact_epochs else workers * least_discount  # The user has asked for the full one.
+            excess = drift.fragile_excess(workers, real_steps, gain, job.steps)
         return PlanForecast(
             self.candidate, inner_steps, discount, seconds, excess, drift.useful_share(workers, merges)
         )

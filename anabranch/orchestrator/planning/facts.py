@@ -50,10 +50,10 @@ class TrainingFacts:
 
     @property
     def is_fragile(self) -> bool:
-        """Whether SGD trains a model that no normalization protects. Only a loop's workers can tell."""
+        """Whether SGD trains a model that no normalization protects."""
         gradients = self.gradients
         is_sgd = self.recipe.response == "linear" and not gradients.has_tuned_rate
-        return is_sgd and self.recipe.is_unchanged_loop and gradients.is_settled and not gradients.is_scale_invariant
+        return is_sgd and gradients.is_settled and not gradients.is_scale_invariant
 
 
 @dataclass(frozen=True)

@@ -110,7 +110,9 @@ class _JobPlanner:
             _, oversize = progress.divide(job, progress.training(state, spares), chosen.factor)
         discount = stride.allowed(situation.job, oversize, cost.speeds, state.real_inner_steps)
         if chosen.factor > 1 and not situation.job.gradients.rate_headroom:
-            discount = stride.cautious(situation.job, oversize)  # Their further examples must make up for drift.
+            # Their further examples must make up for drift.
+            discount = min(discount, stride.cautious(situation.job, oversize))
+        discount = max(discount, stride.least(situation.job, chosen.mode, oversize))
         return JobPlan(
             slices=chosen.shares if chosen.mode == "slices" else {},
             turns=chosen.shares if chosen.mode == "turns" else {},

@@ -9,7 +9,7 @@ from __future__ import annotations
 from anabranch.orchestrator.core.job.division import MIN_DISCOUNT, TOLERATED_OVERSIZE
 from anabranch.orchestrator.core.job.plan import USUAL_INNER_STEPS
 from anabranch.orchestrator.planning import drift
-from anabranch.orchestrator.planning.facts import GradientFacts, TrainingFacts
+from anabranch.orchestrator.planning.facts import DivisionMode, GradientFacts, TrainingFacts
 from anabranch.queue.protocol.messages import Response
 
 STRIDE_RISK = 20.0  # A gain halfway between √k and k needs a noise of this many times H · (k − 1).
@@ -63,6 +63,15 @@ def cautious(job: TrainingFacts, oversize: float) -> float:
     return discount(oversize, job.gradients.noise, response=job.recipe.response)
 
 
+def least(job: TrainingFacts, mode: DivisionMode, oversize: float) -> float:
+    """Return the lowest discount that the workers can follow. Only turns allow further batches within a step."""
+    if job.exact_epochs:
+        return 1.0
+    if mode == "turns":
+        return 0.0
+    return 1 / oversize if oversize > TOLERATED_OVERSIZE else 1.0
+
+
 def allowed(job: TrainingFacts, oversize: float, speeds: list[float], inner_steps: float) -> float:
     """Return the discount that both the gradients and the job's length allow."""
     gradients = job.gradients
@@ -78,7 +87,7 @@ def allowed(job: TrainingFacts, oversize: float, speeds: list[float], inner_step
         worth = discount(oversize, gradients.noise, STRIDE_RISK * inner_steps, job.recipe.response)
     worth = max(cautious(job, oversize), min(worth, round(longest / oversize, 2)))
     if job.is_fragile and not job.exact_epochs:
-        return min(worth, drift.fragile_stride(inner_steps) / oversize)
+        return min(worth, drift.fragile_gain(inner_steps) / workers)
     return worth
 
 

@@ -1,10 +1,13 @@
 """Which models show that normalizations keep the steps of their SGD stable."""
 
+from contextlib import ExitStack
+
 import pytest
 import torch
 from torch import nn
 
 from anabranch.job.optimizer.scale_invariance import REPEAT_STEPS, TRIAL_STEPS, TRIALS, ScaleInvariance
+from anabranch.job.optimizer.step import OptimizerStep
 
 ENOUGH_STEPS = TRIALS * TRIAL_STEPS
 
@@ -72,3 +75,27 @@ def test_the_evidence_ends_when_the_script_freezes_its_statistics():
     assert training.holds_after(ENOUGH_STEPS)
     training.model.eval()
     assert not training.holds_after(REPEAT_STEPS + 1)
+
+
+@pytest.mark.parametrize("has_closure", [False, True])
+@pytest.mark.parametrize("is_normalized", [False, True])
+def test_a_trainers_steps_are_observed_before_they_move_the_weights(has_closure, is_normalized):
+    training = Training(nn.BatchNorm1d(32) if is_normalized else nn.Identity())
+    optimizer = training.optimizer
+    optimizer.param_groups[0]["lr"] = 0.2
+
+    def backward():
+        optimizer.zero_grad()
+        nn.functional.mse_loss(training.model(torch.randn(16, 32)), torch.randn(16, 2)).backward()
+
+    with ExitStack() as stack:
+        step = OptimizerStep([optimizer])
+        step.install(stack)
+        [invariance] = step.try_invariance()
+        for _ in range(ENOUGH_STEPS):
+            if has_closure:
+                optimizer.step(backward)
+            else:
+                backward()
+                optimizer.step()
+    assert invariance.holds == is_normalized

@@ -61,6 +61,29 @@ def test_a_fixed_interval_limits_the_workers_of_a_short_job(recipe, inner_steps,
     assert (len(plan.candidate.shares), plan.inner_steps) == (training, inner_steps)
 
 
+@pytest.mark.parametrize(
+    ("recipe", "accumulation", "least"),
+    [(LOOP, 1, BATCH), (LOOP, 4, BATCH), (LOOP, 1, 1), (TRAINER, 1, 1)],
+    ids=["stride", "accumulation", "slices", "parts"],
+)
+def test_fragile_sgd_gains_no_more_by_smaller_batches_than_by_a_stride(recipe, accumulation, least):
+    def speedup(**gradients):
+        job = {"accumulation": accumulation, "min_inner_steps": 8, "gradients": GradientFacts(3000, **gradients)}
+        facts = situation([1] * 4, recipe.model_copy(update={"response": "linear"}), **job)
+        workers = {number: replace(worker, least=least) for number, worker in facts.workers.items()}
+        return 0.2 / best_plan(replace(facts, workers=workers)).batch_s
+
+    assert speedup() == pytest.approx(1.5)
+    assert speedup(is_scale_invariant=True) == pytest.approx(4, rel=0.01)
+
+
+def test_sgd_saves_no_time_by_rare_merges_before_its_gradients_are_known():
+    sgd = LOOP.model_copy(update={"response": "linear"})
+    facts = situation([1, 1], sgd, accumulation=2, gradients=GradientFacts(is_settled=False))
+    workers = {number: replace(worker, sync_s=0.2) for number, worker in facts.workers.items()}
+    assert best_plan(replace(facts, workers=workers)).inner_steps == 8
+
+
 def test_without_spares_all_workers_train_and_the_forecast_shows_their_drift():
     plan = best_plan(situation([1] * 4, steps=1000, fixed_inner_steps=128, allows_spares=False))
     assert len(plan.candidate.shares) == 4
