@@ -181,9 +181,17 @@ async def _stored_status(redis: Redis, keys: Keys) -> bytes | None:
 
 
 async def status(url: RunUrl) -> dict[str, Any]:
-    """Read the status snapshot that the leader stores about once per second."""
+    """Read the status snapshot that the leader stores about once per second.
+
+    While the launcher that has started the host is running, `host` has its `launch` and its `fleet`.
+    """
     async with operator(url) as redis:
-        return await _read_status(redis, url)
+        shown = await _read_status(redis, url)
+        with suppress(CommandRefused):  # Only the run's owner may read it.
+            launch = await redis.get(Keys(url.run).host_launch)
+            if launch is not None:
+                shown["host"] = json.loads(launch)
+        return shown
 
 
 async def statuses(url: RunUrl) -> AsyncGenerator[dict[str, Any], None]:

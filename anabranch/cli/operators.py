@@ -20,6 +20,7 @@ from anabranch.cli.common import (
     UrlOrLaunch,
     app,
     folder_of,
+    is_launch,
     run_url,
     running_url,
     typed_address,
@@ -45,15 +46,16 @@ Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait for the comma
 def status(
     url: UrlOrLaunch = "",
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh until Ctrl-C.")] = False,
+    details: Annotated[bool, typer.Option("--details", help="Show a launch's workers, rounds and ledger.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Show the run's progress and findings.
+    """Show the progress, machines and problems of a launch or a run.
 
     With --watch --json, print one object per second.
     """
     from anabranch.admin.operate import status as read_status
     from anabranch.orchestrator.core.status.findings import addressed
-    from anabranch.terminal.status_screen import print_status
+    from anabranch.terminal.status_screen import print_launch, print_status
 
     try:
         where = running_url(url)
@@ -64,24 +66,26 @@ def status(
         typer.echo(str(finished).replace("; ", "\n"))
         return
     if watch:
-        _watch(where, typed, as_json=as_json)
+        _watch(where, typed, as_json=as_json, details=details)
     shown = addressed(run_async(read_status(where)), typed)
     if as_json:
         typer.echo(json.dumps(shown))
+    elif ("host" in shown or is_launch(url)) and not details:
+        print_launch(plain_console(), shown)
     else:
         print_status(plain_console(), shown)
     if shown["findings"] and shown["findings"][0]["kind"] == "no run":
         raise typer.Exit(2)
 
 
-def _watch(url: RunUrl, typed: str, *, as_json: bool) -> None:
+def _watch(url: RunUrl, typed: str, *, as_json: bool, details: bool) -> None:
     """Refresh until Ctrl-C. Without a terminal, print one line per second and each new finding."""
     from rich.live import Live
 
     from anabranch.admin.operate import status as read_status
     from anabranch.errors import ServerError
     from anabranch.orchestrator.core.status import findings
-    from anabranch.terminal.status_screen import status_screen
+    from anabranch.terminal.status_screen import launch_screen, status_screen
     from anabranch.terminal.wording import sentence, summary_line
 
     console = plain_console()
@@ -97,6 +101,7 @@ def _watch(url: RunUrl, typed: str, *, as_json: bool) -> None:
                     if not shown:
                         raise
                     shown.pop("members", None)
+                    shown.pop("host", None)
                     shown["findings"] = []
                     findings.first(shown, findings.server(str(error)))
                 shown = findings.addressed(shown, typed)
@@ -108,7 +113,8 @@ def _watch(url: RunUrl, typed: str, *, as_json: bool) -> None:
                         typer.echo(f"{time.strftime('%H:%M:%S')}  {line}")
                     printed = now
                 else:
-                    live.update(status_screen(shown, console.width, console.height), refresh=True)
+                    draw = launch_screen if "host" in shown and not details else status_screen
+                    live.update(draw(shown, console.width, console.height), refresh=True)
                 time.sleep(WATCH_S)
     except KeyboardInterrupt:
         raise typer.Exit from None

@@ -89,6 +89,8 @@ class HostView(Protocol):
 
     def jobs(self) -> list[dict[str, Any]]: ...
 
+    def script_curves(self) -> dict[str, Any]: ...
+
 
 class Synchronizer:
     """Leads one run, or stands by while another process does."""

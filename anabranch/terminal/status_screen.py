@@ -10,8 +10,9 @@ from rich.text import Text
 
 from anabranch.orchestrator.core.status.view import needs_attention
 from anabranch.terminal.console import plain_console, print_line
+from anabranch.terminal.launch_summary import heading, machines_table, time_line
 from anabranch.terminal.tables import ledger_table, members_table, network_lines, serving_lines
-from anabranch.terminal.wording import loss_text, quantity, sentence
+from anabranch.terminal.wording import RecentLoss, loss_text, progress_line, quantity, sentence, share_done
 
 
 def print_status(console: Console, shown: dict[str, Any]) -> None:
@@ -37,16 +38,49 @@ def print_status(console: Console, shown: dict[str, Any]) -> None:
         console.print(f"  {event['kind']:<10} {event['reason']}", highlight=False)
 
 
-def _standing(shown: dict[str, Any]) -> Text:
-    """Format the phase, findings, throughput and open rounds."""
+def print_launch(console: Console, shown: dict[str, Any]) -> None:
+    """Show a `launch --on` as its own terminal does."""
+    for line in _launch_standing(shown).split("\n"):
+        print_line(console, line)
+    fleet = shown.get("host", {}).get("fleet")
+    workers = [member for member in shown.get("members", ()) if not member["gone"]]
+    if fleet:
+        console.print(machines_table(fleet, console.width, len(fleet)))
+    elif workers:  # No launcher is attached.
+        console.print(members_table(workers, console.width))
+    print_line(console, Text("--details shows the workers, the rounds and the ledger", style="dim"))
+
+
+def launch_screen(shown: dict[str, Any], width: int, height: int) -> Group:
+    """Render one screen of `--watch` for a launch whose launcher is running."""
+    standing = _launch_standing(shown)
+    room = height - len(standing.wrap(plain_console(width=width), width)) - 1
+    return Group(standing, machines_table(shown["host"]["fleet"], width, max(1, room)))
+
+
+def _launch_standing(shown: dict[str, Any]) -> Text:
+    title = heading(shown["host"]["launch"]) if "host" in shown else "the launch"
+    lines = [_phase_and_findings(Text(title, style="bold"), shown)]
+    if shown.get("job"):
+        lines += [Text(progress_line(shown, RecentLoss().take(shown, 0.0))), Text(time_line(shown))]
+    return Text("\n").join(filter(None, lines))
+
+
+def _phase_and_findings(title: Text, shown: dict[str, Any]) -> Text:
     first, *others = [sentence(finding) for finding in shown["findings"]] or [""]
     if not first.startswith(shown["phase"]):  # the finding does not stop the run
         others = [line for line in (first, *others) if line]
         first = shown["phase"]
-    text = Text.assemble("run ", (shown["run"], "bold"), f": {first}")
+    text = Text.assemble(title, f": {first}")
     for line in others:
         text.append("\n! ", style="yellow")
         text.append(line)
+    return text
+
+
+def _standing(shown: dict[str, Any]) -> Text:
+    """Format the phase, findings, throughput and open rounds."""
+    text = _phase_and_findings(Text.assemble("run ", (shown["run"], "bold")), shown)
     if "members" not in shown:
         return text
     heldout = shown["heldout"][-1][1] if shown["heldout"] else None
@@ -61,7 +95,7 @@ def _standing(shown: dict[str, Any]) -> Text:
         settings = shown["settings"]
         chosen = ", automatic" if settings["adaptive"] else ""
         text.append(f"\nsync interval {steps:,.0f} steps (H = {settings['inner_steps']:,}{chosen})")
-    done = shown.get("progress")
+    done = share_done(shown)
     if done is not None:
         text.append(f"\n{_progress_line(done, shown.get('job') or {}, pace.get('left_s'))}")
     for item in shown["open"]:

@@ -10,7 +10,7 @@ from rich.text import Text
 from anabranch._util.values import duration_text
 from anabranch.admin.operate import LEFT_OVER
 from anabranch.orchestrator.core.status.findings import OVER
-from anabranch.orchestrator.core.status.view import LEDGER, needs_attention
+from anabranch.orchestrator.core.status.view import LEDGER, activity_of, needs_attention
 from anabranch.terminal.wording import loss_text, quantity, share_text
 
 NARROW = 100  # terminals narrower than this get fewer columns
@@ -32,7 +32,7 @@ def members_table(members: list[dict[str, Any]], width: int) -> Table:
         loss = loss_text(member["heldout_loss"] if evaluator else member["loss"])
         cells: dict[str, str | Text] = {
             "member": member["name"] + (f" ({member['label']})" if wide and member["label"] else ""),
-            "state": Text(member["condition"], style="yellow" if needs_attention(member) else "green"),
+            "state": Text(activity_of(member), style="yellow" if needs_attention(member) else "green"),
             "loss": loss + (" held out" if wide and evaluator else ""),
         }
         if not evaluator:

@@ -94,10 +94,18 @@ class RecentLoss:
         return fmean(loss for _, loss in self._reports.values())
 
 
+def share_done(shown: dict[str, Any]) -> float | None:
+    """Return the job's progress. That of an unchanged loop is only known if its script reveals an end."""
+    job = shown.get("job") or {}
+    if job.get("expected_steps"):
+        return float(job["step"] / job["expected_steps"])
+    return shown.get("progress")
+
+
 def progress_line(shown: dict[str, Any], loss: float | None) -> str:
     """Say how far training is, in the job's own terms."""
     job = shown.get("job") or {}
-    done = shown.get("progress")
+    done = share_done(shown)
     left_s = shown.get("pace", {}).get("left_s")
     real_interval = shown.get("pace", {}).get("sync_interval_steps") or 0
     spares = job.get("spares", ())
@@ -105,6 +113,8 @@ def progress_line(shown: dict[str, Any], loss: float | None) -> str:
     if job.get("steps"):  # The share follows the whole steps that are shown.
         reached = f"step {job['step']:,} of {job['steps']:,}"
         done = job["step"] / job["steps"]
+    elif job.get("expected_steps"):
+        reached = f"batch {job['step']:,} of about {job['expected_steps']:,}"
     elif job.get("step") is not None:
         reached = f"batch {job['step']:,}"
     parts = [

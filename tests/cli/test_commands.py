@@ -344,7 +344,7 @@ def test_status(stand_in, monkeypatch):
     stand_in("anabranch.admin.operate.status", later(lambda url: shown))
     assert typed("status", URL).out == "run mine: training\n! nobody measures; start one: anabranch evaluator URL\n"
     monkeypatch.setenv("ANABRANCH_URL", URL)
-    told = json.loads(everything("status", "--json", besides=["--watch"]).out)
+    told = json.loads(everything("status", "--json", "--details", besides=["--watch"]).out)
     assert told == {**shown, "findings": [{**finding, "remedy": "start one: anabranch evaluator"}]}
     finding["kind"] = "no run"
     typed("status", status=2)

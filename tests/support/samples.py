@@ -87,6 +87,7 @@ pace = st.builds(
     repeat_s=seconds,
     times=st.none() | loop_times,
     expected_batches=count,
+    revealed_batches=count,
 )
 positions = st.builds(
     messages.Positions,

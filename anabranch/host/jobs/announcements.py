@@ -6,6 +6,7 @@ They are only shown. No decision of the host depends on them.
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import time
 from contextlib import suppress
@@ -16,7 +17,16 @@ from anabranch.errors import AnabranchError
 from anabranch.host.jobs.visitors import VISIT_ID, name_in
 from anabranch.queue.client.connection import OUTAGE
 from anabranch.queue.client.retries import STALL
-from anabranch.queue.protocol.host import REPEAT_S, SILENT_S, VISIT_BYTES, Announcement, MachineState, ScriptFile
+from anabranch.queue.protocol.host import (
+    MACHINES_ANNOUNCED,
+    REPEAT_S,
+    SILENT_S,
+    VISIT_BYTES,
+    Announcement,
+    MachineState,
+    ScriptCurves,
+    ScriptFile,
+)
 from anabranch.queue.protocol.keys import Keys
 
 if TYPE_CHECKING:
@@ -44,6 +54,8 @@ class Announcements:
         self._keys = keys
         self._received: dict[str, _Received] = {}
         self.launch_folder = ""  # of the launch that has started this host, if one has
+        self.heading: dict[str, Any] | None = None  # of that launch
+        self.script_curves = ScriptCurves()
 
     async def listen(self) -> None:
         """Follow the announcements until cancelled."""
@@ -70,11 +82,20 @@ class Announcements:
         try:
             announcement = Announcement.model_validate_json(data)
         except ValueError:  # Its launcher has withdrawn it, or is of a later release.
-            self._received.pop(visit_id, None)
+            if self._received.pop(visit_id, None) and self.heading and name_in(visit_id) == Announcement.OWNER:
+                await self._redis.unlink(self._keys.host_launch)
             return
         self._received[visit_id] = _Received(announcement.machines, announcement.script_files, time.monotonic())
         if announcement.launch_folder and name_in(visit_id) == Announcement.OWNER:
-            self.launch_folder = announcement.launch_folder
+            await self._note_own_launch(announcement)
+
+    async def _note_own_launch(self, announcement: Announcement) -> None:
+        self.launch_folder = announcement.launch_folder
+        self.script_curves = announcement.script_curves or self.script_curves
+        if announcement.heading is not None:
+            self.heading = announcement.heading.model_dump()
+            for_status = {"launch": self.heading, "fleet": self.shown(MACHINES_ANNOUNCED)}
+            await self._redis.set(self._keys.host_launch, json.dumps(for_status), ex=int(SILENT_S))
 
     def _has_room(self, visit_id: str) -> bool:
         if visit_id in self._received:
@@ -93,8 +114,8 @@ class Announcements:
         return [file.model_dump() for received in own for file in received.script_files]
 
     def shown(self, limit: int) -> list[dict[str, Any]]:
-        """Describe the machines for the page. Those that train come last, since it also lists them as workers."""
+        """Describe the machines for the page. Those that train come last, since they need no attention."""
         self._forget_silent()
         machines = [machine for received in self._received.values() for machine in received.machines]
         machines.sort(key=lambda machine: machine.state == "training")
-        return [machine.model_dump() for machine in machines[:limit]]
+        return [machine.shown() for machine in machines[:limit]]

@@ -197,7 +197,12 @@ class Host:
             "machines": self._visitors.shown(MAX_MACHINES_SHOWN),
             "fleet": self._announcements.shown(MAX_MACHINES_SHOWN),
             "script_files": self._announcements.script_files(),
+            "launch": self._announcements.heading,
         }
+
+    def script_curves(self) -> dict[str, Any]:
+        """Return the curves that the script of this host's launch has written for TensorBoard."""
+        return self._announcements.script_curves.model_dump()
 
     def jobs(self) -> list[dict[str, Any]]:
         """Describe the jobs that have begun."""

@@ -32,7 +32,8 @@ from anabranch.launch.ssh.context import LaunchContext, opened
 from anabranch.launch.ssh.display import time_report
 from anabranch.launch.ssh.display.machine_states import MachineStates, keep_showing
 from anabranch.launch.ssh.display.screen import Screen
-from anabranch.launch.ssh.display.status_page import announce
+from anabranch.launch.ssh.display.script_curves import CurveReader
+from anabranch.launch.ssh.display.status_page import LaunchDescription, announce
 from anabranch.launch.ssh.display.worker_output import WorkerOutput
 from anabranch.launch.ssh.ending import EXIT_ERROR, EXIT_INTERRUPTED
 from anabranch.launch.ssh.host.hosting import Hosting
@@ -155,9 +156,10 @@ class Controller:
             fetching_at=self._fetching_at,
             ended_at=time.monotonic(),
         )
-        job = self._job
-        shares = job.shares or time_report.shares_of(job.merged_tokens)
-        self._notify(time_report.describe(times, shares, job.measured_speedup))
+        self._notify(time_report.describe(times, self._shares(), self._job.measured_speedup))
+
+    def _shares(self) -> dict[str, float]:
+        return time_report.shares_of(self._job.shares or self._job.merged_tokens)
 
     async def _run_stages(self) -> int:
         methods = {
@@ -189,16 +191,21 @@ class Controller:
         self._pool.begin(attaches=self._attaches)
         if self._first_request:
             self._serve(self._first_request)
+        folder = self._launch.folder
+        reader = CurveReader(folder.root, self._notify)
+        description = LaunchDescription(
+            folder, self._plan, self._describe_machines, self._mirror.checkpoints, lambda: reader.curves
+        )
         if not self._pool.is_stop_requested:
             watching = self._job.watch(lambda: self._pool.workers)
             self._background.append(asyncio.create_task(watching, name="read the run's status"))
-            announcing = announce(
-                self._launch.folder, self._hosting.current_url, self._describe_machines, self._mirror.checkpoints
-            )
+            announcing = announce(folder, self._hosting.current_url, description.announcement)
             self._background.append(asyncio.create_task(announcing, name="announce the machines"))
             mirroring = self._mirror.run(lambda: self._pool.workers)
             self._background.append(asyncio.create_task(mirroring, name="mirror the script's files"))
-        showing = keep_showing(self._launch.screen, self._describe_machines)
+            if not self._plan.url:
+                self._background.append(asyncio.create_task(reader.follow(self._mirror.logs), name="read the curves"))
+        showing = keep_showing(self._launch.screen, self._describe_machines, description.heading)
         self._display = asyncio.create_task(showing, name="show the machines")
         return _Stage.SUPERVISING
 
@@ -302,7 +309,8 @@ class Controller:
         return self._states.describe(
             [machine for name, machine in self._machines.items() if name not in self._plan.removed],
             self._pool.workers,
-            self._job.live_workers,
+            self._job.activities,
+            shares=self._shares(),
             is_trained=self._job.is_trained,
             awaits_model=self._job.awaits_model,
             host_on=self._plan.host_on,

@@ -31,6 +31,7 @@ class JobWatcher:
         self.shares: dict[str, float] = {}  # of an unchanged loop's examples, by worker
         self.measured_speedup: float | None = None
         self.live_workers: set[str] = set()  # those that are in the run now
+        self.activities: dict[str, str] = {}  # of those workers, such as "spare"
         self.slow_spares: set[str] = set()  # those of them that only follow the job, over a slow link
         self.is_trained = False
         self.awaits_model = False  # No worker trains, because the initial model is still being uploaded.
@@ -71,6 +72,8 @@ class JobWatcher:
             return
         else:
             self.live_workers = live
+        activities = {one["name"]: one.get("activity", "") for one in status.get("members", ()) if not one["gone"]}
+        self.activities = {name: activities.get(name, "") for name in self.live_workers}
         merged = {row["name"]: row["applied"] for row in status.get("ledger", ())}
         for name in our_workers:
             if name in live or name in merged:

@@ -128,7 +128,8 @@ class RunHistory:
         self._counted_written = dict[str, float]()
         self._known: dict[int, tuple[float, float]] = {}  # incarnation: tokens trained and bytes sent, last seen
         self._lately: deque[tuple[float, Row]] = deque()  # with monotonic timestamps
-        self._advances: deque[tuple[float, float]] = deque(maxlen=ADVANCES)  # (time, share done) at each change
+        self._advances: deque[tuple[float, float]] = deque(maxlen=ADVANCES)  # (time, work done) at each change
+        self._all_work: float | None = None
         self._interval = SyncInterval()
         self._written_at: float | None = None
         self._now: float | None = None  # the caller's last monotonic time
@@ -169,7 +170,8 @@ class RunHistory:
         window_s = max(RATE_WINDOW_S, RATE_WINDOW_STEPS * (shown.get("averages", {}).get("step_s") or 0.0))
         while at - self._lately[0][0] > window_s:
             self._lately.popleft()
-        self._note_advance(at, shown.get("progress"), idle=not shown["live"] or shown.get("phase") == "paused")
+        done, self._all_work = _work(shown)
+        self._note_advance(at, done, idle=not shown["live"] or shown.get("phase") == "paused")
         self._interval.take(shown)
         self.run.offer(row)
         if self.began is None:
@@ -188,11 +190,11 @@ class RunHistory:
             self._advances.append((at, done))
 
     def _left_s(self, now: float) -> float | None:
-        if len(self._advances) < 2:
+        if len(self._advances) < 2 or self._all_work is None:
             return None
         since, before = self._advances[0]
         _, done = self._advances[-1]
-        return max(0.0, 1 - done) * (now - since) / (done - before)
+        return max(0.0, self._all_work - done) * (now - since) / (done - before)
 
     def _passed_s(self, time: float, now: float | None) -> float:
         """Return the time since the last snapshot, or 0 for the first."""
@@ -303,6 +305,14 @@ class RunHistory:
             elif new is not None:
                 found[f"{_NEW_PREFIX}{name}"] = new
         return found, gone
+
+
+def _work(shown: Mapping[str, Any]) -> tuple[float | None, float | None]:
+    """Return the work that is done, and all of it. An unchanged loop counts batches, because its end may move."""
+    job = shown.get("job") or {}
+    if shown.get("progress") is None and job.get("step"):
+        return job["step"], job.get("expected_steps")
+    return shown.get("progress"), 1.0
 
 
 def _of_member(member: Mapping[str, Any], time: float) -> Row:

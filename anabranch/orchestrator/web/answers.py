@@ -200,6 +200,7 @@ def curves(synchronizer: Synchronizer) -> dict[str, Any]:
         "run": term.history.run.columns(history.RUN),
         "heldout": [list(point) for point in term.core.state.heldout],
         "steps": (job := term.core.state.job) and (job.recipe.steps or None),
+        "script_curves": synchronizer.host.script_curves() if synchronizer.host is not None else None,
     }
 
 

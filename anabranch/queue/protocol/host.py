@@ -14,7 +14,7 @@ import math
 import re
 from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, FiniteFloat
 
 REPEAT_S = 2.0  # between two signs of a visit
 SILENT_S = 20.0  # after which a visit is over
@@ -23,6 +23,8 @@ VISIT_BYTES = 1024 * 1024
 TEXT_LENGTH = 400
 MACHINES_ANNOUNCED = 200
 FILES_ANNOUNCED = 10
+CURVES_ANNOUNCED = 12
+CURVE_POINTS = 200
 OUTLINE_REVISION = 1  # Raise it when a digest is computed differently. Release 0.7 wrote none.
 #: Stands for a name that the host must not learn. It has the kind of thing, and keyed digests of its short and its
 #: full name, as in "[an argument 5f0c19aa7be2d403]".
@@ -168,6 +170,30 @@ class MachineState(_Model):
     state: MachineStage
     detail: ShortenedText = ""  # for people, such as "1.2 of 3.4 GB"
     seconds: Annotated[float, AfterValidator(_duration)] = 0.0  # in this state
+    share: FiniteFloat | None = None  # of the examples that the launch's workers have trained
+
+    def shown(self) -> dict[str, Any]:
+        """Add the `words` with which the terminal, `status` and the page all describe the machine."""
+        separator = ": " if self.state in ("unused", "failed") else " "
+        return self.model_dump() | {"words": separator.join(filter(None, [self.state, self.detail]))}
+
+
+class LaunchHeading(_Model):
+    project: ShortenedText = ""  # the name of its folder
+    host_on: ShortenedText = ""  # the host's machine, unless that is the launching one
+
+
+class ScriptCurve(_Model):
+    """A scalar that the script has written for TensorBoard."""
+
+    tag: ShortenedText
+    folder: ShortenedText
+    points: list[tuple[int, FiniteFloat]] = Field(max_length=CURVE_POINTS)  # steps and values
+
+
+class ScriptCurves(_Model):
+    shown: list[ScriptCurve] = Field(default=[], max_length=CURVES_ANNOUNCED)
+    omitted: Count = 0
 
 
 class ScriptFile(_Model):
@@ -187,6 +213,8 @@ class Announcement(_Model):
     launch_folder: str = Field(default="", pattern=r"^(\.anabranch/[0-9]{1,18})?$")
     #: The newest first. These too are sent only to the launch's own host.
     script_files: list[ScriptFile] = Field(default=[], max_length=FILES_ANNOUNCED)
+    heading: LaunchHeading | None = None
+    script_curves: ScriptCurves | None = None  # They are large, so most announcements leave them as they are.
 
 
 class Answer(_Model):

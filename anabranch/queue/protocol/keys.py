@@ -24,6 +24,7 @@ one slot of a Redis Cluster), s is the shard. Type and content of each:
 | `checkpoints:<id>` | pub/sub channel | leader | the reply to it |
 | `host` | string | `anabranch up` | JSON: a `Notice` (`host.py`) |
 | `host:jobs` | string | `anabranch up` | JSON: the list of jobs, if `launch --on` has started it |
+| `host:launch` | string, TTL | `anabranch up` | JSON: that launch's heading and machines |
 | `visit:<name>:<id>` | string, TTL | that member's program | JSON: a `Visit` or an `Announcement` |
 | `visits` | pub/sub channel | programs | `<name>:<id>` of a visit that lasts or has ended |
 | `announcements` | pub/sub channel | `launch --on` | `<name>:<id>` of an announcement that has changed |
@@ -102,6 +103,7 @@ class Keys:
         self.knock = self.prefix + "knock"
         self.host = self.prefix + "host"
         self.host_jobs = self.host + ":jobs"
+        self.host_launch = self.host + ":launch"
         self.visits = self.prefix + "visits"
         self.announcements = self.prefix + "announcements"
         self.checkpoint_requests = self.prefix + "checkpoints"

@@ -215,6 +215,7 @@ class ScriptPace(_Extended):
     repeat_s: Later[Seconds] = 0.0  # from schema 12: the time in which it passes through another worker's batch
     times: Later[LoopTimes | None] = None  # from schema 14
     expected_batches: Later[Count] = 0  # from schema 16, and then at least 1: its final position, estimated low
+    revealed_batches: Later[Count] = 0  # from schema 16, for display: the end of its progress bar or schedule
 
 
 class Capacity(_Extended):

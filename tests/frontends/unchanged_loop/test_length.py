@@ -27,7 +27,9 @@ def only_own_bars(monkeypatch):
     monkeypatch.setattr(tqdm, "monitor_interval", 0)
 
 
-def estimates(by_step=None, by_epoch=None, outer=iter, inner=iter, total=None, epoch_steps=EPOCH_STEPS):
+def estimates(
+    by_step=None, by_epoch=None, outer=iter, inner=iter, total=None, epoch_steps=EPOCH_STEPS, field="expected_batches"
+):
     """Return the estimate after each step, as a share of the true length."""
     shares = []
     with ExitStack() as stack:
@@ -39,7 +41,7 @@ def estimates(by_step=None, by_epoch=None, outer=iter, inner=iter, total=None, e
         for _ in outer(range(EPOCHS)):
             for _ in inner(range(EPOCH_STEPS)):
                 length.observe((len(shares) + 1) * ACCUMULATION, [optimizer.param_groups[0]["lr"]])
-                shares.append(length.expected_batches / STEPS / ACCUMULATION)
+                shares.append(getattr(length, field) / STEPS / ACCUMULATION)
                 steps.update()
                 if by_step:
                     scheduler.step()
@@ -98,3 +100,9 @@ SILENT = {
 def test_otherwise_only_the_first_pass_is_expected(script):
     steps = [round(share * STEPS) for share in estimates(**SILENT[script])]
     assert steps == [max(step, min(4 * step, EPOCH_STEPS)) for step in range(1, STEPS + 1)]
+
+
+def test_people_are_told_the_whole_length_of_a_bar_of_epochs_and_none_without_a_sign():
+    shown = partial(estimates, field="revealed_batches")
+    assert shown(outer=bar, inner=bar)[EPOCH_STEPS + 2 :] == pytest.approx([1] * (STEPS - EPOCH_STEPS - 2), abs=0.01)
+    assert set(shown(inner=bar)) == set(shown(total=10**30)) == {0}

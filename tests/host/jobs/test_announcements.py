@@ -21,7 +21,7 @@ from anabranch.launch.ssh.display import status_page
 from anabranch.launch.ssh.holdings import HOST_FOLDER, MachineHolding
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.queue.client.url import RunUrl
-from anabranch.queue.protocol.host import TEXT_LENGTH, Announcement, MachineState, ScriptFile
+from anabranch.queue.protocol.host import TEXT_LENGTH, Announcement, MachineState, ScriptCurves, ScriptFile
 from tests.host.jobs.machines import LIMIT_S, SETTINGS, Machine, command, from_page
 from tests.support.up import up
 from tests.support.wait import wait_until_sync
@@ -29,6 +29,7 @@ from tests.support.wait import wait_until_sync
 INSTALLING = MachineState(name="gpu2", state="installing", detail="the packages of uv.lock", seconds=420)
 TRAINING = MachineState(name="gpu1", state="training", seconds=3)
 FILES = [ScriptFile(name=f"{age}.pt", size_bytes=9, age_s=age, has_arrived=True) for age in range(30)]
+CURVES = ScriptCurves(shown=[{"tag": "loss", "folder": "runs", "points": [(1, 2.0), (2, 1.5)]}])
 NOWHERE = "redis://127.0.0.1:1/0?run=gone"
 
 
@@ -48,6 +49,12 @@ def launch_record(**fields):
     return record
 
 
+def described(record, now):
+    return status_page.LaunchDescription(
+        record, record.plan(), lambda: now.machines, lambda: FILES[::-1], lambda: CURVES
+    )
+
+
 @contextmanager
 def launcher(record, url):
     """Announce from a thread. The test may replace the `url` with None or an error, and change the `machines`."""
@@ -60,9 +67,7 @@ def launcher(record, url):
         return now.url and RunUrl.parse(now.url)
 
     async def run():
-        task = asyncio.create_task(
-            status_page.announce(record, current_url, lambda: now.machines, lambda: FILES[::-1])
-        )
+        task = asyncio.create_task(status_page.announce(record, current_url, described(record, now).announcement))
         await asyncio.to_thread(ending.wait)
         now.has_survived = not task.done()
         await end_tasks(task)
@@ -106,6 +111,17 @@ def test_a_state_is_shortened_and_never_refused():
         Announcement(launch_folder=".anabranch/1; rm -r data")
 
 
+@pytest.mark.parametrize(
+    ("fields", "is_told"),
+    [({}, True), ({"host_on": "gpu1"}, True), ({"host_on": "relay"}, False), ({"url": NOWHERE}, False)],
+)
+def test_only_a_host_beside_the_project_learns_its_name_and_curves(fields, is_told):
+    description = described(launch_record(started=["gpu1"], **fields), SimpleNamespace(machines=[TRAINING]))
+    sent = description.announcement().model_dump_json()
+    assert (':"project"' in sent, "loss" in sent, "train.py" in sent) == (is_told, is_told, False)
+    assert description.announcement().script_curves is None
+
+
 @pytest.mark.processes
 def test_the_page_shows_the_machines_before_the_first_job_and_after_an_outage(tmp_path):
     record = launch_record()
@@ -120,10 +136,17 @@ def test_the_page_shows_the_machines_before_the_first_job_and_after_an_outage(tm
             now.url = run.url
             until(lambda: fleet(run), "the host has heard of the machines")
             status = from_page(run, "status")
-            assert status["host"]["fleet"] == [INSTALLING.model_dump(), TRAINING.model_dump()]
+            assert status["host"]["fleet"] == [INSTALLING.shown(), TRAINING.shown()]
             assert status["host"]["machines"] == []
             assert status["host"]["script_files"] == [file.model_dump() for file in FILES[:10]]
             assert status["findings"][0]["remedy"] == "start one: anabranch attach --add MACHINE"
+            curves = CURVES.model_dump(mode="json")
+            until(lambda: from_page(run, "history").get("script_curves") == curves, "the host has the curves")
+            until(lambda: "ledger (" in command("status", "--details"), "the host has stored its status")
+            printed = command("status")
+            assert printed.startswith("project, with its host on the launching machine: ")
+            assert all(f"{one['name']}  {one['words']}" in printed for one in fleet(run))
+            assert "ledger (" not in printed
             now.machines = [TRAINING]
             until(lambda: len(fleet(run)) == 1, "the host has heard of the change")
         until(lambda: not fleet(run), "the launcher has withdrawn its machines")

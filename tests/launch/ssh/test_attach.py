@@ -144,15 +144,9 @@ def test_a_launch_is_found_from_a_subfolder_of_its_repository(project, monkeypat
     assert str(LaunchFolder.all_in(project)[0]) == "../.anabranch/1"
 
 
-async def test_the_host_is_told_the_launchs_folder_from_the_projects_top(project, monkeypatch):
-    async def announce_once(url, token, find_url, describe):
-        raise HandedOver(describe().launch_folder)
-
-    async def current_url():
-        return "url"
-
+def test_the_host_is_told_the_launchs_folder_from_the_projects_top(project, monkeypatch):
     (project / "trainer").mkdir()
     monkeypatch.chdir(project / "trainer")
-    monkeypatch.setattr(status_page, "_announce_to", announce_once)
-    with pytest.raises(HandedOver, match=r"^\.anabranch/1$"):
-        await status_page.announce(LaunchFolder.all_in(project)[0], current_url, list)
+    [folder] = LaunchFolder.all_in(project)
+    description = status_page.LaunchDescription(folder, folder.plan(), list, list, lambda: None)
+    assert description.announcement().launch_folder == ".anabranch/1"

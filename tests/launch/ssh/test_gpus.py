@@ -146,7 +146,7 @@ def test_a_machine_that_installs_is_shown_while_another_trains(monkeypatch, caps
     shown = screen.Screen()
     with machines[1].activity.doing("installing", "the packages of [bold]uv.lock"):
         machines[1].activity.note("Downloading torch\x07")
-        states = board.describe(machines, workers, {"fast"})
+        states = board.describe(machines, workers, {"fast": "live"})
         shown.machines(states)
     shown.end_progress()
     assert [one.state for one in states] == ["training", "installing", "failed"]
@@ -159,7 +159,7 @@ def test_a_machine_that_installs_is_shown_while_another_trains(monkeypatch, caps
 def test_a_script_that_runs_on_after_the_job_is_not_shown_as_starting(is_trained, stage):
     machine = machine_with(name="gpu1")
     workers = [SimpleNamespace(name="gpu1", machine=machine, state="running", inputs=UNCHECKED)]
-    [shown] = machine_states.MachineStates().describe([machine], workers, set(), is_trained=is_trained)
+    [shown] = machine_states.MachineStates().describe([machine], workers, {}, is_trained=is_trained)
     assert shown.state == stage
 
 
@@ -174,5 +174,25 @@ def test_a_worker_is_shown_as_waiting_until_the_host_has_a_model_or_a_head_start
     machine = machine_with(name="gpu1")
     workers = [SimpleNamespace(name="gpu1", machine=machine, state="running", inputs=UNCHECKED)]
     board = machine_states.MachineStates()
-    [shown] = board.describe([machine], workers, watcher.live_workers, awaits_model=watcher.awaits_model)
+    [shown] = board.describe([machine], workers, watcher.activities, awaits_model=watcher.awaits_model)
     assert shown.state == stage
+
+
+@pytest.mark.parametrize(
+    ("activities", "words"),
+    [
+        (["spare"], "waiting as a spare"),
+        (["stuck"], "waiting for its next step, which is overdue"),
+        (["evaluating"], "training"),
+        (["live", "spare"], "training on 1 of 2 GPUs"),
+    ],
+)
+def test_a_machine_trains_only_if_the_host_says_so(activities, words):
+    machine = machine_with(name="gpu1")
+    members = [{"name": one, "gone": "", "activity": one} for one in activities]
+    watcher = JobWatcher(SimpleNamespace(plan=SimpleNamespace(url="")), hosting=None)
+    watcher._update({"members": members}, set(activities))
+    workers = [SimpleNamespace(name=one, machine=machine, state="running", inputs=UNCHECKED) for one in activities]
+    shares = dict.fromkeys([*activities, "other"], 0.25)
+    [state] = machine_states.MachineStates().describe([machine], workers, watcher.activities, shares=shares)
+    assert (state.shown()["words"], state.share) == (words, len(activities) / 4)

@@ -224,12 +224,14 @@ def test_a_failing_installation_is_named_and_leaves_nothing(laptop):
 
 
 def test_a_detached_job_finishes_without_the_laptop_and_a_changed_file_is_kept(laptop):
-    assert "cannot reach" not in laptop.type(DETACH).ends()
+    said = laptop.type(DETACH).ends()
+    assert "cannot reach" not in said
     assert not [one for one in laptop.machines.net.processes("laptop") if one.status() != psutil.STATUS_ZOMBIE]
     (laptop.project / "out").mkdir()
     (laptop.project / "out/result.json").write_text("mine")
     watching = laptop.type(ATTACH)
     watching.says("anabranch: step ")
+    watching.says(re.findall(r"the status page is \S+", said)[-1])
     laptop.joined("gpu1", "gpu2")
     watching.process.send_signal(signal.SIGINT)
     assert "the job continues" in watching.ends(130)

@@ -20,11 +20,13 @@ from anabranch.model import Float32
 from anabranch.orchestrator.core.rounds.grace import RoundTimes
 from anabranch.orchestrator.core.state import DataQueue, JobState, TextSample
 from anabranch.orchestrator.core.status import diagnosis, goodput
+from anabranch.orchestrator.core.status.outlook import time_shares
 from anabranch.orchestrator.options import PageOptions
 from anabranch.orchestrator.reporting import history
 from anabranch.orchestrator.web import answers
 from anabranch.orchestrator.web.app import serve_page
 from anabranch.queue.client.streams import send_command
+from anabranch.queue.protocol.host import MachineState
 from anabranch.queue.protocol.messages import JobRecipe
 from anabranch.serving.readings import Source
 from anabranch.spec import RunSpec
@@ -738,12 +740,14 @@ async def test_jobs_and_machines_stay_text_and_fit_a_phone(browser, run_url, run
 
 
 async def test_the_first_view_shows_every_machine_of_a_launch(browser, run_url, run_name, host) -> None:
-    host["fleet"] = [
+    fleet = [
         {"name": "gpu2", "state": "installing", "detail": "the packages of uv.lock", "seconds": 12.5},
         {"name": EVIL, "state": "failed", "detail": EVIL, "seconds": 12.5},
-        {"name": "gpu3", "state": "starting", "detail": "", "seconds": 12.5},
-        {"name": "gpu1", "state": "training", "detail": "", "seconds": 12.5},
+        {"name": "gpu3", "state": "starting", "detail": "the script", "seconds": 12.5},
+        {"name": "gpu1", "state": "training", "detail": "", "seconds": 12.5, "share": 0.6},
     ]
+    host["fleet"] = [MachineState(**machine).shown() for machine in fleet]
+    host["launch"] = {"project": EVIL, "host_on": "gpu1"}
     loading = {"name": "gpu3.gpu0", "machine": "node", "label": "", "state": "loading", "detail": "", "seconds": 1}
     host["machines"] = [loading]
     async with (
@@ -755,11 +759,14 @@ async def test_the_first_view_shows_every_machine_of_a_launch(browser, run_url, 
         assert await shown.page.is_visible("#machines")
         assert await shown.read("#machines-note") == "1 of 4 training"
         assert await shown.rows("#machines li") == [
-            "gpu2 installing: the packages of uv.lock for 12.5 s",
+            "gpu2 installing the packages of uv.lock for 12.5 s",
             f"{EVIL} failed: {EVIL} for 12.5 s",
-            "gpu3 starting its script for 12.5 s",
-            "gpu1 training for 12.5 s",
+            "gpu3 starting the script for 12.5 s",
+            "gpu1 training 60 % of the examples",
         ]
+        assert await shown.read("#run") == EVIL
+        await shown.until("#about", "with its host on gpu1")
+        assert await shown.page.is_hidden("#members-title")
         assert await shown.ask("[window.hacked, document.images.length]") == [None, 0]
         assert await shown.ask("document.documentElement.scrollWidth") == 320
 
@@ -770,6 +777,10 @@ async def test_an_unchanged_loop_shows_examples_and_its_files(browser, run_url, 
         {"name": EVIL, "size_bytes": 9, "age_s": 600, "has_arrived": True},
     ]
     job = {"stage": "training", "step": 700, "steps": None, "batch": 64, "batches": {}, "spares": []}
+    job |= {"expected_steps": 2800, "time_shares": time_shares({"training": 3, "waiting": 1})}
+    curves = {"shown": [{"tag": EVIL, "folder": EVIL, "points": [[0, 2.5], [10, 0.125]]}], "omitted": 2}
+    history = answers.curves
+    monkeypatch.setattr(answers, "curves", lambda *given: history(*given) | {"script_curves": curves})
     status = answers.current_status
     monkeypatch.setattr(answers, "current_status", lambda *given: status(*given) | {"job": job, "script": True})
     async with bench(run_url, small(run_name)) as run, serve_page(run.synchronizer, PageOptions()) as address:
@@ -777,6 +788,10 @@ async def test_an_unchanged_loop_shows_examples_and_its_files(browser, run_url, 
         await run.reach(1)
         async with opened(browser, address, (320, 700)) as shown:
             await shown.until("#speed-name", "Examples merged per second")
+            await shown.until("#job", "25 %batch 700 of about 2,800")
+            assert await shown.rows("#time-shares li") == ["training 75 %", "waiting for merges 25 %"]
+            await shown.until("#script-curves", f"{EVIL} 0.125")
+            await shown.until("#script-curves-note", "2 more curves")
             assert await shown.rows("#script-files tr") == [
                 "out/epoch_7.pt 440 MB 12.5 s not yet",
                 f"{EVIL} 9 B 10 min yes",

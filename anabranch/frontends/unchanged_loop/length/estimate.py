@@ -13,6 +13,7 @@ from anabranch.frontends.unchanged_loop.length.decay import DecayEnd
 
 MAX_FACTOR = 100  # No estimate exceeds so many times the batches so far, since a total may stand for "forever".
 MAX_WEAK_FACTOR = 4  # The same for one pass, which a script may leave, and for a bar of epochs, which may stop early.
+ENDLESS_BATCHES = 1e9
 
 
 class LengthEstimate:
@@ -20,10 +21,12 @@ class LengthEstimate:
 
     Attributes:
         expected_batches: The final position, which is the present one if the script reveals nothing.
+        revealed_batches: The end of its progress bar or else of its schedule, without any caution, or 0.
     """
 
     def __init__(self, position: int, epoch_batches: int, schedulers: Callable[[], list[LRScheduler]]) -> None:
         self.expected_batches = max(1, position)
+        self.revealed_batches = 0
         self._first_position = position
         self._position = position
         self._epoch_batches = epoch_batches
@@ -44,7 +47,11 @@ class LengthEstimate:
         readings = counters.read_bars()
         if readings is not None:
             self._bars = self._follow(self._bars, readings)
-        self.expected_batches = max(position, int(min(self._end(), self._limit(MAX_FACTOR))))
+        scheduled = self._scheduled_end()
+        bar = max(filter(self._spans_the_job, self._bars.values()), key=lambda bar: bar.end, default=None)
+        self.expected_batches = max(position, int(min(self._cautious_end(scheduled, bar), self._limit(MAX_FACTOR))))
+        revealed = scheduled if bar is None else bar.end
+        self.revealed_batches = round(revealed) if position <= revealed < ENDLESS_BATCHES else 0
 
     def _follow(self, known: dict[int, Countdown], readings: dict[int, CounterReading]) -> dict[int, Countdown]:
         countdowns = {}
@@ -56,9 +63,7 @@ class LengthEstimate:
             countdowns[key] = countdown
         return countdowns
 
-    def _end(self) -> float:
-        scheduled = self._scheduled_end()
-        bar = max(filter(self._spans_the_job, self._bars.values()), key=lambda bar: bar.end, default=None)
+    def _cautious_end(self, scheduled: float, bar: Countdown | None) -> float:
         if bar is None:
             return scheduled or min(self._first_position + self._epoch_batches, self._limit(MAX_WEAK_FACTOR))
         if scheduled:

@@ -210,7 +210,7 @@ class LoopMember:
         can_repeat = self._evidence.obstacle is None
         self._pacing.report(
             self._batches.position,
-            self._length.expected_batches,
+            self._length,
             can_slice=self._parts.slices.is_allowed,
             can_repeat=can_repeat,
         )

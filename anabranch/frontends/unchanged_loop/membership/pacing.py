@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 
 import torch
 
+from anabranch.frontends.unchanged_loop.length.estimate import LengthEstimate
 from anabranch.frontends.unchanged_loop.membership.catching_up import CatchUp
 from anabranch.frontends.unchanged_loop.membership.link import LoopStatus, RunLink
 from anabranch.frontends.unchanged_loop.membership.speed import BatchTimes
@@ -79,7 +80,7 @@ class Pacing:
             self._trained_at = now
             self._retry_s *= 2
 
-    def report(self, position: int, expected_batches: int, *, can_slice: bool, can_repeat: bool) -> None:
+    def report(self, position: int, length: LengthEstimate, *, can_slice: bool, can_repeat: bool) -> None:
         limits = self._limits
         speed = self.speed
         part = self._link.status.part or limits.least
@@ -91,7 +92,9 @@ class Pacing:
         if self._link.reports_times:
             pace = pace.model_copy(update={"times": self._account.times(position, self._link.schema)})
         if self._link.reports_length:
-            pace = pace.model_copy(update={"expected_batches": expected_batches})
+            pace = pace.model_copy(
+                update={"expected_batches": length.expected_batches, "revealed_batches": length.revealed_batches}
+            )
         capacity = Capacity(
             least=limits.least if can_slice else limits.batch,
             most=limits.batch,

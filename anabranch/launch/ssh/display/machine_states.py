@@ -1,19 +1,29 @@
-"""Sums up what each machine is doing, for the terminal and the status page."""
+"""Decides each machine's one state, which the terminal, `anabranch status` and the page all show."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 from anabranch.launch.hook import marks
 from anabranch.launch.ssh.display.screen import Screen
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.phrases import counted
 from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState
-from anabranch.queue.protocol.host import MachineStage, MachineState
+from anabranch.queue.client.url import without_passwords
+from anabranch.queue.protocol.host import LaunchHeading, MachineStage, MachineState
 
 DISPLAY_INTERVAL_S = 1.0
+
+#: The activities in which a worker of the run adds nothing to the job, by the host's status.
+_WAITS = {
+    "spare": "as a spare",
+    "stuck": "for its next step, which is overdue",
+    "heartbeat overdue": "for its link to the host",
+    "set aside": "in quarantine",
+    "leaving": "to leave the job",
+}
 
 
 class MachineStates:
@@ -31,13 +41,14 @@ class MachineStates:
         self,
         machines: Iterable[Machine],
         workers: Collection[RemoteWorker],
-        joined: Collection[str],
+        joined: Mapping[str, str],
         *,
+        shares: Mapping[str, float] | None = None,
         is_trained: bool = False,
         awaits_model: bool = False,
         host_on: str = "",
     ) -> list[MachineState]:
-        """Return the state of each machine. `joined` names the workers that are in the run."""
+        """Return the state of each machine. `joined` has the activity of each worker that is in the run."""
         now = time.monotonic()
         states = []
         for machine in machines:
@@ -59,28 +70,37 @@ class MachineStates:
             if machine.name not in self._since or self._since[machine.name][0] != stage:
                 self._since[machine.name] = (stage, now)
             seconds = now - self._since[machine.name][1]
-            states.append(MachineState(name=machine.name, state=stage, detail=detail, seconds=seconds))
+            its_shares = [shares[worker.name] for worker in its_workers if shares and worker.name in shares]
+            share = sum(its_shares) if its_shares else None
+            detail = without_passwords(detail)
+            states.append(MachineState(name=machine.name, state=stage, detail=detail, seconds=seconds, share=share))
         return states
 
 
-async def keep_showing(screen: Screen, describe: Callable[[], list[MachineState]]) -> None:
+async def keep_showing(
+    screen: Screen, describe: Callable[[], list[MachineState]], heading: Callable[[], LaunchHeading | None]
+) -> None:
     """Update the table of machines, until cancelled."""
     while True:
-        screen.machines(describe())
+        screen.machines(describe(), heading())
         await asyncio.sleep(DISPLAY_INTERVAL_S)
 
 
 def _of_workers(
-    workers: list[RemoteWorker], joined: Collection[str], *, is_trained: bool
+    workers: list[RemoteWorker], joined: Mapping[str, str], *, is_trained: bool
 ) -> tuple[MachineStage, str]:
     states = {worker.state for worker in workers}
-    training = [worker for worker in workers if worker.state == WorkerState.RUNNING and worker.name in joined]
-    if training and all(marks.CATCHING_UP in worker.inputs.marks for worker in training):
-        return "starting", "the script, which catches up with the job"
+    members = [worker for worker in workers if worker.state == WorkerState.RUNNING and worker.name in joined]
+    current = [worker for worker in members if marks.CATCHING_UP not in worker.inputs.marks]
+    training = [worker for worker in current if joined[worker.name] not in _WAITS]
     if training and len(workers) > 1:
         return "training", f"on {len(training)} of {counted(len(workers), 'GPU')}"
     if training:
         return "training", ""
+    if current:
+        return "waiting", _WAITS[joined[current[0].name]]
+    if members:
+        return "waiting", "as a spare, while its script catches up with the job"
     if is_trained and WorkerState.RUNNING in states:
         return "finished", "the training, but its script still runs"
     if any(worker.state == WorkerState.RUNNING and marks.JOINED in worker.inputs.marks for worker in workers):

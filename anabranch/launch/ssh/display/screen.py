@@ -15,12 +15,12 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from anabranch._util.values import duration_text
 from anabranch.launch.ssh.remote import foreign_output
 from anabranch.queue.client.url import without_passwords
-from anabranch.queue.protocol.host import MachineState
+from anabranch.queue.protocol.host import LaunchHeading, MachineState
 from anabranch.terminal.console import plain_console
-from anabranch.terminal.wording import SUMMARY_EVERY_S, RecentLoss, progress_line
+from anabranch.terminal.launch_summary import heading, machine_text, machines_table, time_line
+from anabranch.terminal.wording import SUMMARY_EVERY_S, RecentLoss, progress_line, share_done
 
 MAX_ROWS = 12
 # Spaces before a move up have erased a nested bar.
@@ -61,7 +61,10 @@ class Screen:
         self._loss = RecentLoss()
         self._progress_line = ""  # about the job, while it trains
         self._progress: float | None = None  # unless the job's length is unknown
-        self._machines: list[MachineState] = []
+        self._has_exact_length = False
+        self._time_line = ""
+        self._heading = ""
+        self._machines: list[dict[str, Any]] = []
         self._bars: dict[str, list[str]] = {}  # by worker, in the order of their first bars
         self._shown_at = time.monotonic()
 
@@ -87,12 +90,15 @@ class Screen:
         if not self._progress_line:
             self._shown_at = -math.inf
         self._progress_line = progress_line(status, self._loss.take(status, time.monotonic()))
-        self._progress = status.get("progress")
+        self._progress = share_done(status)
+        self._has_exact_length = status.get("progress") is not None
+        self._time_line = time_line(status)
         self._show()
 
-    def machines(self, states: list[MachineState]) -> None:
+    def machines(self, states: list[MachineState], launch: LaunchHeading | None = None) -> None:
         """Update the table of machines."""
-        self._machines = states
+        self._machines = [state.shown() for state in states]
+        self._heading = "" if launch is None else heading(launch.model_dump())
         self._show()
 
     def script_bars(self, worker: str, bars: list[str]) -> None:
@@ -106,7 +112,7 @@ class Screen:
 
     def _shown_bars(self) -> list[str]:
         """Return those of the worker that began first, since a later one may be catching up."""
-        if self._progress is not None:  # The job's own bar has the total.
+        if self._has_exact_length:  # The job's own bar has the total.
             return []
         return next(iter(self._bars.values()), [])
 
@@ -119,45 +125,29 @@ class Screen:
             self._shown_at = time.monotonic()
             parts = [self._progress_line] if self._progress_line else []
             parts += self._shown_bars()
+            if self._progress_line and self._time_line:
+                parts.append(self._time_line)
             # A log needs only the machines that are on their way, since a message has said why any other is out.
             for machine in self._machines:
-                if machine.state not in ("training", "finished", "unused", "failed"):
-                    parts.append(f"{machine.name}: {_describe(machine)}")
+                if machine["state"] not in ("training", "finished", "unused", "failed"):
+                    parts.append(f"{machine['name']}: {machine_text(machine)}")
             if parts:
                 self.notify("; ".join(parts))
 
     def _display(self) -> RenderableType:
-        rows = Table.grid(padding=(0, 2))
-        rows.add_column(no_wrap=True, style="bold")
-        rows.add_column()
-        machines = self._machines
-        if len(machines) > MAX_ROWS:
-            machines = sorted(machines, key=lambda machine: machine.state == "training")
-        width = max(20, self._console.width - 2 - max((len(machine.name) for machine in machines), default=0))
-        for machine in machines[:MAX_ROWS]:
-            text = Text(without_passwords(_describe(machine)))
-            text.truncate(width, overflow="ellipsis")
-            rows.add_row(Text(machine.name), text)
-        if len(machines) > MAX_ROWS:
-            rows.add_row("", f"and {len(machines) - MAX_ROWS} more")
+        rows: list[RenderableType] = [Text(self._heading, style="dim")] if self._heading else []
+        rows.append(machines_table(self._machines, self._console.width, MAX_ROWS))
         own_bars = [Text(without_passwords(bar), no_wrap=False, overflow="fold") for bar in self._shown_bars()]
         if not self._progress_line:
-            return Group(rows, *own_bars)
+            return Group(*rows, *own_bars)
         bar = Table.grid(padding=(0, 1))
         total = None if self._progress is None else 1.0  # A bar without a total pulses.
         bar.add_row(ProgressBar(total, self._progress or 0.0, width=20), Text(self._progress_line))
-        return Group(rows, bar, *own_bars)
+        if self._time_line:
+            bar.add_row("", Text(self._time_line))
+        return Group(*rows, bar, *own_bars)
 
     def end_progress(self) -> None:
         """Remove the table and the progress bar."""
         with suppress(OSError):
             self._live.stop()
-
-
-def _describe(machine: MachineState) -> str:
-    if machine.state in ("unused", "failed"):
-        return f"{machine.state}: {machine.detail}"
-    text = f"{machine.state} {machine.detail}".rstrip()
-    if machine.state in ("training", "finished") or machine.seconds < 5:
-        return text
-    return f"{text}, for {duration_text(round(machine.seconds))}"

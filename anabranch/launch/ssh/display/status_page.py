@@ -10,50 +10,81 @@ import logging
 import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
+from dataclasses import dataclass
 from importlib import import_module
 
 from anabranch._util import compat
 from anabranch.errors import AnabranchError
 from anabranch.host.run_setup.run_directory import RunDirectory
-from anabranch.launch.ssh.launch_folder import LaunchFolder
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.queue.client.url import RunUrl
-from anabranch.queue.protocol.host import FILES_ANNOUNCED, MACHINES_ANNOUNCED, Announcement, MachineState, ScriptFile
+from anabranch.queue.protocol.host import (
+    FILES_ANNOUNCED,
+    MACHINES_ANNOUNCED,
+    Announcement,
+    LaunchHeading,
+    MachineState,
+    ScriptCurves,
+    ScriptFile,
+)
 from anabranch.queue.protocol.keys import Keys
 
 log = logging.getLogger("anabranch.launch")
 
 ANNOUNCE_S = 1.0
+CURVES_EVERY = 10  # announcements, since the curves share a link with the updates
 URL_FILE = "host-url"
 
 _POLL_INTERVAL_S = 0.2  # for a host that is starting
 
 
+@dataclass
+class LaunchDescription:
+    """Decides what the host learns. Its functions are called every second, and must not block."""
+
+    folder: LaunchFolder
+    plan: LaunchPlan
+    machines: Callable[[], list[MachineState]]
+    script_files: Callable[[], list[ScriptFile]]
+    script_curves: Callable[[], ScriptCurves]
+    _count: int = 0
+
+    def heading(self) -> LaunchHeading | None:
+        """Return None if the host is the user's own."""
+        if self.plan.url:
+            return None
+        return LaunchHeading(project=self.folder.root.name, host_on=self.plan.host_on)
+
+    def announcement(self) -> Announcement:
+        """The project's name and curves go only to a machine that has the project anyway."""
+        plan = self.plan
+        states = self.machines()[:MACHINES_ANNOUNCED]
+        if plan.url:  # A detail may name files and packages.
+            return Announcement(machines=[state.model_copy(update={"detail": ""}) for state in states])
+        has_project = not plan.host_on or plan.host_on in plan.started
+        are_curves_due = self._count % CURVES_EVERY == 0
+        self._count += 1
+        return Announcement(
+            machines=states,
+            launch_folder=str(self.folder.path.relative_to(self.folder.root)),
+            script_files=sorted(self.script_files(), key=lambda file: file.age_s)[:FILES_ANNOUNCED],
+            heading=self.heading() if has_project else LaunchHeading(host_on=plan.host_on),
+            script_curves=self.script_curves() if has_project and are_curves_due else None,
+        )
+
+
 async def announce(
     launch_folder: LaunchFolder,
     current_url: Callable[[], Awaitable[RunUrl | None]],
-    machines: Callable[[], list[MachineState]],
-    script_files: Callable[[], list[ScriptFile]] | None = None,
+    describe: Callable[[], Announcement],
 ) -> None:
-    """Announce the machines until cancelled. The host may be absent, fail or change at any time.
-
-    `script_files` returns the files that the script has saved. It is called every second, and must not block.
-    """
-    is_own_host = not launch_folder.plan().url
-    folder_in_project = str(launch_folder.path.relative_to(launch_folder.root))
+    """Announce the launch until cancelled. The host may be absent, fail or change at any time."""
     token = secrets.token_hex(8)
 
     async def find_url() -> RunUrl | None:
         with suppress(AnabranchError, OSError):
             return await current_url()
         return None
-
-    def describe() -> Announcement:
-        states = machines()[:MACHINES_ANNOUNCED]
-        if not is_own_host:  # A detail may name files and packages.
-            return Announcement(machines=[state.model_copy(update={"detail": ""}) for state in states])
-        files = [] if script_files is None else script_files()
-        newest = sorted(files, key=lambda file: file.age_s)[:FILES_ANNOUNCED]
-        return Announcement(machines=states, launch_folder=folder_in_project, script_files=newest)
 
     try:
         while True:

@@ -19,6 +19,7 @@ from anabranch.errors import AnabranchError, ConnectionLost, MachineFailed, Serv
 from anabranch.host.run_setup.run_directory import LOOPBACK
 from anabranch.host.services import local_socket
 from anabranch.launch.ssh.context import LaunchContext
+from anabranch.launch.ssh.display import page_port
 from anabranch.launch.ssh.holdings import HOST_FOLDER, host_folder
 from anabranch.launch.ssh.host.routes import free_port
 from anabranch.launch.ssh.machines.address import LOCAL
@@ -79,6 +80,7 @@ class HostProcess:
 
         self._launch = launch
         self._is_moved = is_moved
+        self._had_the_page = may_be_running
         self._is_here = machine is None
         self._run_name = "run" if self._is_here else host_files.run_name(launch.plan.id)
         # A log holds one keeper's output, and the host may move here.
@@ -251,21 +253,22 @@ class HostProcess:
             until [ -s "$run/{local_socket.NAME}" ]; do sleep 0.05 2>/dev/null || sleep 1; done
             echo; cat "$run/url" "$run/page-port" """
         )
-        url, page_port = output.split()[-2:]
+        url, own_page_port = output.split()[-2:]
         own_url = RunUrl.parse(url)
         port = await self._forward(own_url.hosts[0][1])
-        self.page_port = await self._forward(int(page_port))
+        earlier_port = page_port.recall(self._launch.folder.path) if self._had_the_page else 0
+        self.page_port = await self._forward(int(own_page_port), earlier_port)
         self.local_url = own_url.at((LOOPBACK, port))
         if self.is_remote and await _is_refused(port):
             self.local_url = None
         self.own_url = own_url
         self._has_addresses = True
 
-    async def _forward(self, port: int) -> int:
+    async def _forward(self, port: int, preferred: int = 0) -> int:
         """Return the port of this machine that leads to one of the host's."""
         if not self.is_remote:
             return port
-        local_port = self._ports.setdefault(port, free_port())
+        local_port = self._ports.setdefault(port, preferred or free_port())
         key = (self.machine.connection_count, port)
         if key not in self._forwarded:
             await self.machine.shell.forward("-L", f"{LOOPBACK}:{local_port}:{LOOPBACK}:{port}")

@@ -20,6 +20,7 @@ from anabranch._util.loops import end_tasks
 from anabranch.errors import MachineFailed, ServerError, UsageError
 from anabranch.host.run_setup.run_directory import LOOPBACK
 from anabranch.launch.ssh.context import LaunchContext
+from anabranch.launch.ssh.display import page_port
 from anabranch.launch.ssh.host import routes
 from anabranch.launch.ssh.host.host_backup import HostBackup
 from anabranch.launch.ssh.host.host_process import HostProcess
@@ -58,6 +59,7 @@ class OwnHosting(Hosting):
         self._machines = machines
         self._backup = HostBackup(launch)
         machine = machines.get(self._plan.host_on)
+        self._page_port = 0  # that the user knows
         self._host = HostProcess(launch, machine, number=self._plan.host_number, may_be_running=attaches)
         self._attaches = attaches
         self._stage = _Stage.PLACING
@@ -171,8 +173,10 @@ class OwnHosting(Hosting):
                 f"{self._host.machine.name}: its SSH server does not forward ports, so neither the progress nor the "
                 "status page is shown here. AllowTcpForwarding allows that"
             )
-        else:
-            self._notify_once(f"the status page is http://{LOOPBACK}:{self._host.page_port}/")
+        elif self._page_port != self._host.page_port:
+            self._page_port = self._host.page_port
+            page_port.remember(self._launch.folder.path, self._page_port)
+            self._notify_once(f"the status page is http://{LOOPBACK}:{self._page_port}/")
 
     async def _route_to(self, host: HostProcess, machine: Machine) -> Route:
         while host.own_url is None:  # noqa: ASYNC110

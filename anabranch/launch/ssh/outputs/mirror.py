@@ -99,6 +99,10 @@ class Mirror:
             self._problem = problem
             self._launch.screen.notify(text)
 
+    def logs(self) -> list[str]:
+        """Name the script's logs, which grow here as they do on the machine."""
+        return [name for name, version in self._files.items() if version.file.is_log and not version.file.is_false]
+
     def checkpoints(self) -> list[ScriptFile]:
         """Describe the script's saved models for the status page."""
         since_s = time.monotonic() - self._surveyed_at

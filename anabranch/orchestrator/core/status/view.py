@@ -12,7 +12,7 @@ from anabranch.orchestrator.core.ledger import weighted
 from anabranch.orchestrator.core.members import deferral, distance
 from anabranch.orchestrator.core.rounds import eligibility
 from anabranch.orchestrator.core.state import Departed, Earlier, JobState, Member, Round, State
-from anabranch.orchestrator.core.status import diagnosis, goodput
+from anabranch.orchestrator.core.status import diagnosis, goodput, outlook
 from anabranch.queue.protocol.messages import DATASET_SIZE, MAX_LOGGED
 
 _PHASES = {"overtime": "grace", "short": "collecting"}  # simplified round stages
@@ -21,6 +21,8 @@ MAX_SHARES = 64  # workers whose share of an unchanged loop is listed
 
 LEDGER = ("processed", "applied", "rejected", "discarded", "lost", "pending")
 CLOSED = ("all arrived", "grace expired", "abandoned")
+SPARE = "spare"
+_OF_A_SPARE = ("live", "deferred", "waits for a merge", "out of data", "joining", "evaluating")
 _FINE = ("live", "deferred", "waits for a merge", "out of data", "joining", "leaving", "left", "evaluating")
 
 
@@ -132,13 +134,15 @@ def _member(state: State, member: Member, now: float, longest_s: float) -> dict[
     sizes = state.sizes
     report = member.report
     behind = [f.version - v for f, v in zip(state.fragments, member.adopted, strict=False)]
+    condition = eligibility.condition(member, state, now, longest_s)
     return {
         "incarnation": member.incarnation,
         "name": member.name,
         "label": member.register.label,
         "role": member.role,
         "device": member.register.device,
-        "condition": eligibility.condition(member, state, now, longest_s),
+        "condition": condition,
+        "activity": SPARE if condition in _OF_A_SPARE and state.is_spare(member) else condition,
         "gone": member.gone,
         "seen_s": now - member.seen_at,
         "steps": member.steps,
@@ -225,6 +229,8 @@ def _job(state: State) -> dict[str, Any] | None:
         "stage": job.stage,
         "step": step if recipe.is_of_a_script else None,
         "steps": recipe.steps or None,
+        "expected_steps": outlook.expected_steps(state, step) if job.stage == "training" else None,
+        "time_shares": outlook.time_shares(state.plan.seconds),
         "batch": recipe.batch,
         "batches": {members[number].name: part for number, part in job.batches.items() if number in members},
         "spares": [members[number].name for number in job.spares if number in members],
@@ -281,6 +287,11 @@ def _earlier(earlier: Earlier) -> dict[str, float]:
 
 def _unexplained(gone: Departed | Earlier) -> float:
     return abs(gone.processed - gone.applied - gone.rejected - gone.discarded - gone.lost)
+
+
+def activity_of(member: Mapping[str, Any]) -> str:
+    """Return the word by which people see a member's state. An older leader gives only its condition."""
+    return str(member.get("activity") or member["condition"])
 
 
 def needs_attention(member: Mapping[str, Any]) -> bool:

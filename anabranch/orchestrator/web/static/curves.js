@@ -5,6 +5,7 @@ import { Lines, rates } from "./charts.js";
 import { $ } from "./dom.js";
 import { count, duration, loss, percent } from "./format.js";
 import { known } from "./known.js";
+import { drawScriptCurves } from "./script-curves.js";
 import { inUnits } from "./units.js";
 import { View } from "./views.js";
 
@@ -53,7 +54,8 @@ export function nameCharts() {
   speed.setNames(bySteps ? "Steps per minute" : worded("Tokens per second"), "after");
 }
 
-function draw({ run, heldout, steps: length }) {
+function draw({ run, heldout, steps: length, script_curves: scriptCurves }) {
+  if (scriptCurves) drawScriptCurves(scriptCurves);
   if (!run?.time?.length) return;
   const after = run.time.map((time) => time - run.time[0]);
   bySteps = length && run.loss.every((value, at) => value === null || run.done[at] !== null); // Older releases stored none.

@@ -9,7 +9,10 @@ import { inUnits } from "./units.js";
 const GLYPHS = { good: "●", warn: "▲", bad: "✕", quiet: "○" };
 
 export function drawHead(s) {
-  text($("run"), s.run);
+  const launch = s.host?.launch;
+  const title = launch?.project || s.run;
+  text($("run"), title);
+  $("launch-control").hidden = !launch;
   const findings = s.findings ?? [];
   const stands = findings.find((finding) => finding.says === s.phase); // the finding that blocks the run
   const tone = ["bad", "warn"].find((one) => findings.some((finding) => finding.tone === one)) ?? (isFinished(s) ? "good" : stands?.tone ?? "good");
@@ -20,13 +23,14 @@ export function drawHead(s) {
   text($("phase-glyph"), isFinished(s) && tone === "good" ? "✓" : GLYPHS[tone]);
   drawFindings(findings.filter((finding) => finding !== stands));
   const worst = findings[0];
-  document.title = `${worst?.tone === "quiet" || !worst ? s.phase : worst.says} · ${s.run} · anabranch`;
-  announce(`${s.run}: ${s.phase}. ${findings.map((finding) => `${finding.says}; ${finding.remedy}`).join(". ")}`);
+  document.title = `${worst?.tone === "quiet" || !worst ? s.phase : worst.says} · ${title} · anabranch`;
+  announce(`${title}: ${s.phase}. ${findings.map((finding) => `${finding.says}; ${finding.remedy}`).join(". ")}`);
   text($("release"), s.release);
   text($("join"), s.script ? `anabranch launch ${s.address} -- python train.py` : `anabranch worker ${s.address}`);
   if (!s.members) return;
   const { data, pace, trains } = s;
-  text($("about"), [s.host?.job > 1 ? `job ${s.host.job}` : "", trains, s.parameters ? `${count(s.parameters)} parameters` : "", data ? `${count(data.items)} items of data` : "",
+  const place = launch && `with its host on ${launch.host_on || "the launching machine"}`;
+  text($("about"), [place, s.host?.job > 1 ? `job ${s.host.job}` : "", trains, s.parameters ? `${count(s.parameters)} parameters` : "", data ? `${count(data.items)} items of data` : "",
     pace.elapsed_s ? `for ${duration(pace.elapsed_s)}` : ""].filter(Boolean).join(" · "));
   drawFigures(s);
 }
@@ -40,7 +44,7 @@ function drawFigures(s) {
   text($("live-note"), `${whole(s.participating)} participating${gone ? `, ${whole(gone)} gone` : ""}`);
   text($("loss"), loss(heldout.at(-1)?.[1] ?? s.loss));
   text($("loss-name"), heldout.length || s.loss === null ? "Held-out loss" : "Workers' loss");
-  text($("loss-note"), heldout.length ? `${s.script ? "" : "nats/token, "}from ${loss(heldout[0][1])}` : s.loss === null ? "not measured yet" : "no held-out loss yet");
+  text($("loss-note"), heldout.length ? `${s.script ? "" : "nats/token, "}from ${loss(heldout[0][1])}` : s.loss === null ? "not measured yet" : s.script ? "" : "no held-out loss yet");
   const steps = s.job?.steps; // A script's examples may be images, so its job is shown in steps.
   const perMinute = pace.left_s ? (60 * (1 - s.progress) * steps) / pace.left_s : null;
   text($("speed-name"), steps ? "Steps per minute" : inUnits("Tokens merged per second", s.job));
@@ -52,7 +56,7 @@ function drawFigures(s) {
   text($("merged-note"), [known(pace.rounds_per_min, (rate) => `${count(Math.round(rate))} per minute`),
     s.rounds.abandoned ? `${whole(s.rounds.abandoned)} abandoned` : ""].filter(Boolean).join(", "));
   text($("interval"), known(pace.sync_interval_steps, (steps) => `${whole(Math.round(steps))} steps`) || "–");
-  text($("interval-note"), known(s.settings, (set) => `H = ${whole(set.inner_steps)}${set.adaptive ? ", automatic" : ""}`));
+  text($("interval-note"), known(s.settings, (set) => `measured; planned H = ${whole(set.inner_steps)}${set.adaptive ? ", automatic" : ""}`));
   text($("goodput"), s.goodput === null ? "–" : percent(s.goodput));
   text($("cost-name"), s.cost === null ? "Worker hours" : "Cost");
   text($("cost"), known(s.cost, (money) => money.toFixed(2)) || known(pace.worker_hours, hours) || "–");

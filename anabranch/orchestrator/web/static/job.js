@@ -10,6 +10,7 @@ const LISTED_SHARES = 8;
 export function drawJob(s) {
   if (!s.members) return;
   drawFigures(s);
+  drawTimeShares(s.job?.time_shares ?? []);
   drawSamples(s.samples ?? []);
   const sampled = !s.script || s.samples.length > 0;
   $("samples").parentNode.classList.toggle("unused", !sampled);
@@ -22,18 +23,19 @@ export function drawJob(s) {
   text($("checkpoints-empty"), s.script ? "The host has written no checkpoint of its own yet." : "No checkpoint has been written yet.");
 }
 
-function drawFigures({ data, job, progress, pace, phase, tokens, learning_rate: rate, logged }) {
-  const done = progress ?? null;
+function drawFigures({ data, host, job, progress, pace, phase, tokens, learning_rate: rate, logged }) {
+  const done = job?.expected_steps ? job.step / job.expected_steps : progress ?? null;
   const epoch = data && Math.min(Math.floor(done === null ? data.done / data.ranges : done * data.epochs) + 1, data.epochs ?? Infinity);
   const left = phase === "stopped" || !pace.left_s ? "–" : duration(pace.left_s);
   const finished = isFinished({ job });
   const figures = [
-    isUnchangedLoop(job) ? ["Progress", whole(job.step), "batches"]
+    job?.expected_steps ? ["Progress", percent(done), `batch ${whole(job.step)} of about ${whole(job.expected_steps)}`]
+      : isUnchangedLoop(job) ? ["Progress", whole(job.step), "batches"]
       : done === null ? ["Progress", count(tokens), `tokens${data ? `, epoch ${whole(epoch)}` : ""}`]
       : ["Progress", percent(done), job?.steps ? `step ${whole(job.step)} of ${whole(job.steps)}` : `epoch ${whole(epoch)} of ${whole(data.epochs)}`],
-    ...(finished ? [] : [["Time remaining", left, isUnchangedLoop(job) ? "only the script knows its length" : done === null ? "no end is known" : ""]]),
+    ...(finished ? [] : [["Time remaining", left, done !== null ? "" : isUnchangedLoop(job) ? "only the script knows its length" : "no end is known"]]),
     ...(job && !finished ? [["Speed-up", job.speedup ? `${job.speedup.toFixed(1)}×` : "–", speedupNote(job)]] : []),
-    ...sharesFigure(job?.shares ?? {}),
+    ...(host?.launch && host.fleet.length ? [] : sharesFigure(job?.shares ?? {})),
     ...(finished ? [] : [["Learning rate", rate ? rate.toExponential(2) : "–", ""]]),
     ...Object.entries(logged ?? {}).map(([name, value]) => [name, loss(value), "mean over members"]),
   ];
@@ -41,6 +43,13 @@ function drawFigures({ data, job, progress, pace, phase, tokens, learning_rate: 
     () => make("div", {}, make("dt", { class: "isolate" }), make("dd"), make("dd", { class: "note" })), fill);
   $("progress").hidden = done === null;
   $("progress").value = done ?? 0;
+}
+
+function drawTimeShares(shares) {
+  $("time-card").classList.toggle("unused", shares.length === 0);
+  const draw = (id, tag, update) => keyed($(id), shares, ({ cause }) => cause, ({ cause }) => make(tag, { "data-cause": cause }), update);
+  draw("time-bar", "i", (part, { share }) => { part.style.flexGrow = 100 * share; });
+  draw("time-shares", "li", (item, { words, share }) => text(item, `${words} ${Math.round(100 * share)} %`));
 }
 
 /** The shares add up to more than 100 % if they train further batches. */

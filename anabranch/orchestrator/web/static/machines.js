@@ -1,10 +1,9 @@
 // Every machine of `launch --on`, and others on which `anabranch launch` runs a program that is not training at the moment.
 
 import { $, attr, keyed, make, text } from "./dom.js";
-import { duration } from "./format.js";
+import { duration, percent } from "./format.js";
 
 const STATES = { loading: "loading its script", waiting: "waiting for its turn", between: "between stages, or finishing" };
-const FLEET_STATES = { checking: "being checked", sending: "receiving files", starting: "starting its script", fetching: "returning its files", unused: "not used" };
 const PREPARING = ["checking", "installing", "sending", "waiting", "starting"];
 
 /** Whether a launcher is about to start a worker, so that the user need not. */
@@ -16,21 +15,26 @@ export function drawMachines({ host }) {
   const isListed = (one) => one.state !== "waiting" && fleet.some(({ name }) => one.name === name || one.name.startsWith(`${name}.`));
   const programs = (host?.machines ?? []).filter((one) => one.state !== "training" && !isListed(one));
   const machines = [
-    ...fleet.map((one) => ({ ...one, machine: one.name, name: "", words: FLEET_STATES[one.state] })),
-    ...programs.map((one) => ({ ...one, words: STATES[one.state] })),
+    ...fleet.map((one) => ({ ...one, machine: one.name, name: "" })),
+    ...programs.map((one) => ({ ...one, words: [STATES[one.state] ?? one.state, one.detail].filter(Boolean).join(": ") })),
   ];
   const training = fleet.filter((one) => one.state === "training");
+  document.documentElement.classList.toggle("of-launch", Boolean(host?.launch) && fleet.length > 0);
   $("machines-card").hidden = machines.length === 0;
   text($("machines-note"), fleet.length ? `${training.length} of ${fleet.length} training` : "that are not training now");
   keyed($("machines"), machines, (_, index) => index,
     () => make("li", {}, make("strong", { class: "isolate" }), make("span", { class: "muted isolate" }), make("span", { class: "isolate" }),
-      make("span", { class: "muted" })),
+      make("span", { class: "muted" }, make("span"), make("progress", { "aria-hidden": "true" }))),
     (item, one) => {
-      const [machine, worker, state, time] = item.children;
+      const [machine, worker, state, end] = item.children;
+      const [figures, bar] = end.children;
       attr(item, "data-state", one.state);
       text(machine, one.machine);
       text(worker, [one.name, one.label].filter(Boolean).join(" · "));
-      text(state, [one.words ?? one.state, one.detail].filter(Boolean).join(": "));
-      text(time, `for ${duration(Math.max(1, one.seconds))}`);
+      text(state, one.words);
+      bar.hidden = one.share == null;
+      bar.value = one.share ?? 0;
+      const stay = one.state === "training" && !bar.hidden ? "" : `for ${duration(Math.max(1, one.seconds))}`;
+      text(figures, [stay, bar.hidden ? "" : `${percent(one.share)} of the examples`].filter(Boolean).join(", "));
     });
 }

@@ -130,7 +130,7 @@ function updateMember(row, m, heartbeat) {
   attr(row, "data-condition", m.condition);
   if (!condition.firstChild) condition.append(make("span", { "aria-hidden": "true", class: "glyph" }), " ", make("span"));
   text(condition.children[0], CONDITIONS[m.condition] ?? "?");
-  text(condition.children[1], term(m.condition));
+  text(condition.children[1], term(m.activity ?? m.condition));
   attr(condition, "title", m.network ?? "");
   text(steps, worker ? whole(m.steps) : "–");
   text(step, worker && m.step_s > 0 ? duration(m.step_s) : "–");

@@ -1,0 +1,137 @@
+"""Reads the scalars of the TensorBoard files that the mirror has brought home, for the status page.
+
+tensorboardX decodes the events. TensorBoard's own loader would need gRPC, and would import TensorFlow if it can.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import re
+import struct
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path, PurePosixPath
+from typing import BinaryIO
+
+from anabranch.queue.protocol.host import CURVE_POINTS, CURVES_ANNOUNCED, ScriptCurve, ScriptCurves
+
+READ_INTERVAL_S = 5.0
+MAX_EVENTS = 20_000  # of one file at a time, since the launcher cannot exit while a thread reads
+MAX_EVENT_BYTES = 1 << 16  # A larger one holds a picture or a graph.
+
+_HEADER = struct.Struct("<QI")  # of a TFRecord: its length, and the checksum of that
+_FOOTER_BYTES = 4
+_IMPORTANT = re.compile(r"loss|acc|val(?!ue)|test|metric|reward", re.IGNORECASE)
+
+
+class _ThinnedCurve:
+    """Keeps evenly spaced points, and the newest."""
+
+    def __init__(self) -> None:
+        self._kept: list[tuple[int, float]] = []
+        self._newest: list[tuple[int, float]] = []
+        self._count = 0
+        self._stride = 1
+
+    def add(self, step: int, value: float) -> None:
+        self._newest = [(step, float(f"{value:.6g}"))]
+        if self._count % self._stride == 0:
+            self._kept += self._newest
+        self._count += 1
+        if len(self._kept) >= CURVE_POINTS:
+            self._kept = self._kept[::2]
+            self._stride *= 2
+
+    def points(self) -> list[tuple[int, float]]:
+        """A script that has resumed repeats some steps, of which the later value counts."""
+        return sorted(dict(self._kept + self._newest).items())
+
+
+class CurveReader:
+    """Follows growing files. As in TensorBoard, those of one folder continue each other.
+
+    Attributes:
+        curves: The result of the latest `read`.
+    """
+
+    def __init__(self, root: Path, notify: Callable[[str], None]) -> None:
+        self.curves = ScriptCurves()
+        self._root = root
+        self._notify = notify
+        self._offsets: dict[str, int] = {}
+        self._unreadable: set[str] = set()
+        self._by_tag_and_folder = defaultdict[tuple[str, str], _ThinnedCurve](_ThinnedCurve)
+
+    async def follow(self, script_files: Callable[[], list[str]]) -> None:
+        """Run until cancelled."""
+        while True:
+            await asyncio.sleep(READ_INTERVAL_S)
+            await asyncio.to_thread(self.read, script_files())
+
+    def read(self, script_files: Iterable[str]) -> None:
+        """Read what is new in the event files among these."""
+        names = {name for name in script_files if ".tfevents." in os.path.basename(name)}
+        for name in sorted(names - self._unreadable):
+            try:
+                self._read_file(name)
+            except FileNotFoundError:  # It has not arrived yet.
+                continue
+            except Exception as error:  # Neither a damaged file nor a mismatched protobuf may end the job.
+                self._unreadable.add(name)
+                self._notify(f"the status page shows no further curves from {name}: {error}")
+        self.curves = self._summary()
+
+    def _read_file(self, name: str) -> None:
+        folder = str(PurePosixPath(name).parent)
+        with (self._root / name).open("rb") as file:
+            file.seek(self._offsets.get(name, 0))
+            for record in _complete_records(file):
+                self._offsets[name] = file.tell()
+                for tag, step, value in _scalars(record):
+                    self._by_tag_and_folder[tag, folder].add(step, value)
+
+    def _summary(self) -> ScriptCurves:
+        points = {key: curve.points() for key, curve in self._by_tag_and_folder.items()}
+        drawable = [key for key in points if len(points[key]) > 1]
+        drawable.sort(key=lambda key: (not _IMPORTANT.search(key[0]), key))
+        shown = [
+            ScriptCurve(tag=tag, folder=folder, points=points[tag, folder])
+            for tag, folder in drawable[:CURVES_ANNOUNCED]
+        ]
+        return ScriptCurves(shown=shown, omitted=len(drawable) - len(shown))
+
+
+def _complete_records(file: BinaryIO) -> Iterator[bytes]:
+    """Yield each record while the file stands at its end. A large one is passed over, and is empty."""
+    from tensorboardX.record_writer import masked_crc32c
+
+    size = os.fstat(file.fileno()).st_size
+    for _ in range(MAX_EVENTS):
+        header = file.read(_HEADER.size)
+        if len(header) < _HEADER.size:
+            return
+        length, checksum = _HEADER.unpack(header)
+        if masked_crc32c(header[:8]) != checksum:
+            raise ValueError(f"it is damaged at byte {file.tell() - _HEADER.size:,}")
+        end = file.tell() + length + _FOOTER_BYTES
+        if end > size:
+            return
+        record = file.read(length) if length <= MAX_EVENT_BYTES else b""
+        file.seek(end)
+        yield record
+
+
+def _scalars(record: bytes) -> Iterator[tuple[str, int, float]]:
+    from tensorboardX.proto.event_pb2 import Event
+
+    event = Event.FromString(record)
+    for entry in event.summary.value:
+        values = []
+        if entry.HasField("simple_value"):
+            values = [entry.simple_value]
+        elif not entry.tensor.tensor_shape.dim:  # as torch writes with `new_style`
+            values = [*entry.tensor.float_val, *entry.tensor.double_val]
+        for value in filter(math.isfinite, values):
+            yield entry.tag, event.step, value

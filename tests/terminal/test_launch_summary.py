@@ -1,0 +1,68 @@
+"""The launcher's terminal and `anabranch status` describe a launch in the same words."""
+
+import io
+
+import pytest
+
+from anabranch.launch.ssh.display.screen import Screen
+from anabranch.orchestrator.core.status.outlook import time_shares
+from anabranch.orchestrator.reporting.history import RunHistory
+from anabranch.queue.protocol.host import LaunchHeading, MachineState
+from anabranch.terminal.console import plain_console
+from anabranch.terminal.status_screen import launch_screen, print_launch
+
+HEADING = LaunchHeading(project="[red]digits", host_on="gpu1")
+MACHINES = [
+    MachineState(name="gpu1", state="training", share=0.9),
+    MachineState(name="[b]2", state="waiting", detail="as a spare", seconds=30, share=0.1),
+]
+JOB = {
+    "step": 700, "expected_steps": 2800, "spares": ["[b]2"], "speedup": 1.04, "is_measured": True,
+    "time_shares": time_shares({"waiting": 1.0, "training": 3.0, "end": 1e-6, "unexplained": -0.5}),
+}  # fmt: skip
+STATUS = {
+    "phase": "training", "findings": [], "job": JOB, "tokens": 0, "heldout": [], "live": 2, "progress": None,
+    "settings": {"inner_steps": 8}, "pace": {"left_s": 300}, "members": [],
+    "host": {"launch": HEADING.model_dump(), "fleet": [machine.shown() for machine in MACHINES]},
+}  # fmt: skip
+
+
+def as_launcher(console):
+    screen = Screen()
+    screen.machines(MACHINES, HEADING)
+    screen.progress(STATUS)
+    screen.end_progress()
+    console.print(screen._display())
+
+
+def as_status(console):
+    print_launch(console, STATUS)
+
+
+def as_watch(console):
+    console.print(launch_screen(STATUS, 120, 24))
+
+
+@pytest.mark.parametrize("show", [as_launcher, as_status, as_watch])
+def test_each_display_has_the_same_lines(show):
+    out = io.StringIO()
+    show(plain_console(file=out, width=120))
+    for line in (
+        "[red]digits, with its host on gpu1",
+        "gpu1  training, 90% of the examples",
+        "[b]2  waiting as a spare, for 30 s, 10% of the examples",
+        "batch 700 of about 2,800 (25%), 2 workers (1 spare), sync interval 8, about 5 min left",
+        "measured speed-up 1.0×; time: training 75%, waiting for merges 25%",
+    ):
+        assert out.getvalue().count(line) == 1
+
+
+def test_a_loops_remaining_time_follows_its_revealed_end():
+    rounds = dict.fromkeys(["all arrived", "grace expired", "abandoned"], 0)
+    shown = STATUS | {"rounds": rounds, "data": None, "participating": 1, "goodput": None, "memory": 0}
+    history = RunHistory()
+    left = []
+    for second, end in enumerate([None, None, 100, 400, None], 1):
+        history.take(shown | {"job": {"step": 10 * second, "expected_steps": end}}, second)
+        left.append(history.pace()["left_s"])
+    assert left == [None, None, 7, 36, None]
