@@ -64,7 +64,14 @@ class Approval:
         machines may have it, or the script may not need it.
         """
         from anabranch.launch.ssh.inputs import preview
+        from anabranch.launch.ssh.phrases import list_some, printable
 
+        if inputs.cut_short:
+            typer.echo(
+                f"anabranch: the search for paths has not read all of {printable(list_some(inputs.cut_short))}. "
+                "If the rest names further folders, add them with --send",
+                err=True,
+            )
         name = _paths_record(root)
         approved = _read(name) if inputs.pending or inputs.variables else {}
         wanted: dict[str, str] = {}

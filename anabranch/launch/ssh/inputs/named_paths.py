@@ -7,7 +7,7 @@ import tempfile
 from pathlib import Path
 from typing import Literal
 
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 
 from anabranch.launch.hook.file_layout import is_within
 from anabranch.launch.hook.file_stamps import is_environment
@@ -42,6 +42,7 @@ class Inputs(BaseModel):
     mentioned: list[str] = []  # all absolute paths as they are written, also those that only the machines have
     former_trees: list[str] = []  # `LaunchPlan.trees` of the launches that have written its checkpoint
     accepted: list[str] = []  # the paths of --ignore, which may differ on the machines
+    cut_short: list[str] = Field(default=[], exclude=True)  # files that may name more paths than were read
 
     @property
     def pending(self) -> list[NamedPath]:

@@ -97,6 +97,7 @@ def propose(
         inputs.approve()
     if is_local or has_own_data:
         inputs.variables = []
+        inputs.cut_short = []
     return inputs
 
 
@@ -179,12 +180,12 @@ class _Search:
             self.inputs.variables.append(name)
 
     def _read(self, path: str, is_certain: bool) -> None:
-        values = list(settings_text.values_in(settings_text.read(path), path))
+        values, is_cut = settings_text.values_of(path)
         if path.lower().endswith(LISTS):  # Their other values are data.
             values = [value._replace(key="") for value in values if value.text.startswith(("/", "~/", "./", "../"))]
         own = {value.key: value.text for value in reversed(values) if value.key not in value.text.partition("$")[2]}
         known = ChainMap(self._arguments, own, self._environment)
-        name = os.path.relpath(path, self._start) if is_within(path, [self._root]) else path
+        name = self._shown(path)
         is_code = path.endswith(".py")
         names_a_path = False
         for value in dict.fromkeys(values):
@@ -198,6 +199,8 @@ class _Search:
             names_a_path |= self._take(value._replace(text=settings_text.expanded(value.text, known)), source)
         if names_a_path and not is_code:
             self.inputs.settings.append(path)
+        if names_a_path and is_cut:  # A long file without any is data.
+            self.inputs.cut_short.append(name)
 
     def _take(self, value: Value, source: _Source) -> bool:
         """Return whether the value is a path of this machine."""
@@ -265,14 +268,21 @@ class _Search:
             self.inputs.paths.append(named.model_copy(update={"path": labels}))
         self._queue(path, is_certain=source.is_certain)
         if "conf" in key:  # Hydra composes the files of such a folder.
-            for name, _ in islice(files_in(path), MAX_FILES):
+            for name, _ in islice(files_in(path), MAX_FILES + 1):
                 self._queue(f"{path}/{name}", is_certain=False)
 
     def _queue(self, path: str, *, is_certain: bool) -> None:
         is_text = path.lower().endswith((*SETTINGS, *LISTS, *WRAPPERS, ".py"))
-        if is_text and path not in self._queued and len(self._queued) < MAX_FILES:
-            self._queued.add(path)
+        if not is_text or path in self._queued:
+            return
+        self._queued.add(path)
+        if len(self._queued) <= MAX_FILES:
             self._files.append((path, is_certain))
+        else:
+            self.inputs.cut_short.append(self._shown(path))
+
+    def _shown(self, path: str) -> str:
+        return os.path.relpath(path, self._start) if is_within(path, [self._root]) else path
 
 
 def _can_be_made(path: str) -> bool:

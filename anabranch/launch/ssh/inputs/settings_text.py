@@ -1,8 +1,8 @@
 """Finds the values in a settings file that may be paths.
 
-People's files have comments in JSON, templates and mistakes, and a launch must get past all of them. So a tolerant
-search reads whatever YAML's scanner does not. A value that is overlooked only costs a proposal, since `check.py`
-notices what a script lacks.
+Each usual format has its own parser. People's files also have comments in JSON, templates and mistakes, so a tolerant
+search reads whatever that parser refuses, and the formats without one. A value that is overlooked only costs a
+proposal, since `check.py` notices what a script lacks.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from itertools import islice
 from typing import NamedTuple
 
 import yaml
+
+from anabranch.launch.ssh.inputs import settings_parsers
 
 MAX_READ_BYTES = 1 << 20
 MAX_VALUES = 5000  # of one file
@@ -63,15 +65,64 @@ def read(path: str) -> str:
     return ""
 
 
-def values_in(text: str, name: str) -> Iterator[Value]:
-    """Yield the values of a file with this name. Of Python, those are its strings."""
-    lower = name.lower()
-    if lower.endswith((".yaml", ".yml")):
-        with suppress(yaml.YAMLError, ValueError):
-            return iter(list(islice(_yaml_values(text), MAX_VALUES)))
-    if lower.endswith(LISTS) and not lower.endswith(".jsonl"):
-        return islice(_listed_values(text), MAX_VALUES)
-    return islice(_searched_values(text, name), MAX_VALUES)
+def values_of(path: str) -> tuple[list[Value], bool]:
+    """Return a file's values, and whether only its beginning was read. Of Python, those are its strings."""
+    text = read(path)
+    suffix = os.path.splitext(path)[1].lower()
+    try:
+        values = list(islice(_parsed_values(text, suffix), MAX_VALUES + 1))
+    except (yaml.YAMLError, *settings_parsers.ERRORS):
+        values = list(islice(_unparsed_values(text, suffix), MAX_VALUES + 1))
+    is_cut = len(values) > MAX_VALUES
+    with suppress(OSError):
+        is_cut |= os.path.getsize(path) >= MAX_READ_BYTES
+    return values[:MAX_VALUES], is_cut
+
+
+def _parsed_values(text: str, suffix: str) -> Iterator[Value]:
+    if suffix in (".yaml", ".yml"):
+        return _yaml_values(text)
+    if suffix in (".csv", ".tsv"):
+        return _table_values(text)
+    if suffix in settings_parsers.BY_SUFFIX:
+        return _keyed_values(text, suffix)
+    return _unparsed_values(text, suffix)
+
+
+def _unparsed_values(text: str, suffix: str) -> Iterator[Value]:
+    if suffix in LISTS and suffix != ".jsonl":
+        return _listed_values(text)
+    return _searched_values(text, suffix)
+
+
+def _keyed_values(text: str, suffix: str) -> Iterator[Value]:
+    """A parser drops the escapes, by which a machine must find the path in its copy of the file."""
+    spellings: dict[str, set[str]] = {}
+    for written, _ in set(re.findall(_QUOTED, text, re.VERBOSE)):
+        if "/" in written:
+            spellings.setdefault(_unescaped(written), set()).add(written)
+    for key, meant in settings_parsers.BY_SUFFIX[suffix](text):
+        if 0 < len(meant) <= MAX_VALUE_LENGTH:
+            yield from (Value(key, meant, written) for written in sorted(spellings.get(meant, [meant])))
+        if suffix in settings_parsers.INI and re.search(r"""[,;|="'\[]""", meant) and not _exists(meant):
+            yield from _parts(key, meant)  # Each program has its own syntax for quotes and lists.
+
+
+def _table_values(text: str) -> Iterator[Value]:
+    for cell in settings_parsers.cells(text):
+        if "/" not in cell:
+            continue
+        yield Value("", cell.strip(), cell.strip())
+        if not _exists(cell):  # It may have several paths, or a label.
+            yield from (part for part in _listed_values(cell) if part.text != cell)
+
+
+def _exists(text: str) -> bool:
+    return os.path.exists(os.path.expanduser(text))
+
+
+def _parts(key: str, text: str) -> Iterator[Value]:
+    return (part._replace(key=part.key or key) for part in _searched_values(text, ""))
 
 
 def _yaml_values(text: str) -> Iterator[Value]:
@@ -92,7 +143,7 @@ def _yaml_values(text: str) -> Iterator[Value]:
                 anchored[previous.value] = Value(key, meant, written)
             yield Value(key, meant, written)
             if "=" in meant or "," in meant or "\n" in meant:  # It may have a tool's options, or several paths.
-                yield from (part._replace(key=part.key or key) for part in _searched_values(meant, ""))
+                yield from _parts(key, meant)
         elif isinstance(token, yaml.AliasToken) and token.value in anchored:
             yield anchored[token.value]._replace(key=key)
         previous = token
@@ -100,7 +151,7 @@ def _yaml_values(text: str) -> Iterator[Value]:
 
 def _listed_values(text: str) -> Iterator[Value]:
     """Spaces may belong to a path, or part it from an id and labels, as in `clip7 /data/day 1/7.wav 3`."""
-    for cell in islice(_CELL.finditer(text), 8 * MAX_VALUES):
+    for cell in _CELL.finditer(text):
         written = cell["double"] or cell["single"] or cell["bare"] or ""
         for part in _BEFORE_PATH.split(written[:MAX_VALUE_LENGTH].strip()):
             if "/" in part and len(part) < MAX_VALUE_LENGTH:
@@ -113,7 +164,7 @@ def _readings(text: str) -> list[str]:
     if file:
         return [file[0]]
     folder, _, name = text.rpartition("/")
-    if " " not in name or os.path.exists(os.path.expanduser(text)):
+    if " " not in name or _exists(text):
         return [text]
     return [text, f"{folder}/{name.partition(' ')[0]}"]
 

@@ -55,6 +55,12 @@ def traveling(home, inputs, **options):
         ("a.json", '{ // "~/other"\n "sets":[{"path":"@",},]'),
         ("a.json", '{"path": "~/Bilder/gr\\u00f6\\u00dfe 1/"}'),
         ("a.ini", "[data]\nroot = ../Bilder/größe 1\n"),
+        ("a.ini", "[DEFAULT]\nTop = ~/Bilder/größe\n[data]\nroot:%(Top)s 1 ; ~/other\n"),
+        ("a.cfg", '[paths]\ntrain = ["@", "none"]\n'),
+        ("a.toml", 'root = """\n~/Bilder/\\\n  größe 1"""\n'),
+        ("a.json", '{"@": {"caption": "a hat"}}'),
+        ("a.py", '"""\nOnce "~/other".\n"""\nroot: str = ("~/Bilder/"\n  "größe 1")\n'),
+        ("a.py", 'def load(number, *, split):\n  return open(f"@/{number}.png")\n'),
         ("a.sh", 'DATA="$HOME/Bilder/größe 1"\npython train.py --data "$DATA"\n'),
         ("a.py", 'parser.add_argument("--data", type=str, default="@")\n'),
         ("a.csv", "file,label\n" + "".join(f"@/{number}.png,other\n" for number in range(10))),
@@ -72,6 +78,35 @@ def test_a_partitions_folder_is_proposed(home, name, text):
     write(home, "sets/day=7/a")
     write(home, f"lab/{name}", text=text)
     assert proposed(home, "tool", name) == {"sets/day=7": False}
+
+
+@pytest.mark.parametrize(
+    ("name", "text"), [("a.csv", "Scans\nid;folder\n1;@\n"), ("a.tsv", "1\t@\n"), ("a.ini", "[data]\nroot = @\n")]
+)
+def test_a_comma_may_belong_to_a_path(home, name, text):
+    write(home, "Doe, Jane/a", "Doe/private")
+    write(home, f"lab/{name}", text=text.replace("@", "~/Doe, Jane"))
+    assert proposed(home, "tool", name) == {"Doe, Jane": False}
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'add_argument("--output", "-o", help="where", default="~/run")',
+        'output_dir: Path = Path("~/run")',
+        'settings = {"output_dir": "~/run", **others}',
+        'def main(steps, output_dir="~/run", *, seed): pass',
+    ],
+)
+def test_a_scripts_output_is_known_by_its_name(home, text):
+    write(home, "lab/a.py", text=text)
+    assert proposed(home, "python", "a.py") == {"run": True}
+
+
+def test_a_path_keeps_the_escapes_of_its_file(home):
+    write(home, "größe/a")
+    write(home, "lab/a.json", text=json.dumps({"data": "~/größe"}))
+    assert propose(home, "tool", "a.json").spellings == {r"~/gr\u00f6\u00dfe": f"{home}/größe"}
 
 
 def test_no_settings_file_crashes_or_stalls_a_launch(home):
@@ -265,3 +300,16 @@ def test_a_dry_run_lists_what_would_travel_and_stay_but_approves_nothing(launch,
     assert ".env (a key" in stay
     assert not (home / "lab/.anabranch").exists()
     assert not launch("--on=a")[1]
+
+
+@pytest.mark.parametrize(
+    ("module", "limit", "value"),
+    [(settings_text, "MAX_VALUES", 5), (settings_text, "MAX_READ_BYTES", 100), (proposal, "MAX_FILES", 3)],
+)
+def test_the_user_learns_that_a_list_of_paths_was_cut(launch, home, monkeypatch, module, limit, value):
+    write(home, "lab/job.yaml", text="text: prose.txt\ndata: files.txt\n")
+    write(home, "lab/prose.txt", text="and/or\n" * 20)
+    write(home, "lab/files.txt", text="~/set/1.png\n" * 20)
+    assert "not read all" not in launch("--on=a", "--trust")[0]
+    monkeypatch.setattr(module, limit, value)
+    assert "has not read all of files.txt. If the rest" in launch("--on=a")[0]
