@@ -113,7 +113,13 @@ def test_a_state_is_shortened_and_never_refused():
 
 @pytest.mark.parametrize(
     ("fields", "is_told"),
-    [({}, True), ({"host_on": "gpu1"}, True), ({"host_on": "relay"}, False), ({"url": NOWHERE}, False)],
+    [
+        ({}, True),
+        ({"host_on": "gpu1"}, True),
+        ({"host_on": "relay"}, False),
+        ({"url": NOWHERE}, False),
+        ({"host_on": "gpu1", "options": ["--own-data"]}, False),
+    ],
 )
 def test_only_a_host_beside_the_project_learns_its_name_and_curves(fields, is_told):
     description = described(launch_record(started=["gpu1"], **fields), SimpleNamespace(machines=[TRAINING]))

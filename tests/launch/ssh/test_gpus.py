@@ -182,6 +182,7 @@ def test_a_worker_is_shown_as_waiting_until_the_host_has_a_model_or_a_head_start
     ("activities", "words"),
     [
         (["spare"], "waiting as a spare"),
+        (["resting spare"], "waiting as a spare, which rests to leave the links to the others"),
         (["stuck"], "waiting for its next step, which is overdue"),
         (["evaluating"], "training"),
         (["live", "spare"], "training on 1 of 2 GPUs"),

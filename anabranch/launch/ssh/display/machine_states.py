@@ -19,6 +19,7 @@ DISPLAY_INTERVAL_S = 1.0
 #: The activities in which a worker of the run adds nothing to the job, by the host's status.
 _WAITS = {
     "spare": "as a spare",
+    "resting spare": "as a spare, which rests to leave the links to the others",
     "stuck": "for its next step, which is overdue",
     "heartbeat overdue": "for its link to the host",
     "set aside": "in quarantine",
@@ -78,7 +79,9 @@ class MachineStates:
 
 
 async def keep_showing(
-    screen: Screen, describe: Callable[[], list[MachineState]], heading: Callable[[], LaunchHeading | None]
+    screen: Screen,
+    describe: Callable[[], list[MachineState]],
+    heading: Callable[[], LaunchHeading | None] = lambda: None,
 ) -> None:
     """Update the table of machines, until cancelled."""
     while True:
@@ -97,8 +100,9 @@ def _of_workers(
         return "training", f"on {len(training)} of {counted(len(workers), 'GPU')}"
     if training:
         return "training", ""
-    if current:
-        return "waiting", _WAITS[joined[current[0].name]]
+    for worker in members:
+        if worker in current or joined[worker.name] == "resting spare":  # That falls behind on purpose.
+            return "waiting", _WAITS[joined[worker.name]]
     if members:
         return "waiting", "as a spare, while its script catches up with the job"
     if is_trained and WorkerState.RUNNING in states:

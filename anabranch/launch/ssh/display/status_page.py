@@ -56,20 +56,20 @@ class LaunchDescription:
         return LaunchHeading(project=self.folder.root.name, host_on=self.plan.host_on)
 
     def announcement(self) -> Announcement:
-        """The project's name and curves go only to a machine that has the project anyway."""
+        """The project's name and curves go only to a machine that runs the same script on the same data."""
         plan = self.plan
         states = self.machines()[:MACHINES_ANNOUNCED]
         if plan.url:  # A detail may name files and packages.
             return Announcement(machines=[state.model_copy(update={"detail": ""}) for state in states])
-        has_project = not plan.host_on or plan.host_on in plan.started
+        may_know = not plan.host_on or (plan.host_on in plan.started and "--own-data" not in plan.options)
         are_curves_due = self._count % CURVES_EVERY == 0
         self._count += 1
         return Announcement(
             machines=states,
             launch_folder=str(self.folder.path.relative_to(self.folder.root)),
             script_files=sorted(self.script_files(), key=lambda file: file.age_s)[:FILES_ANNOUNCED],
-            heading=self.heading() if has_project else LaunchHeading(host_on=plan.host_on),
-            script_curves=self.script_curves() if has_project and are_curves_due else None,
+            heading=self.heading() if may_know else LaunchHeading(host_on=plan.host_on),
+            script_curves=self.script_curves() if may_know and are_curves_due else None,
         )
 
 

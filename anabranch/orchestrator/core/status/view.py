@@ -21,7 +21,6 @@ MAX_SHARES = 64  # workers whose share of an unchanged loop is listed
 
 LEDGER = ("processed", "applied", "rejected", "discarded", "lost", "pending")
 CLOSED = ("all arrived", "grace expired", "abandoned")
-SPARE = "spare"
 _OF_A_SPARE = ("live", "deferred", "waits for a merge", "out of data", "joining", "evaluating")
 _FINE = ("live", "deferred", "waits for a merge", "out of data", "joining", "leaving", "left", "evaluating")
 
@@ -142,7 +141,7 @@ def _member(state: State, member: Member, now: float, longest_s: float) -> dict[
         "role": member.role,
         "device": member.register.device,
         "condition": condition,
-        "activity": SPARE if condition in _OF_A_SPARE and state.is_spare(member) else condition,
+        "activity": _activity(state, member, condition),
         "gone": member.gone,
         "seen_s": now - member.seen_at,
         "steps": member.steps,
@@ -161,6 +160,12 @@ def _member(state: State, member: Member, now: float, longest_s: float) -> dict[
         "network": distance.explain(member),
         "serving": _serving(state, member),
     }
+
+
+def _activity(state: State, member: Member, condition: str) -> str:
+    if condition not in _OF_A_SPARE or not state.is_spare(member):
+        return condition
+    return "resting spare" if member.incarnation in state.plan.resting else "spare"
 
 
 def member_ledger(member: Member, sizes: Sequence[int]) -> dict[str, float]:

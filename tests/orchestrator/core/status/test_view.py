@@ -15,7 +15,8 @@ from tests.support.core.bench import TOKENS, Bench, make_spec, only
 from tests.support.core.metrics import scraped
 
 MEMBER = {
-    "label": "", "role": "worker", "device": "", "condition": "live", "gone": "", "seen_s": 0.0, "steps": 5,
+    "label": "", "role": "worker", "device": "", "condition": "live", "activity": "live", "gone": "",
+    "seen_s": 0.0, "steps": 5,
     "step_s": 0.125, "loss": None, "lately": None, "complaint": None, "heldout_loss": None, "last_round": 1,
     "behind": 0, "processed": 500.0, "applied": 75.0, "rejected": 0.0, "lost": 0.0, "discarded": 0.0,
     "pending": 425.0, "unexplained": 0.0, "bytes_sent": 0, "memory_bytes": 0, "logged": {}, "leases": 0,
@@ -85,6 +86,7 @@ def test_a_picture_has_every_figure(bench: Bench) -> None:
             {**MEMBER, "incarnation": 3, "name": "b", "loss": 3.5, "bytes_sent": 100},
             {
                 **MEMBER, "incarnation": 4, "name": "spot", "condition": "left", "gone": "spot left: enough",
+                "activity": "left",
                 "seen_s": 0.25, "steps": 3, "processed": 300.0, "pending": 225.0, "behind": 1,
             },
         ],
