@@ -19,7 +19,7 @@ from packaging.requirements import Requirement
 
 from anabranch.errors import UsageError
 
-_LAUNCHER_ONLY = ("pathspec", "pyyaml", "tensorboardX", "uv")  # Only the launching machine needs them.
+_LAUNCHER_ONLY = ("pathspec", "protobuf", "pyyaml", "uv")  # Only the launching machine needs them.
 #: The releases up to 0.14 import this package. Their launchers encode nothing, and NumPy would refuse this value.
 _WITHOUT_ML_DTYPES = "bfloat16 = object()\n"
 

@@ -105,4 +105,5 @@ def test_otherwise_only_the_first_pass_is_expected(script):
 def test_people_are_told_the_whole_length_of_a_bar_of_epochs_and_none_without_a_sign():
     shown = partial(estimates, field="revealed_batches")
     assert shown(outer=bar, inner=bar)[EPOCH_STEPS + 2 :] == pytest.approx([1] * (STEPS - EPOCH_STEPS - 2), abs=0.01)
+    assert shown(by_step=cosine(STEPS))[10] == shown(total=STEPS)[10] == 1
     assert set(shown(inner=bar)) == set(shown(total=10**30)) == {0}

@@ -50,7 +50,7 @@ class LengthEstimate:
         scheduled = self._scheduled_end()
         bar = max(filter(self._spans_the_job, self._bars.values()), key=lambda bar: bar.end, default=None)
         self.expected_batches = max(position, int(min(self._cautious_end(scheduled, bar), self._limit(MAX_FACTOR))))
-        revealed = scheduled if bar is None else bar.end
+        revealed = (scheduled if bar is None else bar.end) - self._step_batches  # Each count is seen a step late.
         self.revealed_batches = round(revealed) if position <= revealed < ENDLESS_BATCHES else 0
 
     def _follow(self, known: dict[int, Countdown], readings: dict[int, CounterReading]) -> dict[int, Countdown]:

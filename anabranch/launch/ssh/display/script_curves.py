@@ -1,28 +1,21 @@
-"""Reads the scalars of the TensorBoard files that the mirror has brought home, for the status page.
-
-tensorboardX decodes the events. TensorBoard's own loader would need gRPC, and would import TensorFlow if it can.
-"""
+"""Reads the scalars of the TensorBoard files that the mirror has brought home, for the status page."""
 
 from __future__ import annotations
 
 import asyncio
-import math
 import os
 import re
-import struct
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
+from itertools import islice
 from pathlib import Path, PurePosixPath
-from typing import BinaryIO
 
+from anabranch.launch.ssh.display import event_files
 from anabranch.queue.protocol.host import CURVE_POINTS, CURVES_ANNOUNCED, ScriptCurve, ScriptCurves
 
 READ_INTERVAL_S = 5.0
 MAX_EVENTS = 20_000  # of one file at a time, since the launcher cannot exit while a thread reads
-MAX_EVENT_BYTES = 1 << 16  # A larger one holds a picture or a graph.
 
-_HEADER = struct.Struct("<QI")  # of a TFRecord: its length, and the checksum of that
-_FOOTER_BYTES = 4
 _IMPORTANT = re.compile(r"loss|acc|val(?!ue)|test|metric|reward", re.IGNORECASE)
 
 
@@ -87,9 +80,9 @@ class CurveReader:
         folder = str(PurePosixPath(name).parent)
         with (self._root / name).open("rb") as file:
             file.seek(self._offsets.get(name, 0))
-            for record in _complete_records(file):
+            for record in islice(event_files.complete_records(file), MAX_EVENTS):
                 self._offsets[name] = file.tell()
-                for tag, step, value in _scalars(record):
+                for tag, step, value in event_files.scalars(record):
                     self._by_tag_and_folder[tag, folder].add(step, value)
 
     def _summary(self) -> ScriptCurves:
@@ -101,37 +94,3 @@ class CurveReader:
             for tag, folder in drawable[:CURVES_ANNOUNCED]
         ]
         return ScriptCurves(shown=shown, omitted=len(drawable) - len(shown))
-
-
-def _complete_records(file: BinaryIO) -> Iterator[bytes]:
-    """Yield each record while the file stands at its end. A large one is passed over, and is empty."""
-    from tensorboardX.record_writer import masked_crc32c
-
-    size = os.fstat(file.fileno()).st_size
-    for _ in range(MAX_EVENTS):
-        header = file.read(_HEADER.size)
-        if len(header) < _HEADER.size:
-            return
-        length, checksum = _HEADER.unpack(header)
-        if masked_crc32c(header[:8]) != checksum:
-            raise ValueError(f"it is damaged at byte {file.tell() - _HEADER.size:,}")
-        end = file.tell() + length + _FOOTER_BYTES
-        if end > size:
-            return
-        record = file.read(length) if length <= MAX_EVENT_BYTES else b""
-        file.seek(end)
-        yield record
-
-
-def _scalars(record: bytes) -> Iterator[tuple[str, int, float]]:
-    from tensorboardX.proto.event_pb2 import Event
-
-    event = Event.FromString(record)
-    for entry in event.summary.value:
-        values = []
-        if entry.HasField("simple_value"):
-            values = [entry.simple_value]
-        elif not entry.tensor.tensor_shape.dim:  # as torch writes with `new_style`
-            values = [*entry.tensor.float_val, *entry.tensor.double_val]
-        for value in filter(math.isfinite, values):
-            yield entry.tag, event.step, value

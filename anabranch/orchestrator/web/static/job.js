@@ -26,7 +26,7 @@ export function drawJob(s) {
 function drawFigures({ data, host, job, progress, pace, phase, tokens, learning_rate: rate, logged }) {
   const done = job?.expected_steps ? job.step / job.expected_steps : progress ?? null;
   const epoch = data && Math.min(Math.floor(done === null ? data.done / data.ranges : done * data.epochs) + 1, data.epochs ?? Infinity);
-  const left = phase === "stopped" || !pace.left_s ? "–" : duration(pace.left_s);
+  const left = phase === "stopped" || !pace.left_s ? "–" : duration(Math.ceil(pace.left_s)).replace(".0 s", " s");
   const finished = isFinished({ job });
   const figures = [
     job?.expected_steps ? ["Progress", percent(done), `batch ${whole(job.step)} of about ${whole(job.expected_steps)}`]
