@@ -94,7 +94,7 @@ async def _reopened(
         states = MachineStates()
         for name in machines:
             states.set_idle(name, "checking", "its files")
-        showing = keep_showing(screen, lambda: states.describe(machines.values(), [], set()))
+        showing = keep_showing(screen, lambda: states.describe(machines.values(), [], {}))
         display = asyncio.create_task(showing, name="show the machines")
         try:
             yield launch, machines
