@@ -1,57 +1,58 @@
-"""Takes the README's screenshot of a launched script: `python -m scripts.page_picture [FOLDER]`. Needs Chromium.
+"""Takes the README's picture of a launch on three unequal machines: `python -m scripts.page_picture`.
 
-With a folder, it also saves the finished job and the list of jobs there.
+It prints the launch's output and its `anabranch status`, which the README quotes. It needs Chromium and root, since
+the machines are the tests' SSH servers.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import subprocess
 import sys
-import tempfile
-from contextlib import ExitStack, chdir
 from pathlib import Path
 
 from tests.support.browser import launched, opened
-from tests.support.up import up
+from tests.support.network.machines import ROOT, SERVERS, Machines, address, network
 from tests.support.wait import wait_until
 
-ROOT = Path(__file__).parents[1]
-SIZE, LIMIT_S = (1280, 1010), 900
-PROGRESS = "async () => (await fetch('api/status').then((answer) => answer.json())).progress > 0.6"
-DUTIES = {"gpu-a": "1", "gpu-b": "0.6"}
+SIZE = (1280, 925)
+LIMIT_S = 600
+ANABRANCH = (sys.executable, "-m", "anabranch")
 
 
-def launch(stack: ExitStack, url: str, folder: str, *options: str) -> list[subprocess.Popen[bytes]]:
-    workers = []
-    for name, duty in DUTIES.items():
-        script = [sys.executable, str(ROOT / "examples/train.py"), "--output", f"{folder}/{name}", *options]
-        command = [sys.executable, "-m", "anabranch", "launch", url, "--name", name, "--duty", duty, *script]
-        workers.append(stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL)))
-        stack.callback(workers[-1].terminate)
-    return workers
+def launch() -> None:
+    with network() as net:
+        machines = Machines(net)
+        for name in SERVERS:
+            machines.set_gpus(name, 0)
+        home = machines.home("laptop")
+        with (home / ".ssh/config").open("a") as config:
+            config.write(f"Host old-pc\n  HostName {address('jump', 'laptop')}\n")
+        project = home / "classifier"
+        project.mkdir()
+        shutil.copy(ROOT / "tests/support/training/pictured_loop.py", project / "train.py")
+        there = {"cwd": project, "env": os.environ | {"HOME": str(home), "PYTHONPATH": str(ROOT)}}
+        words = ["launch", "--on", "gpu1,gpu2,old-pc", "--python", machines.python, "--", "python", "train.py"]
+        launcher = subprocess.Popen([*machines.laptop, *ANABRANCH, *words], **there)
+        subprocess.run([*machines.laptop, sys.executable, __file__, "photograph"], check=True, **there)
+        subprocess.run([*machines.laptop, *ANABRANCH, "status"], check=True, **there)
+        launcher.wait(LIMIT_S)
 
 
-async def draw(more: Path | None) -> None:
-    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        stack.enter_context(chdir(folder))  # The page then shows a short path.
-        run = stack.enter_context(up(Path("runs/sorter"), "--stay"))
-        workers = launch(stack, run.url, folder)
-        async with launched() as browser, opened(browser, run.page, SIZE) as shown:
-            await wait_until(lambda: shown.ask(PROGRESS), "there is something to see", LIMIT_S)
-            await shown.page.screenshot(path=ROOT / "docs/page.png")
-            if more is None:
-                return
-            for name, options in (("finished", ("--learning-rate", "3e-4", "--epochs", "1")), ("jobs", ())):
-                await asyncio.gather(*(asyncio.to_thread(worker.wait, LIMIT_S) for worker in workers))
-                await shown.page.goto(f"{run.page}#{name}" if name == "jobs" else run.page)
-                await shown.until("body", "finished")
-                await shown.page.wait_for_timeout(2000)  # for the charts
-                await shown.page.screenshot(path=more / f"{name}.png")
-                workers = launch(stack, run.url, folder, *options) if options else []
+async def photograph() -> None:
+    """This runs on the launching machine, since only that reaches the page."""
+    await wait_until(Path("runs").exists, "the script's curves arrive", LIMIT_S)
+    port = await asyncio.to_thread(Path(".anabranch/1/page-port").read_text)
+    async with launched() as browser, opened(browser, f"http://127.0.0.1:{port}/", SIZE) as shown:
+        await wait_until(lambda: shown.ask("document.querySelector('#progress').value > 0.6"), "it is far", LIMIT_S)
+        await shown.until("#script-curves", "validation/accuracy")
+        await shown.page.screenshot(path=ROOT / "docs/page.png")
 
 
 if __name__ == "__main__":
-    os.environ["OMP_NUM_THREADS"] = "1"  # The workers share this machine.
-    asyncio.run(draw(Path(sys.argv[1]).absolute() if sys.argv[1:] else None))
+    if sys.argv[1:] == ["photograph"]:
+        asyncio.run(photograph())
+    else:
+        launch()
