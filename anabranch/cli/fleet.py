@@ -12,7 +12,7 @@ import typer
 
 from anabranch._util import compat, system
 from anabranch._util.loops import run_async
-from anabranch.cli import script_python, start_up, windows_limits
+from anabranch.cli import estimate, script_python, start_up, windows_limits
 from anabranch.cli.approval import Approval
 from anabranch.cli.common import running_url
 from anabranch.errors import UsageError
@@ -27,15 +27,17 @@ def _option(*names: str, **more: Any) -> Any:
 
 On = Annotated[
     list[str] | None,
-    _option(
+    typer.Option(
+        show_default=False,
         help="Train on these machines, over SSH. Each is [USER@]HOST[:PORT], a name from ~/.ssh/config, or local.",
         metavar="A,B,…",
     ),
 ]
 PerGpu = Annotated[
     bool | None,
-    _option(
+    typer.Option(
         "--per-gpu/--no-per-gpu",
+        show_default=False,
         help="Start a worker on each free GPU, even for a script that would use several. Without --on, on this "
         "machine.",
     ),
@@ -188,10 +190,10 @@ def launch(
     A user who gives --wait-s `limits_waiting` for a lost machine too.
     """
     _check(options, where, for_one_worker, for_each_worker)
-    passed_on = _as_arguments(for_each_worker) + [f"--ignore={name}" for name in ignore]
+    passed_on = as_arguments(for_each_worker) + [f"--ignore={name}" for name in ignore]
     wait_s = float(str(for_each_worker["--wait-s"]))
     if system.IS_WINDOWS:
-        return _launch_on_this_pc(where, command, passed_on + _as_arguments({"--again": again}), wait_s)
+        return _launch_on_this_pc(where, command, passed_on + as_arguments({"--again": again}), wait_s)
     start_up.load("anabranch.launch.ssh.controller")
     from anabranch.launch.ssh import controller, recovery
     from anabranch.launch.ssh.display.screen import Screen
@@ -208,7 +210,7 @@ def launch(
     folders = planning.locate(Path.cwd(), is_only_this_folder=options.this_folder_only)
     plan.subfolder = folders.subfolder
     screen = Screen()
-    if not consent.is_dry_run:
+    if not (consent.is_dry_run or plan.is_estimate):
         if where:
             plan.url = _checked_url(where, wait_s, several=len(plan.machines) > 1 or plan.per_gpu)
         hide_outages()
@@ -236,6 +238,8 @@ def launch(
         sends_logins=options.send_logins,
         inputs=inputs,
     )
+    if plan.is_estimate:
+        return estimate.on_machines(launch_folder, screen)
     return compat.run(controller.run(launch_folder, screen))
 
 
@@ -285,7 +289,7 @@ def _machine_for_host(host_on: str, machines: Mapping[str, str]) -> str:
     return ""
 
 
-def _as_arguments(options: Mapping[str, object]) -> list[str]:
+def as_arguments(options: Mapping[str, object]) -> list[str]:
     arguments = []
     for name, value in options.items():
         if value is True:

@@ -12,10 +12,17 @@ from typing import Annotated
 
 import typer
 
-from anabranch.cli import logs
+from anabranch.cli import logs, script_python, windows_limits
 from anabranch.cli.common import app, is_debugging
+from anabranch.cli.fleet import as_arguments
 from anabranch.cli.workers import Device
+from anabranch.errors import UsageError
 
+On = Annotated[
+    list[str] | None,
+    typer.Option(help="Check these SSH machines instead, with the packages that a launch installs.", metavar="A,B,…"),
+]
+Python = Annotated[str, typer.Option(help="With --on: the machines' own Python.", metavar="PATH", show_default=False)]
 Quick = Annotated[bool, typer.Option("--quick", help="Use a toy model, as on a CPU, and the fewest steps.")]
 Only = Annotated[
     list[str] | None,
@@ -32,13 +39,26 @@ RequireGpu = Annotated[bool, typer.Option("--require-gpu", hidden=True, help="Fa
 
 @app.command("gpu-check")
 def gpu_check(
+    on: On = None,
+    python: Python = "",
     device: Device = "auto",
     quick: Quick = False,
     only: Only = None,
     report: ReportPath = None,
     require_gpu: RequireGpu = False,
 ) -> None:
-    """Launch two small scripts on this machine's GPU, and compare each with itself alone."""
+    """Try a GPU: launch four small scripts on it, and compare each with itself alone."""
+    if on:
+        windows_limits.refuse("--on needs Linux or macOS")
+        from anabranch.commands.gpu_check.machines import check_on
+
+        options = as_arguments(
+            {"--device": device, "--quick": quick, "--report": report, "--require-gpu": require_gpu}
+        )
+        raise typer.Exit(0 if check_on(on, python, [*options, *(f"--only={name}" for name in only or [])]) else 1)
+    if python:
+        raise UsageError("--python needs --on. On this machine, activate that Python's environment instead")
+    script_python.continue_with_torch()
     from anabranch.commands.gpu_check.check import check
 
     with _hosting():

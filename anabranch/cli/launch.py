@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -12,7 +12,7 @@ import typer
 
 from anabranch._util.loops import run_async
 from anabranch._util.system.processes import exit_like
-from anabranch.cli import fleet, script_python, start_up
+from anabranch.cli import estimate, fleet, script_python, start_up, windows_limits
 from anabranch.cli.approval import Approval
 from anabranch.cli.common import app, folder_of, running_url
 from anabranch.cli.help_text import GroupedCommand
@@ -24,6 +24,13 @@ from anabranch.queue.client.url import URL_VARIABLE
 Words = Annotated[
     list[str],
     typer.Argument(help="The run (default: ANABRANCH_URL), then the program.", metavar="[URL|DIR] -- COMMAND..."),
+]
+Estimate = Annotated[
+    bool,
+    typer.Option(
+        "--estimate",
+        help="Run the program briefly, here or on the machines of --on, and say how much faster more GPUs would be.",
+    ),
 ]
 OwnData = Annotated[
     bool, typer.Option("--own-data", help="Train on this machine's dataset although it is not the first worker's.")
@@ -109,9 +116,22 @@ WriterBefore = Annotated[
     typer.Option("--writer-before", help="The own folder of an earlier worker of this machine.", hidden=True),
 ]
 
+_ARGUMENTS = "anabranch.arguments"  # in the context's `meta`
+_EXAMPLES = {
+    "anabranch launch --estimate -- python train.py": "Will more GPUs pay?",
+    "anabranch launch --on a,b -- python train.py": "Train on two SSH machines.",
+    "anabranch launch --per-gpu -- python train.py": "Train on this PC's GPUs.",
+}
+
 
 class _EndsAtTheProgram(GroupedCommand):
     """Leaves everything after the program's name to the program, also without `--`."""
+
+    def format_help_text(self, ctx: Any, formatter: Any) -> None:
+        with formatter.section("Examples"):
+            for example, purpose in _EXAMPLES.items():
+                formatter.write(f"  {example:<47} # {purpose}\n")
+        super().format_help_text(ctx, formatter)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         takes_value = set()
@@ -128,6 +148,7 @@ class _EndsAtTheProgram(GroupedCommand):
                 has_run = True
             else:  # The program begins here.
                 args = [*args[:index], "--", *args[index:]]
+        ctx.meta[_ARGUMENTS] = list(args)
         return super().parse_args(ctx, args)
 
 
@@ -145,6 +166,7 @@ class _WorkerOptions:
     ignore: list[str]
     group: Group
     dry_run: DryRun
+    is_estimate: Estimate
     warm_start: WarmStart
     wait_s: WaitS
     is_wait_given: bool
@@ -170,6 +192,7 @@ def launch(
     words: Words,
     on: fleet.On = None,
     per_gpu: fleet.PerGpu = None,
+    is_estimate: Estimate = False,
     per_machine: fleet.PerMachine = None,
     python: fleet.Python = None,
     conda: fleet.Conda = None,
@@ -230,6 +253,7 @@ def launch(
         ignore=ignore or [],
         group=group,
         dry_run=dry_run,
+        is_estimate=is_estimate,
         warm_start=warm_start,
         wait_s=wait_s,
         is_wait_given=_is_given(context, "wait_s"),
@@ -254,7 +278,11 @@ def launch(
     consent = Approval(is_trusted=trust, is_dry_run=dry_run)
     if not is_single_worker and (machines.on or machines.per_gpu or not where):
         machines = with_saved_options(typed, Path.cwd(), consent, has_run=bool(where))
-    if machines == fleet.MachineOptions():
+    if is_estimate and own_folder:
+        estimate.as_machine(context.meta[_ARGUMENTS], command, own_folder)
+    elif is_estimate:
+        _estimate(where, command, worker, machines, consent)
+    elif machines == fleet.MachineOptions():
         _launch_one_worker(where, command, worker)
     else:
         raise typer.Exit(_launch_on_machines(where, command, worker, machines, consent))
@@ -295,10 +323,42 @@ def _check(worker: _WorkerOptions) -> None:
             "--loss divides batches that all machines have, and --own-data says that they have different ones: "
             "sites with their own data need `anabranch.share` (docs/guides/training-loop.md)"
         )
+    if worker.is_estimate and worker.dry_run:
+        raise UsageError("--estimate trains briefly, and --dry-run does not train: pass only one of them")
     if worker.again and worker.job:
         raise UsageError(
             f"--again starts a new job, and --job {worker.job} chooses an existing one: pass only one of them"
         )
+
+
+def _estimate(
+    where: str, command: list[str], worker: _WorkerOptions, machines: fleet.MachineOptions, consent: Approval
+) -> None:
+    """The user may add --estimate to any launch, so what concerns only a real job is named and left out."""
+    windows_limits.refuse("--estimate starts a host, which Windows cannot do")
+    unused = {
+        "the run's URL": where,
+        "--at-end": machines.at_end,
+        "--detach": machines.detach,
+        "--job": worker.job,
+        "--spot": worker.spot,
+        "--duty": worker.duty != 1,
+        "--warm-start": worker.warm_start,
+        "--max-upload": worker.max_upload,
+        "--max-download": worker.max_download,
+    }
+    if any(unused.values()):
+        script_python.notify(f"the estimate does not use {', '.join(name for name in unused if unused[name])}")
+    machines = replace(machines, at_end="", detach=False)
+    options = {"--loss": worker.loss, "--own-data": worker.own_data, "--offload-base": worker.offload_base}
+    if machines == fleet.MachineOptions():
+        estimate.here(fleet.as_arguments(options), command)
+        return
+    options |= {"--estimate": True, "--job": None, "--wait-s": str(worker.wait_s)}
+    status = fleet.launch(
+        machines, "", command, {}, options, worker.ignore, consent, again=False, limits_waiting=True
+    )
+    raise typer.Exit(status)
 
 
 def _launch_on_machines(

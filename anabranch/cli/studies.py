@@ -45,7 +45,10 @@ def simulate(
     seed: Annotated[int, typer.Option(help="Random seed.", min=0)] = 0,
     as_json: AsJson = False,
 ) -> None:
-    """Estimate a fleet's goodput, throughput and bandwidth."""
+    """Simulate the goodput, throughput and bandwidth of independent workers.
+
+    This does not say how much sooner a launched script ends. `anabranch launch --estimate` does.
+    """
     from anabranch.commands import simulate
     from anabranch.settings import load_spec
     from anabranch.simulate.estimate import Fleet
@@ -68,6 +71,8 @@ def simulate(
         typer.echo(json.dumps(result))
     else:
         shown.print(plain_console())
+        typer.echo("These figures describe independent workers, and not how much sooner one script ends.", err=True)
+        typer.echo("For that, run: anabranch launch --estimate -- python train.py", err=True)
 
 
 @app.command()

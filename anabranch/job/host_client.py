@@ -12,6 +12,7 @@ from typing import Any
 from anabranch.errors import AnabranchError, ServerError, UsageError
 from anabranch.job import time_account
 from anabranch.job.attachments import outlasting_outages
+from anabranch.job.brief_parts import BriefParts
 from anabranch.job.evaluation.merge_wait import MergeWait, ResultUse
 from anabranch.job.job_times import JobTimes
 from anabranch.job.optimizer.scale_invariance import ScaleInvariance
@@ -19,6 +20,7 @@ from anabranch.job.optimizer.scaling import Factors, Scaling, exchange_tuned_rat
 from anabranch.job.optimizer.stride_evidence import StrideEvidence
 from anabranch.job.spares import SpareNotice, adopt_missed_versions
 from anabranch.job.step_clock import StepClock
+from anabranch.launch.hook.brief import brief_run
 from anabranch.launch.hook.options import launched
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.messages import Capacity, JobRecipe, JobStatus
@@ -77,7 +79,8 @@ class HostClient:
         self.times = JobTimes(self._job_step, recipe.epoch_steps)
         request = JobRequest(recipe, self._with_times(sizes.capacity), own_data)
         feed = DataFeed(items, fingerprint, incarnation.record.spec.seed, incarnation.ledger, wake, request)
-        self.planner = StepPlanner(feed, sizes, lambda: client.job, lambda: client.incarnation)
+        self._brief_parts = BriefParts() if brief_run.current() else None
+        self.planner = StepPlanner(feed, sizes, lambda: self._to_follow(client.job), lambda: client.incarnation)
         self.scalings: list[Scaling] = []  # for each optimizer, if the job's updates are averaged
         self.invariances: list[ScaleInvariance] = []
         self.stride_evidence: StrideEvidence | None = None
@@ -88,6 +91,9 @@ class HostClient:
         self.placement = controls.store.placement if controls.store is not None else None
         self._clock = StepClock(controls.store.accelerators if controls.store is not None else ())
         background.call_soon(partial(client.feed, feed))
+
+    def _to_follow(self, status: JobStatus | None) -> JobStatus | None:
+        return status if self._brief_parts is None else self._brief_parts.imagine(status)
 
     def await_admission(self) -> JobStatus | None:
         """Wait for a part of the batch, or return None if the worker must stop. Raises `DatasetMismatch`."""
@@ -171,6 +177,8 @@ class HostClient:
             self._clock.end(self._current.indices.size)
             for size, seconds in self._clock.read():
                 self.planner.sizes.record(size, seconds)
+                if self._brief_parts is not None:
+                    self._brief_parts.record(size, seconds)
             self.planner.end(self._current, None)
             items_per_s = self.planner.sizes.items_per_s
             self.times.end_step(items_per_s and self._current.indices.size / items_per_s)

@@ -16,6 +16,7 @@ from torch.utils.data import DistributedSampler, RandomSampler, SubsetRandomSamp
 
 from anabranch.identity.script import Script
 from anabranch.job.refusal import refuse
+from anabranch.launch.hook.brief import brief_run
 from anabranch.workers.common.torch_versions import without_compilation
 from anabranch.workers.model.comparison import allowed
 from anabranch.workers.model.dataflow import Dataflow
@@ -58,6 +59,10 @@ def may_carry_state(worker: GuardedWorker) -> bool:
 
 def claim_job(worker: GuardedWorker, name: str, where: str = "") -> None:
     """Stop this worker, unless it is the first to call this or the only one. `where` names the state."""
+    brief_run.note(
+        obstacle=f"carries a recurrent state{where} from one batch to the next",
+        remedy="start each batch from an empty state",
+    )
     if worker.agree(FACT, name) != name and worker.has_other_workers():
         refuse(
             f"the script carries a recurrent state{where} from one batch to the next, which needs consecutive "

@@ -30,6 +30,7 @@ from anabranch.identity.source_code import script_file
 from anabranch.job.departure import UNFINISHED
 from anabranch.job.history import NO_HOST, JobHistory, own_folder
 from anabranch.launch.hook import host_move
+from anabranch.launch.hook.brief import brief_run
 from anabranch.launch.hook.options import LaunchOptions, launched, member_name, note_start
 from anabranch.queue.client.connection import connect, plainly
 from anabranch.queue.client.retries import REPLY_S, STALL
@@ -99,6 +100,7 @@ def join_job(
 ) -> Participation:
     """Like `join`, for the job that the host assigns to this script. Waits while another job is running."""
     keep_warnings_apart()
+    url = brief_run.own_url() or url
     choice = JobChoice(allowed(options.get("allow_differences", False)))
     # The default group may be NCCL's, which times out and uses a GPU that the script may not have chosen.
     ranks = Ranks(None) if rank_and_size()[1] > 1 else None

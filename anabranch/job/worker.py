@@ -20,6 +20,7 @@ from anabranch.job.progress import EpochPosition, JobProgress
 from anabranch.job.rank_zero import RankZero
 from anabranch.job.result import JobResult
 from anabranch.job.selection import note_finish
+from anabranch.launch.hook.brief import brief_run
 from anabranch.workers.common.notes import rank_and_size, show
 from anabranch.workers.sampling.streams import StreamSource
 from anabranch.workers.session.controls import Controls
@@ -383,6 +384,7 @@ class JobWorker:
         self._progress.is_complete = self._rank_zero.with_client(lambda client: client.is_complete)
         self._progress.refresh()
         if self.complete:
+            brief_run.halt(has_ended=True)
             last_step = self.known("last step")  # It is set if a script has stopped the job early.
             if last_step is not None:
                 self._progress.step = self._progress.to_script_step(last_step)

@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 
 from anabranch.launch.hook import marks
+from anabranch.launch.hook.brief import brief_run
 from anabranch.launch.hook.options import launched, member_name, note_start, with_launch_options
 from anabranch.queue.client.url import RunUrl
 from anabranch.serving.readings import Hook, Source
@@ -125,7 +126,7 @@ def start_session(
     else:
         kind = Session
     return kind(
-        url,
+        brief_run.own_url() or url,
         model,
         optimizer,
         name=member_name(name),

@@ -583,6 +583,7 @@ def test_simulate(monkeypatch, stand_in, spec):
     monkeypatch.setitem(TABLES, "published", (lambda seed: seeds.append(seed) or FOUND, lambda result: TABLE))
     assert printed(typed("simulate", "--table=published", "--seed=5")) == PRINTED
     assert seeds == [5]
+    assert "launch --estimate" in typed("simulate", "--table=published").err
     for both in ([], ["--chips=8", "--table=published"]):
         assert "specify what to simulate" in typed("simulate", *both, status=2).error
 

@@ -177,3 +177,14 @@ def test_a_failed_check_is_reported_with_its_figures_and_the_others_run(gpu_chec
         (True, None, {"x": 1}),
         *[(None, "not run", {})] * 2,
     ]
+
+
+def test_without_transformers_the_trainer_is_left_out_unless_it_is_asked_for(gpu_check, monkeypatch):
+    monkeypatch.setattr("anabranch.commands.gpu_check.check.find_spec", lambda _: None)
+    for name in ("share", "turns", "slices"):
+        monkeypatch.setitem(CHECKS, name, lambda _: Outcome())
+    result = gpu_check("--device cpu")
+    assert result.exit_code == 0, result.output
+    assert "the Trainer script is left out" in result.output
+    with pytest.raises(UsageError, match="needs transformers"):
+        check("cpu", ["trainer"], print, quick=True)

@@ -50,6 +50,7 @@ NOT_RUN = {  # the beginning of a line: why it is not run here
     "anabranch attach": "the same",
     "anabranch launch --per-gpu": "test_qlora.py types it",
     "anabranch gpu-check": "tests/commands has its checks",
+    "anabranch launch --estimate": "tests/commands/estimate runs it, and tests/launch/ssh/test_estimate.py with --on",
     "scripts/gpu_check.sh": "tests/scripts/test_gpu_check.py runs it",
     "ssh ": "there is nobody to log in at",
     "anabranch calibrate": "it needs ten minutes of a recording; tests/simulate/test_calibrate.py has simulated ones",

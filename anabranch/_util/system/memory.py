@@ -17,12 +17,12 @@ def installed_bytes() -> int:
         return mmap.PAGESIZE * os.sysconf("SC_PHYS_PAGES")
 
 
-def resident_bytes() -> int:
+def resident_bytes(pid: int | None = None) -> int:
     """Return the resident memory size on Linux, and 0 elsewhere."""
     if not IS_LINUX:
         return 0
     try:
-        pages = Path("/proc/self/statm").read_text(encoding="ascii").split()[1]
+        pages = Path(f"/proc/{pid or 'self'}/statm").read_text(encoding="ascii").split()[1]
     except OSError:
         return 0
     return int(pages) * mmap.PAGESIZE

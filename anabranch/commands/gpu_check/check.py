@@ -65,7 +65,7 @@ def check(
     require_gpu: bool = False,
 ) -> bool:
     """Returns whether every check has passed. Raises `UsageError`."""
-    names = _chosen(only)
+    names = _chosen(only, show)
     began = time.monotonic()
     passed = True
     with tempfile.TemporaryDirectory(prefix="anabranch-") as folder:
@@ -96,15 +96,16 @@ def check(
     return passed
 
 
-def _chosen(only: Sequence[str]) -> list[str]:
+def _chosen(only: Sequence[str], show: Callable[[str], None]) -> list[str]:
     for name in only:
         if name not in CHECKS:
             raise UsageError(f"--only {name!r}: expected one of {', '.join(CHECKS)}")
     names = [name for name in CHECKS if name in (only or launched.TITLES)]
-    if find_spec("torch") is None:
-        raise UsageError("torch is not installed: run the check in the environment of your training script")
     if "trainer" in names and not (find_spec("transformers") and find_spec("accelerate")):
-        raise UsageError("the Trainer script needs transformers and accelerate: install them, or pass --only share")
+        if only:
+            raise UsageError("--only trainer needs transformers and accelerate: install them")
+        show("the Trainer script is left out, because this environment lacks transformers or accelerate")
+        names.remove("trainer")
     return names
 
 

@@ -10,6 +10,7 @@ from anabranch._util.system import locks
 from anabranch.frontends.unchanged_loop.membership.link import LoopStatus
 from anabranch.frontends.unchanged_loop.membership.speed import BatchTimes
 from anabranch.frontends.unchanged_loop.slicing.slices import SliceLimits
+from anabranch.launch.hook.brief import brief_run
 from anabranch.launch.hook.options import launched
 from anabranch.workers.common.notes import show
 
@@ -44,6 +45,7 @@ class Advice:
     def __init__(self, limits: SliceLimits) -> None:
         self._limits = limits
         self._shown: set[str] = set()
+        self._is_brief = brief_run.current() is not None  # The other workers are then imagined.
         self._began = time.monotonic()
         self._steps_in_turn = 0
         self._behind: tuple[float, int] | None = None  # since when this worker catches up, and its lag then
@@ -126,6 +128,6 @@ class Advice:
         )
 
     def _once(self, topic: str, message: str) -> None:
-        if topic not in self._shown:
+        if topic not in self._shown and not self._is_brief:
             self._shown.add(topic)
             show(message)

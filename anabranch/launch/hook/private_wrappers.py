@@ -99,8 +99,8 @@ class _Listing:
 class PrivateWrappers:
     """The wrappers of one process. The start-up hook calls `watch` once."""
 
-    def __init__(self, own_folder: str, first_folder: str) -> None:
-        self._files = PrivateFiles(own_folder, first_folder)
+    def __init__(self, files: PrivateFiles) -> None:
+        self._files = files
         self._state = _State()
 
     def watch(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import shlex
 import subprocess
 import sys
@@ -21,8 +22,9 @@ from anabranch._util.system import processes, signals
 from anabranch.errors import CommandRefused, ServerUnreachable, UsageError
 from anabranch.frontends import ATTACH
 from anabranch.launch.hook import catch_up_files, marks
+from anabranch.launch.hook.brief import brief_run
 from anabranch.launch.hook.options import AGAIN_SUFFIX, UNFINISHED_SUFFIX, LaunchOptions
-from anabranch.launch.local import unattached
+from anabranch.launch.local import unattached, write_limits
 from anabranch.launch.local.process_family import Family
 from anabranch.queue.client.connection import CONNECT_S, connect, plainly
 from anabranch.queue.client.preflight import check_server
@@ -110,13 +112,17 @@ class _ProgramCheck:
 
     def __init__(self, started: Path, own_folder: str) -> None:
         self.problem = ""  # for which the program was killed
-        self.is_halted = False  # It has asked to be started differently.
+        self.is_halted = False  # It has asked to be started differently, or its brief run is over.
         self._started = started
         self._own_folder = own_folder
         self._has_warned = False
         self._next_check_at = 0.0
+        self._brief_run = brief_run.current()
 
     def must_end(self, family: Callable[[], Family]) -> bool:
+        brief = self._brief_run
+        if brief is not None and (brief.is_over or os.getppid() != brief.owner):
+            self.is_halted = True
         if time.monotonic() >= self._next_check_at:
             self._next_check_at = time.monotonic() + _CHECK_INTERVAL_S
             self._check(family)
@@ -128,7 +134,7 @@ class _ProgramCheck:
         if self._has_warned or self.problem or self._started.exists():
             return
         python = unattached.find(family(), self._started)
-        if python and (self._own_folder or unattached.path_file_of(python)):
+        if python and (self._own_folder or self._brief_run or unattached.path_file_of(python)):
             self.problem = unattached.describe(python)
         elif python:
             log.warning("%s", unattached.describe(python))
@@ -140,8 +146,11 @@ def launch(url: str, command: Sequence[str], **options: Any) -> int:
 
     `options` are fields of `LaunchOptions`. Raises `UsageError` if the program cannot start, or never joins the run.
     """
+    brief = brief_run.current()
+    if brief is not None:
+        write_limits.allow_only(brief.writable)
     status, obstacle = _run_program(url, command, options)
-    if obstacle is not None:
+    if obstacle is not None and brief is None:
         log.warning("starting the program again from its beginning")
         # The host gives a launch of the same group its interrupted job.
         group = options.get("group") and f"{options['group'][-32:]}-again"

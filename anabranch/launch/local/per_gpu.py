@@ -55,7 +55,7 @@ def free_gpus(notify: Notify) -> list[str]:
     return [gpu for gpu in assigned if gpu not in busy]
 
 
-def _variables_for(gpu: str) -> dict[str, str]:
+def variables_for(gpu: str) -> dict[str, str]:
     return {"CUDA_VISIBLE_DEVICES": gpu, "CUDA_DEVICE_ORDER": "PCI_BUS_ID"}
 
 
@@ -85,7 +85,7 @@ def launch(
     """Return the exit status. `launcher` has Python's arguments for a plain launch, and `name` is the machine's."""
     signals.queued(("SIGINT", "SIGBREAK"))  # The workers get Ctrl-C themselves, and may need time to save.
     if len(free) < 2:
-        environment = os.environ | {URL_VARIABLE: url} | (_variables_for(free[0]) if free else {})
+        environment = os.environ | {URL_VARIABLE: url} | (variables_for(free[0]) if free else {})
         start: partial[Any] = partial(subprocess.Popen, [sys.executable, *launcher, "--", *command], env=environment)
         with processes.owned(start) as only_worker:
             return only_worker.wait()
@@ -99,7 +99,7 @@ def launch(
             own_folder = folder / str(index)
             options = [f"--own-folder={own_folder}", f"--first-folder={folder / '0'}", f"--only-gpu={gpu}"]
             options += [f"--name={name}.gpu{index}", f"--group={folder.name}", f"--starting={len(free)}"]
-            variables = {URL_VARIABLE: url, **_variables_for(gpu)}
+            variables = {URL_VARIABLE: url, **variables_for(gpu)}
             started = _started([sys.executable, *launcher, *options, "--", *command], variables, own_folder, index)
             workers.append(_Worker(gpu, own_folder, stack.enter_context(started)))
         have_failed = _await_ends(workers, notify)

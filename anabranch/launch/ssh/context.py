@@ -80,7 +80,7 @@ class LaunchContext:
 
     def hold(self, holding: MachineHolding) -> None:
         """Add to the record of holdings. This must precede the start of the program that creates the thing."""
-        if holding not in self.plan.holdings:
+        if holding not in self.plan.holdings and not self.plan.is_estimate:  # Its files are of no use.
             holdings = [*self.plan.holdings, holding]
             try:
                 self.folder.store(self.plan.model_copy(update={"holdings": holdings}))

@@ -33,6 +33,7 @@ M = TypeVar("M", bound=BaseModel)
 #: A launch is `collecting` from its first finished worker until the files are here.
 LaunchStage = Literal["starting", "training", "collecting", "finished"]
 DEFAULT_REMOTE_DIR = "~/.anabranch"
+ESTIMATE = "0"  # the number of the folder of `launch --estimate`, here and on the machines. No launch gets it.
 MOVED_HOST = "moved"  # This file exists in `host/` once the host has moved.
 AWAY_S = 12 * 3600.0  # for which the machines wait for a launcher that they need. It covers a night.
 
@@ -103,6 +104,10 @@ class LaunchPlan(BaseModel):
     is_given_up: bool = False  # Its command has since started anew.
     is_passed_over: bool = False  # The user has started a later launch with --again, despite its holdings.
     spared_launch: str = ""  # the id of the interrupted launch before it, whose host's folder stays on its machine
+
+    @property
+    def is_estimate(self) -> bool:
+        return "--estimate" in self.options
 
     @property
     def place_on_machines(self) -> str:
@@ -185,6 +190,7 @@ class LaunchFolder:
         if tops and tops[0] not in (folder, Path.home()):
             launches += cls.all_in(tops[0])
             launches.sort(key=lambda launch: (launch.path / "launch.json").stat().st_mtime_ns, reverse=True)
+            launches.sort(key=lambda launch: launch.path.name == ESTIMATE)
         return launches
 
     @classmethod
@@ -194,6 +200,19 @@ class LaunchFolder:
         ours.write(".gitignore", "*")
         number = max((int(entry.name) for entry in ours.path.iterdir() if entry.name.isdecimal()), default=0)
         launch_folder = cls(ours.path / str(number + 1))
+        launch_folder.path.mkdir()
+        launch_folder.lock()
+        return launch_folder
+
+    @classmethod
+    def create_for_estimate(cls, root: Path) -> LaunchFolder:
+        """Like `create`, in place of the last estimate's folder."""
+        ours = RunDirectory(root / OURS)
+        ours.write(".gitignore", "*")
+        launch_folder = cls(ours.path / ESTIMATE)
+        if launch_folder.path.exists() and launch_folder.has_launcher():
+            raise UsageError("another estimate of this project is running: wait for its end")
+        launch_folder.remove(".")
         launch_folder.path.mkdir()
         launch_folder.lock()
         return launch_folder

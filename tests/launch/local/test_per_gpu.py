@@ -12,11 +12,11 @@ pytestmark = pytest.mark.processes
 WORKER = """
 import os, pathlib, sys, time
 from anabranch.launch.hook import marks
-from anabranch.launch.hook.private_wrappers import PrivateWrappers
+from anabranch.launch.hook.private_wrappers import PrivateFiles, PrivateWrappers
 
 options = dict(word.split("=") for word in sys.argv if "=" in word)
 folder = options["--own-folder"]
-PrivateWrappers(folder, options["--first-folder"]).watch()
+PrivateWrappers(PrivateFiles(folder, options["--first-folder"])).watch()
 gpu = os.environ["CUDA_VISIBLE_DEVICES"]
 fate = sys.argv[int(gpu) - 2]
 pathlib.Path("model").write_text(gpu)

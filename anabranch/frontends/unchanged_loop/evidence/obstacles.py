@@ -9,6 +9,7 @@ from enum import Enum
 
 from anabranch.frontends.unchanged_loop.states import LoopEvent, Shortcuts, after
 from anabranch.job.facts import JobFacts
+from anabranch.launch.hook.brief import brief_run
 from anabranch.workers.common.notes import show
 
 log = logging.getLogger("anabranch.worker")
@@ -136,6 +137,11 @@ class Evidence:
             return
         self._is_shared = True
         facts.agree(_FACT, self.obstacle.number)
+        brief_run.note(
+            obstacle=f"{self.obstacle.value}{self._place}",
+            remedy=self.obstacle.remedy,
+            allows_slices=self.allows_slices,
+        )
         outcome = "One worker trains it as it is, and any others are spares. They cannot finish it sooner"
         if can_slice and self.allows_slices:
             outcome = "They can only train slices of each batch"

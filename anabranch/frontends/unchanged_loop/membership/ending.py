@@ -18,6 +18,7 @@ from anabranch.frontends.unchanged_loop.states import TrackedBatch
 from anabranch.frontends.unchanged_loop.tracking.interruptions import Interruptions
 from anabranch.job.departure import UNFINISHED
 from anabranch.job.selection import note_finish
+from anabranch.launch.hook.brief import brief_run
 from anabranch.launch.hook.options import ask_to_start_again, note_about_files, note_lead, note_unfinished
 from anabranch.launch.hook.trackers.runs import script_runs
 from anabranch.workers.common.notes import show
@@ -201,6 +202,8 @@ class JobEnding:
         """Raises `SystemExit` if a worker has found that repetitions have misled the script."""
         obstacle = self._course.reason_to_start_again()
         if obstacle is not None:
+            if obstacle is not Obstacle.OTHER_COURSE:  # That may as well be an error of the script's own.
+                brief_run.halt(obstacle=obstacle.value, remedy=obstacle.remedy)
             ask_to_start_again(obstacle.name)
             self.leave(f"it {obstacle.value}, so all workers start it again without repetitions", contribute=False)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from anabranch._util.system import clocks
 from anabranch.errors import DatasetMismatch, UsageError
@@ -109,6 +109,7 @@ class RunLink:
     """Only `status` may be read outside the training thread."""
 
     def __init__(self, controls: Controls) -> None:
+        self.imagined: dict[str, Any] = {}  # fields of the `status` that `brief_partner.py` replaces
         self._controls = controls
         self._latest: tuple[JobStatus | None, bytes, LoopStatus] = (None, b"", LoopStatus())
         self._outage_s = 0.0
@@ -144,6 +145,10 @@ class RunLink:
 
     @property
     def status(self) -> LoopStatus:
+        status = self._announced()
+        return status._replace(**self.imagined) if self.imagined and status.part else status
+
+    def _announced(self) -> LoopStatus:
         client = self._client
         job = client.job
         incarnation = client.current

@@ -14,6 +14,7 @@ from anabranch.frontends.unchanged_loop.length.estimate import LengthEstimate
 from anabranch.frontends.unchanged_loop.membership import ending
 from anabranch.frontends.unchanged_loop.membership.admission import Admitted
 from anabranch.frontends.unchanged_loop.membership.arrivals import Arrivals
+from anabranch.frontends.unchanged_loop.membership.brief_partner import BriefPartner
 from anabranch.frontends.unchanged_loop.membership.course import Course
 from anabranch.frontends.unchanged_loop.membership.moving import HostMove
 from anabranch.frontends.unchanged_loop.membership.pacing import Pacing
@@ -34,6 +35,7 @@ from anabranch.frontends.unchanged_loop.states import LoopEvent, StepState, Trac
 from anabranch.frontends.unchanged_loop.stepping.decisions import share_plateau_metrics
 from anabranch.job.optimizer.rate_checks import LeadRateComparison
 from anabranch.job.time_account import TimeAccount
+from anabranch.launch.hook.brief import brief_run
 from anabranch.launch.hook.options import note_lead
 from anabranch.workers.model.comparison import allowed
 
@@ -75,6 +77,7 @@ class LoopMember:
             admitted, self._catch_up, self._pauses, self._course, self._follow_host_at_end, self._parts.stack
         )
         self._host_move = HostMove(admitted, self._parts.stack)
+        self._brief_partner = BriefPartner(admitted.link, admitted.limits) if brief_run.current() else None
         self._advice = Advice(admitted.limits)
         self._advice.announce(admitted.session.name, loop.loss)
         warn_of_a_shared_folder(self._parts.stack)
@@ -166,6 +169,13 @@ class LoopMember:
         position = self._batches.position
         self._pacing.end_step(batches, position - self._position, has_trained=has_trained)
         self._length.observe(position, self._parts.optimizers.rates())
+        if self._brief_partner is not None:
+            self._brief_partner.after_step(
+                position,
+                self._length.revealed_batches,
+                can_slice=self._parts.slices.is_allowed,
+                can_repeat=self._evidence.obstacle is None,
+            )
         self._saves.after_step(position, batches)
         self._position = position
         with self._admitted.controls.holding_weights() if holds_weights else nullcontext():
@@ -366,6 +376,7 @@ class LoopMember:
     # --- the end --------------------------------------------------------------------------------------------
 
     def finish(self, *, continues: bool) -> None:
+        brief_run.halt(has_ended=True)
         self._parts.guards.check_skipped_slices(is_last_chance=True)
         self._batches.count_skipped_rest()
         has_seen_result = self.has_paused or continues

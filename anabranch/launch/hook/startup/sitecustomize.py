@@ -22,6 +22,7 @@ from typing import Any
 OLDEST_PYTHON = (3, 10)  # as in `anabranch._version`, which an older Python may be unable to import
 VARIABLE = "ANABRANCH_LAUNCH"
 IN_TRAINING = "ANABRANCH_IN_TRAINING"  # is set for the processes that a training starts
+BRIEF_RUN = "ANABRANCH_BRIEF_RUN"  # as in `brief/brief_run.py`, which only `launch --estimate` should import
 TORCH_USERS = ".torch"  # ends the name of the file that lists the processes which import torch
 GENERATORS = ("numpy.random", "torch")
 TRAINERS = ("transformers.trainer", "pytorch_lightning.trainer.trainer", "lightning.pytorch.trainer.trainer")
@@ -299,7 +300,9 @@ def _watch_files(launch: dict[str, Any], finder: Finder) -> None:
     if not launch.get("own_folder") or sys.version_info[:2] < OLDEST_PYTHON or not _has_anabranch():
         return
     if launch.get("first_folder"):
-        _keep_files_apart(launch, finder)
+        private = importlib.import_module("anabranch.launch.hook.private_wrappers")
+        files = private.PrivateFiles(launch["own_folder"], launch["first_folder"])
+        _keep_files_apart(private.PrivateWrappers(files), finder)
         return
     file_wrappers = importlib.import_module("anabranch.launch.hook.file_wrappers")
     saves = importlib.import_module("anabranch.launch.hook.saves")
@@ -315,9 +318,24 @@ def _watch_files(launch: dict[str, Any], finder: Finder) -> None:
     finder.add("numpy", wrappers.watch_numpy)
 
 
-def _keep_files_apart(launch: dict[str, Any], finder: Finder) -> None:
+def _isolate_brief_run(finder: Finder) -> None:
+    """A Python that cannot be isolated must not run the script. `site` would only print an error, and go on."""
+    if not os.environ.get(BRIEF_RUN):
+        return
+    try:
+        run = importlib.import_module("anabranch.launch.hook.brief.brief_run").current()
+        _keep_files_apart(importlib.import_module("anabranch.launch.hook.brief.files").DivertingWrappers(run), finder)
+        for name in TRACKERS:
+            del finder.after_import[name]
+        finder.after_import.update(importlib.import_module("anabranch.launch.hook.brief.services").AFTER_IMPORT)
+    except Exception as error:
+        if importlib.util.find_spec("torch") is not None:  # Otherwise it is a tool such as `conda run`.
+            sys.stderr.write(f"anabranch: {sys.executable} cannot load Anabranch ({error}): install it there\n")
+            os._exit(2)
+
+
+def _keep_files_apart(wrappers: Any, finder: Finder) -> None:
     private_wrappers = importlib.import_module("anabranch.launch.hook.private_wrappers")
-    wrappers = private_wrappers.PrivateWrappers(launch["own_folder"], launch["first_folder"])
     wrappers.watch()
     for name in private_wrappers.LIBRARIES:
         finder.add(name, wrappers.watch_library)
@@ -357,6 +375,7 @@ if __name__ == "sitecustomize":
     if "torch" in sys.modules:
         _finder.attach_to_torch(sys.modules["torch"])
     _files = FilesSeen()
+    _isolate_brief_run(_finder)
     _install_guards(_launch, _finder, _files)
     _watch_files(_launch, _finder)
     sys.meta_path.insert(0, _finder)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from anabranch.errors import UsageError
 from anabranch.launch.ssh.display.status_page import URL_FILE
-from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
+from anabranch.launch.ssh.launch_folder import ESTIMATE, LaunchFolder, LaunchPlan
 from anabranch.queue.client.url import RunUrl
 
 _RUN_DIRECTORY = Path("host", "run")  # of a host that runs on this machine
@@ -16,7 +16,7 @@ _COPY = Path("host", "copy")  # of a remote host's latest checkpoint (`host_copy
 
 def newest_launch(folder: Path) -> str:
     """Return the folder of the project's newest launch, or "". One whose launcher is running comes first."""
-    launches = LaunchFolder.all_around(folder)
+    launches = [one for one in LaunchFolder.all_around(folder) if one.path.name != ESTIMATE]
     if not launches:
         return ""
     for launch_folder in launches:

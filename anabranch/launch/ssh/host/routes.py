@@ -54,7 +54,7 @@ while read -r way count; do
     case $way in up) head -c "$count" >/dev/null ;; down) head -c "$count" /dev/urandom ;; esac
     echo
 done"""
-_FAILURES = (MachineFailed, TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError)
+FAILURES = (MachineFailed, TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError)
 
 #: Starts a machine's installation, or waits for it, in a task that outlives the measurement.
 Prepare = Callable[[Machine], asyncio.Task[bool]]
@@ -91,7 +91,7 @@ async def best_reached(machines: Sequence[Machine]) -> Machine:
     scores = {machines[0]: -1}
     for machine in machines if len(machines) > 1 else ():
         others = [other for other in machines if other is not machine]
-        with suppress(*_FAILURES):
+        with suppress(*FAILURES):
             candidate = await machine.persist(partial(measure_candidate, machine, others))
             scores[machine] = candidate.forwards_ports + len(candidate.rates)
             if len(candidate.rates) == len(others):
@@ -117,7 +117,7 @@ async def _choose_among(
             continue
         give_up_at = min(give_up_at, time.monotonic() + READY_S)
         others = [other for other in machines if other is not machine]
-        with suppress(*_FAILURES):
+        with suppress(*FAILURES):
             candidates.append(await measure_candidate(machine, others))
         if placement.decide(links, candidates, trains_here=trains_here).machine:
             break
@@ -152,7 +152,7 @@ async def _measure_links(machines: Sequence[Machine], measured: asyncio.Event) -
         if links and time.monotonic() - first_at > LINKS_S:  # The slow part is probably the one that they share.
             links[machine.name] = min(links.values(), key=lambda link: link.update_s)
             continue
-        with suppress(*_FAILURES):
+        with suppress(*FAILURES):
             links[machine.name] = await measure_link(machine.shell, enough)
     return links
 

@@ -130,6 +130,19 @@ def preview(
     return _choose_files(folders, plan, assigned, sent, secrets, inputs)
 
 
+def choose_only_packages(start: Path, plan: LaunchPlan, notify: Callable[[str], None]) -> None:
+    """Choose the packages as `begin` does by default, for a command of our own that needs no file of the project."""
+    folders = project_folders.around(start)
+    local_env = local_environment.find(folders, plan.command, {})
+    installs = set(plan.machines.values()) != {LOCAL} and not plan.python
+    plan.packages = packages.choose(
+        folders.root, local_env, packages.PackageOptions(), notify, installs=installs, subfolder=folders.subfolder
+    )
+    _check_lists(plan.packages, WithheldSecrets.of_this_machine(start, {}, set()))
+    plan.packages.floors = versions.floors_for((), "")
+    _check_versions(plan, local_env, installs=installs, is_asked_for=False)
+
+
 def _choose_variables(
     folders: ProjectFolders, plan: LaunchPlan, *, sends_logins: bool
 ) -> tuple[dict[str, str], WithheldSecrets | None]:

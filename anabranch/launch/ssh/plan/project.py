@@ -84,6 +84,10 @@ class Project(BaseModel):
         """Return the total bytes of the named files."""
         return sum(self.files[name][0] for name in names)
 
+    @property
+    def sent_bytes(self) -> int:
+        return self.size(self.files.keys() - set(self.placeholders))
+
     def summary(self) -> list[str]:
         """Return the lines that tell the user what is sent, and what is not."""
         placeholders = set(self.placeholders)

@@ -18,7 +18,7 @@ from anabranch.errors import UsageError
 from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.hook.file_layout import is_within
 from anabranch.launch.ssh import holdings, ownership
-from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
+from anabranch.launch.ssh.launch_folder import ESTIMATE, LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.outputs import returned
 from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.plan import project
@@ -45,6 +45,8 @@ def choose_folder(
 
     Raises `UsageError` if starting anew would discard work, or would ignore files that are still on a machine.
     """
+    if plan.is_estimate:
+        return _create_for_estimate(root, plan), True
     earlier = [(launch_folder, launch_folder.plan()) for launch_folder in LaunchFolder.all_in(root)]
     unsettled = _unsettled(earlier)
     for launch_folder, before in unsettled:
@@ -230,6 +232,16 @@ def _create(root: Path, plan: LaunchPlan, earlier: _Launches) -> LaunchFolder:
     return LaunchFolder.create(root)
 
 
+def _create_for_estimate(root: Path, plan: LaunchPlan) -> LaunchFolder:
+    """An estimate neither continues a launch nor gives one up, and shares only the machines' stores with them."""
+    plan.place = f"{_project_on_machines(root)}/{ESTIMATE}"
+    plan.id = secrets.token_hex(8)
+    plan.key = secrets.token_urlsafe(24)
+    launch_folder = LaunchFolder.create_for_estimate(root)
+    ownership.register(launch_folder, plan)
+    return launch_folder
+
+
 def _prefer_recent_host(plan: LaunchPlan, before: LaunchPlan) -> None:
     """Spare the launch the measurement of its links, if the previous one has finished with its host on a machine.
 
@@ -241,11 +253,15 @@ def _prefer_recent_host(plan: LaunchPlan, before: LaunchPlan) -> None:
         plan.links_measured_at = before.links_measured_at
 
 
-def _free_place(root: Path, earlier: _Launches) -> str:
+def _project_on_machines(root: Path) -> str:
     # A copy of the project, with this folder in it, must not get the original's folders on the machines.
     salt = RunDirectory(root / project.OURS).secret("salt")
     digest = hashlib.sha256(ascii([salt, root]).encode()).hexdigest()[:8]
-    stem = f"{re.sub(r'[^A-Za-z0-9_-]+', '-', root.name)[:30]}-{digest}"
+    return f"{re.sub(r'[^A-Za-z0-9_-]+', '-', root.name)[:30]}-{digest}"
+
+
+def _free_place(root: Path, earlier: _Launches) -> str:
+    stem = _project_on_machines(root)
     taken = _taken_places(earlier)
     number = 1
     while f"{stem}/{number}" in taken:

@@ -25,7 +25,7 @@ def choose(plan: LaunchPlan, machine: Machine) -> list[WorkerSlot]:
     is_invited = bool(plan.url) and RunUrl.parse(plan.url).invitation is not None  # That admits one worker.
     stays_whole = plan.per_machine or is_invited or starts_its_own_ranks(plan.command)
     per_gpu = plan.per_gpu or (len(free) > 1 and not stays_whole)
-    if per_gpu and len(free) > 1:
+    if per_gpu and len(free) > 1 and not plan.is_estimate:
         machine.notify(f"starting a worker on each of its {len(free)} free GPUs")
     return _slots(plan, gpus.divide(machine.name, machine.facts.gpus, free, per_gpu=per_gpu))
 
@@ -69,18 +69,17 @@ def needs_all_gpus(group: Sequence[RemoteWorker], merged_tokens: Mapping[str, fl
     )
 
 
-def together(machine: Machine, group: Sequence[RemoteWorker]) -> list[WorkerSlot]:
+def together(plan: LaunchPlan, machine: Machine) -> list[WorkerSlot]:
     """Return the one slot that replaces those of a machine's workers."""
-    free = [worker.slot.gpus for worker in group if worker.slot.gpus is not None]
+    free = [gpu for gpu in plan.workers[machine.name].values() if gpu is not None]
     return [
         WorkerSlot(machine.name, gpus.divide(machine.name, machine.facts.gpus, free, per_gpu=False)[machine.name])
     ]
 
 
-def retry_message(group: Sequence[RemoteWorker]) -> str:
+def retry_message(plan: LaunchPlan, group: Sequence[RemoteWorker]) -> str:
     """Explain why the workers of a machine are replaced by one."""
+    count = len(plan.workers[group[0].machine.name])
     if any(worker.state == WorkerState.NEEDS_ALL_GPUS for worker in group):
-        return (
-            f"the script needs all {len(group)} GPUs, so it starts again as one worker. --per-machine does so at once"
-        )
-    return f"the script has failed with one GPU, so it starts again as one worker with all {len(group)}"
+        return f"the script needs all {count} GPUs, so it starts again as one worker. --per-machine does so at once"
+    return f"the script has failed with one GPU, so it starts again as one worker with all {count}"

@@ -259,7 +259,7 @@ class WorkerPool:
     def _fill_slots(self, machine: Machine, slots: list[WorkerSlot], *, may_be_running: bool) -> None:
         self._plan.workers[machine.name] = {slot.name: slot.gpus for slot in slots}
         self._launch.store_plan()
-        for slot in slots:
+        for slot in slots[:1] if self._plan.is_estimate else slots:
             self._start_worker(machine, slot, may_be_running=may_be_running)
 
     def _start_worker(self, machine: Machine, slot: WorkerSlot, *, may_be_running: bool) -> RemoteWorker:
@@ -285,9 +285,9 @@ class WorkerPool:
         group = self.workers_of(machine)
         may_retry = worker.slot.is_tentative and not (self.is_stop_requested or self._plan.missing_inputs)
         if may_retry and layout.needs_all_gpus(group, self._job.merged_tokens):
-            machine.notify(layout.retry_message(group))
+            machine.notify(layout.retry_message(self._plan, group))
             self._forget(group)
-            self._fill_slots(machine, layout.together(machine, group), may_be_running=False)
+            self._fill_slots(machine, layout.together(self._plan, machine), may_be_running=False)
             return
         self._output.ended(worker)
         if all(other.state == WorkerState.UNUSED for other in group):  # The command of --at-end must spare it.

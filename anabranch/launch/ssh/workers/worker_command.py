@@ -69,7 +69,7 @@ class WorkerCommand:
             options.append("--alike")
         if plan.again and not is_restart:
             options.append("--again")
-        if self.starting > 1 and not is_restart:
+        if self.starting > 1 and not (is_restart or plan.is_estimate):
             options.append(f"--starting={self.starting}")
         if self.slot.is_tentative:
             options.append(f"--own-gpu={self.slot.gpus}")

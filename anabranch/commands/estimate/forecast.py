@@ -1,0 +1,92 @@
+"""Puts measured GPUs on links, and asks the planner for its plan. Nothing here predicts a time by itself."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from anabranch.commands.estimate.profile import ScriptProfile
+from anabranch.orchestrator.planning import search
+from anabranch.orchestrator.planning.cost import PlanForecast
+from anabranch.orchestrator.planning.facts import Situation
+
+ROUND_TRIP_S = 0.02
+MBIT = 0.95 * 1e6 / 8  # in bytes per second, without the headers of TCP and TLS
+
+# Beside the causes of `PlanForecast.seconds`, these can be the largest loss.
+INDIVISIBLE = "indivisible"
+SLOW_LINKS = "slow links"
+RARE_MERGES = "rare merges"
+
+
+@dataclass(frozen=True)
+class PlacedGpu:
+    profile: ScriptProfile
+    bytes_per_s: float = math.inf  # to the host, unless that runs on its machine
+
+
+@dataclass(frozen=True)
+class FleetForecast:
+    speedup: float  # over the fastest GPU alone
+    training: frozenset[int]  # the indices of the GPUs that are no spares
+    largest_loss: str
+
+
+def on_equal_links(profiles: Sequence[ScriptProfile], mbit: float) -> list[PlacedGpu]:
+    """Each GPU has a machine of its own, and the first one runs the host."""
+    return [PlacedGpu(profiles[0]), *(PlacedGpu(profile, mbit * MBIT) for profile in profiles[1:])]
+
+
+def best_informed(profiles: Sequence[ScriptProfile]) -> ScriptProfile:
+    return max(profiles, key=lambda profile: (bool(profile.notes.obstacle), profile.measured_steps))
+
+
+def is_divisible(profile: ScriptProfile) -> bool:
+    if profile.notes.obstacle and not profile.job.recipe.is_unchanged_loop:
+        return False
+    pair = Situation(profile.job, dict.fromkeys(range(2), profile.worker))
+    return any(search.forecasts(pair, pair.workers))
+
+
+def predict(gpus: Sequence[PlacedGpu]) -> FleetForecast:
+    profiles = [gpu.profile for gpu in gpus]
+    fastest = min(range(len(gpus)), key=lambda number: profiles[number].worker.batch_s)
+    if not all(map(is_divisible, profiles)):
+        return FleetForecast(1.0, frozenset([fastest]), INDIVISIBLE)
+    situation = _situation(gpus)
+    plan = search.best_plan(situation)
+    assert plan is not None
+    alone = situation.workers[fastest]
+    alone_s = alone.batch_s + alone.evaluation_s / max(1, situation.job.pause_batches)
+    return FleetForecast(alone_s / plan.batch_s, frozenset(plan.candidate.shares), _largest_loss(situation, plan))
+
+
+def _situation(gpus: Sequence[PlacedGpu]) -> Situation:
+    script = best_informed([gpu.profile for gpu in gpus])
+    evaluation_batches = script.worker.evaluation_s / script.worker.batch_s  # A slow GPU may not have got that far.
+    workers = {}
+    for number, gpu in enumerate(gpus):
+        worker = gpu.profile.worker
+        is_far = gpu.bytes_per_s < math.inf
+        workers[number] = replace(
+            worker,
+            evaluation_s=worker.evaluation_s or evaluation_batches * worker.batch_s,
+            link_s=script.update_bytes / gpu.bytes_per_s + script.fragments * ROUND_TRIP_S if is_far else 0.0,
+            shares_host_link=is_far,
+        )
+    host_bytes_per_s = max((gpu.bytes_per_s for gpu in gpus if gpu.bytes_per_s < math.inf), default=math.inf)
+    return Situation(script.job, workers, replace(script.network, host_link_s=script.update_bytes / host_bytes_per_s))
+
+
+def _largest_loss(situation: Situation, plan: PlanForecast) -> str:
+    """A plan with spares loses most by whatever keeps those from training."""
+    if len(plan.candidate.shares) < len(situation.workers):
+        together = min(search.forecasts(situation, situation.workers), key=search.rank, default=None)
+        if together is None:
+            return INDIVISIBLE
+        if together.drift > 1:
+            link_s = sum(worker.link_s for worker in situation.workers.values())
+            return SLOW_LINKS if link_s > situation.network.merge_s else RARE_MERGES
+        plan = together
+    return max(sorted(plan.seconds.keys() - {"training"}), key=plan.seconds.__getitem__)

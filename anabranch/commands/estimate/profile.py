@@ -1,0 +1,40 @@
+"""What a brief run has found out about a script on one GPU."""
+
+from __future__ import annotations
+
+from pydantic import BaseModel
+
+from anabranch.orchestrator.planning.facts import NetworkFacts, TrainingFacts, WorkerFacts
+
+FILE = "estimate.json"  # in the own folder of a worker of --on
+
+
+class ScriptNotes(BaseModel):
+    """The script's process records these by `brief_run.note`."""
+
+    obstacle: str = ""  # completes "the script …"
+    remedy: str = ""  # completes "To divide it, …"
+    allows_slices: bool = False  # despite that obstacle
+    overhead: float | None = None  # of a trainer's step, as in `WorkerFacts`
+    revealed_batches: int = 0  # of a whole unchanged loop
+    has_ended: bool = False  # Its training has.
+
+
+class ScriptProfile(BaseModel):
+    job: TrainingFacts
+    worker: WorkerFacts
+    network: NetworkFacts
+    notes: ScriptNotes
+    device: str
+    measured_steps: int
+    known_steps: int  # of the whole job, or 0
+    parameters: int
+    fragments: int
+    update_bytes: int
+    host_bytes: int = 0  # of main memory, or 0 if that is unknown
+    saved_bytes: int = 0  # in the files that the script has written
+
+    @property
+    def alone_s(self) -> float:
+        """The time of one batch, with its share of the evaluations."""
+        return self.worker.batch_s + self.worker.evaluation_s / max(1, self.job.pause_batches)
