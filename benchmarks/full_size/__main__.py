@@ -30,7 +30,7 @@ from benchmarks.full_size.script.jobs import JOBS
 
 RESULTS = ROOT / "docs/results/full_size.jsonl"
 SPEED_PAGE = ROOT / "docs/design/speed.md"
-PAGES = (ROOT / "README.md", SPEED_PAGE)
+README = ROOT / "README.md"
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 _METHODS = {"launch": launched.measure, "alone": baselines.alone, "unpadded": baselines.alone, "ddp": baselines.ddp}
 
@@ -162,8 +162,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             rows = [row for row in rows if row["case"]["method"] != "launch" or results.case_of(row) in cases]
         sys.stdout.write(report.tables(rows) + "\n")
     if options.command in ("all", "report") and options.results == RESULTS:
-        for page in PAGES:
-            rewrite(page, report.headline(results.read(RESULTS)), "full size")
+        rewrite(README, report.examples(results.read(RESULTS)), "full size")
+        rewrite(SPEED_PAGE, report.headline(results.read(RESULTS)), "full size")
         rewrite(SPEED_PAGE, report.hosts(results.read(RESULTS)), "hosts")
     return status
 

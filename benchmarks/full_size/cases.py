@@ -82,8 +82,19 @@ TARGETS = {
     ("resnet", 20, _FOUR): 0.97,
     ("bert-trainer", 100, _FOUR): 1.36,
     ("bert-lightning", 1000, _TWO): 1.5,
+    ("detector", 1000, _TWO): None,
     ("detector", 1000, (1.0, 0.5)): 1.25,
     ("detector", 1000, (1.0, 0.5, 0.25)): 1.33,
+}
+
+#: The README's rows, in words for a first reading.
+EXAMPLES = {
+    ("qlora", 100, _FOUR): "QLoRA of an 8B model, on four equal machines",
+    ("qlora", 100, (1.0, 0.6, 0.3)): "the same on three, with speeds of 1, 0.6 and 0.3",
+    ("sdxl-lora", 100, _TWO): "an SDXL LoRA, on two machines",
+    ("detector", 1000, _TWO): "a small detector, on two machines",
+    ("resnet", 100, _FOUR): "all weights of a ResNet-50, on four machines",
+    ("resnet", 20, _FOUR): "the same on slow links",
 }
 
 #: These launches would otherwise keep two Xeon cores too busy. They are given by job, Mbit/s and number of workers.

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from benchmarks.common.tables import markdown
 from benchmarks.full_size import results
-from benchmarks.full_size.cases import SEEDS, Case, epochs_of, target_of
+from benchmarks.full_size.cases import EXAMPLES, SEEDS, TARGETS, Case, epochs_of, target_of
 from benchmarks.full_size.results import Row
 from benchmarks.full_size.script.jobs import JOBS
 
@@ -16,6 +16,7 @@ MAX_BUSY = 0.7  # Busier cores slow the job down.
 
 _SPEED = ["job", "Mbit/s", "workers", "sooner by", "target", "DDP", "accuracy, %", "five seeds alone"]
 _HEADLINE = ["job", "Mbit/s", "workers", "training", "whole command", "DDP", "accuracy, %", "five seeds alone"]
+_EXAMPLES = ["job", "Mbit/s", "training", "whole command", "training with DDP"]
 _HOSTS = ["job", "Mbit/s", "workers", "CPU seconds", "cores at the real pace", "memory, MB"]
 _DETAILS = [
     "job", "Mbit/s", "workers", "commit", "seconds", "whole command", "shares, %", "host on", "its link, MB out / in",
@@ -160,11 +161,26 @@ def headline(rows: Sequence[Row]) -> str:
     """Make the manual's table of speeds and accuracies."""
     lines = [_HEADLINE]
     for case, row in _planned_launches(rows):
+        if (case.job, case.mbit, case.speeds) not in TARGETS:
+            continue
         finished = _baselines(rows, row)
         sooner, _, ddp = _speed_cells(case, row, finished)
         mark = " †" if row["cores_busy"] > MAX_BUSY else ""
         speeds = [sooner.strip("*") + mark, _whole_command(case, row, finished), ddp]
         lines.append([*_label(case), *speeds, *_accuracy_cells(case, row, finished)])
+    return markdown(lines)
+
+
+def examples(rows: Sequence[Row]) -> str:
+    """Make the README's short table."""
+    launches = {(case.job, case.mbit, case.speeds): (case, row) for case, row in _planned_launches(rows)}
+    lines = [_EXAMPLES]
+    for key, words in EXAMPLES.items():
+        if key in launches:
+            case, row = launches[key]
+            finished = _baselines(rows, row)
+            sooner, _, ddp = _speed_cells(case, row, finished)
+            lines.append([words, f"{case.mbit:,}", sooner.strip("*≈"), _whole_command(case, row, finished), ddp])
     return markdown(lines)
 
 

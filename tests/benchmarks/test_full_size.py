@@ -10,7 +10,7 @@ import torch
 
 from benchmarks.common import machine
 from benchmarks.full_size import report, results
-from benchmarks.full_size.__main__ import PAGES, RESULTS, SPEED_PAGE
+from benchmarks.full_size.__main__ import README, RESULTS, SPEED_PAGE
 from benchmarks.full_size.cases import SEEDS, Case, whole_plan
 from benchmarks.full_size.script import recipe, reports
 from benchmarks.full_size.script.jobs import JOBS
@@ -91,9 +91,9 @@ def test_the_report_marks_a_calculated_time_alone_and_a_failed_launch():
     assert first_line([row(RESNET, error="the launcher has ended")])[3] == "**failed**"
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_the_manual_shows_the_recorded_jobs(page):
-    assert report.headline(results.read(RESULTS)) in page.read_text()
+def test_the_manual_shows_the_recorded_jobs():
+    assert report.headline(results.read(RESULTS)) in SPEED_PAGE.read_text()
+    assert report.examples(results.read(RESULTS)) in README.read_text()
 
 
 def test_the_manual_shows_what_the_recorded_hosts_have_needed():
