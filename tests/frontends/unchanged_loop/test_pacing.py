@@ -148,3 +148,17 @@ def test_the_repetitions_of_an_accumulated_step_do_not_count_as_time_alone(monke
         now += 4
         timing.end(32, 1, 4)
     assert (speed.batch_s, speed.repeat_s) == (11, 3)
+
+
+@pytest.mark.parametrize(("passes_s", "batch_s"), [([40, 6, 7], 6), ([40], 0), ([0.1, 0.1], 0)])
+def test_several_long_batches_give_a_speed_after_one_step_even_if_one_compiles(monkeypatch, passes_s, batch_s):
+    now = 0
+    monkeypatch.setattr(step_clock, "clocks", SimpleNamespace(monotonic=lambda: now))
+    speed = BatchTimes(32)
+    timing = StepTiming(speed, [])
+    timing.begin(is_compared=False, may_mix=True)
+    for seconds in passes_s:
+        now += seconds
+        timing.end_pass(is_own=True)
+    timing.end(32, len(passes_s), 8)
+    assert speed.batch_s == batch_s

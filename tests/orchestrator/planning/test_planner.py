@@ -163,3 +163,14 @@ def test_a_link_is_not_blamed_while_new_spares_still_use_the_hosts(is_clearing, 
         bench.state.counts["all arrived"] = merges
         bench.elapse(3)
     assert bench.state.plan.resting == resting
+
+
+def test_a_loop_is_not_called_stuck_in_the_first_step_that_it_times():
+    job = LoopJob("a")
+    conditions = []
+    for _ in range(70):
+        job.bench.engine.elapse(1)
+        job.report("a")
+        conditions.append(view(job.bench.state, job.bench.now)["members"][0]["condition"])
+    assert set(conditions[:55]) == {"live"}
+    assert conditions[-1] == "stuck"

@@ -9,6 +9,7 @@ from anabranch.workers.member.steps.step_cost import StepCost
 
 WINDOW = 16  # steps that give the speed
 MIN_STEPS = 2  # before a speed is known
+LONG_PASS_S = 0.5  # With such passes, unequal workers would lose much time on equal shares until then.
 MIN_REPETITIONS = 5  # The first ones may lack a record.
 COMPARED_SLICES = 12  # The first so many are compared with the whole batches before and among them.
 MAX_TIME_SHARE = 0.98  # of a whole batch's time, that a slice is taken to need
@@ -44,6 +45,11 @@ class BatchTimes:
             self._compare(size, seconds)
         if len(self._recent) >= MIN_STEPS:
             self.batch_s = median(self._cost.rescale(seconds, size, self._batch) for size, seconds in self._recent)
+
+    def record_passes(self, size: int, times_s: list[float], batches: int) -> None:
+        """Take a first speed from the real passes of one long step. The shortest counts, since others may compile."""
+        if not self.batch_s and batches >= MIN_STEPS and min(times_s, default=0.0) >= LONG_PASS_S:
+            self.batch_s = self._cost.rescale(min(times_s) * len(times_s) / batches, size, self._batch)
 
     def record_repetition(self, seconds: float) -> None:
         self._repetitions.append(seconds)

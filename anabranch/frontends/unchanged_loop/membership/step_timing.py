@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import torch
 
@@ -18,7 +18,7 @@ class _TimedStep:
 
     trained: int = 0
     batches: int = 0
-    trained_s: float = 0.0
+    real_passes_s: list[float] = field(default_factory=list)
     repeated_s: float = 0.0
 
 
@@ -65,17 +65,19 @@ class StepTiming:
         for _, seconds in self._pass_clock.read():
             step, is_own = self._passes.popleft()
             if is_own:
-                step.trained_s += seconds
+                step.real_passes_s.append(seconds)
             else:
                 step.repeated_s += seconds
 
     def _record(self, step: _TimedStep, size: int, seconds: float) -> None:
+        self._speed.record_passes(size, step.real_passes_s, step.trained)
+        trained_s = sum(step.real_passes_s)
         if not step.trained:
             self._speed.record_repetition(seconds / step.batches)
-        elif step.trained < step.batches and step.trained_s and step.repeated_s:
+        elif step.trained < step.batches and trained_s and step.repeated_s:
             # Alone, all batches would share the time of the optimizer.
-            rest_s = max(0.0, seconds - step.trained_s - step.repeated_s) / step.batches
-            self._speed.record(size, step.trained_s / step.trained + rest_s)
+            rest_s = max(0.0, seconds - trained_s - step.repeated_s) / step.batches
+            self._speed.record(size, trained_s / step.trained + rest_s)
             self._speed.record_repetition(step.repeated_s / (step.batches - step.trained) + rest_s)
         else:
             self._speed.record(size, seconds / step.trained)

@@ -14,6 +14,7 @@ from anabranch.orchestrator.core.state import FragmentState, Member, Round, Stat
 
 EXPIRY_HEARTBEATS = 2.5  # a sweep every half heartbeat then finds it within 3
 STUCK_MINIMUM_HEARTBEATS = 3.0  # Progress is coalesced, so a shorter gap proves nothing.
+SECOND_STEP_S = 60.0  # An unchanged loop joins at the end of its first step, so it has timed hardly any of that.
 
 MAX_HELD = 256  # leases per worker: as many as a heartbeat may list (`messages.Holding`)
 
@@ -86,7 +87,10 @@ def paces(member: Member, state: State, now: float) -> bool:
 
 def stuck_after_s(member: Member, state: State) -> float:
     settings = state.spec.workers
-    return max(settings.stuck_after_steps * member.step_s, STUCK_MINIMUM_HEARTBEATS * settings.heartbeat_s)
+    least_s = STUCK_MINIMUM_HEARTBEATS * settings.heartbeat_s
+    if member.steps == 1 and member.capacity is not None and member.capacity.pace is not None:
+        least_s = max(least_s, SECOND_STEP_S)
+    return max(settings.stuck_after_steps * member.step_s, least_s)
 
 
 def longest_step_s(state: State, now: float) -> float:
