@@ -23,6 +23,7 @@ _MAX_SHOWN = 200  # characters of an answer
 LINE_EVERY_S = 10.0  # without a terminal: one line of progress
 NEXT_STEP = """
 Next, put `anabranch launch` before your own script, in its folder and environment:
+  to see whether it pays:  anabranch launch --estimate -- python train.py
   on this machine's GPUs:  anabranch launch --per-gpu -- python train.py
   on machines with SSH:    anabranch launch --on gpu1,gpu2 -- python train.py"""
 
