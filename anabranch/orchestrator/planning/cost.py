@@ -112,7 +112,7 @@ class PlanCost:
         seconds = self._seconds(discount, real_steps * step_s)
         excess = drift.excess(workers, real_steps, shortest_stride, job.steps)
         if job.is_fragile:
-            gain = 1.0 if job.exact_epochs else workers * least_discount  # The user has asked for the full one.
+            gain = 1.0 if job.exact_epochs else len(self.speeds) * least_discount  # The user has chosen that.
             excess = drift.fragile_excess(workers, real_steps, gain, job.steps)
         return PlanForecast(
             self.candidate, inner_steps, discount, seconds, excess, drift.useful_share(workers, merges)

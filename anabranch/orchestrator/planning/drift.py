@@ -38,6 +38,7 @@ def fragile_gain(inner_steps: float) -> float:
     """Return how many times an example may count for one worker, under SGD without a protecting normalization.
 
     A quarter of the batch shakes that worker's weights as much as four times the rate does, so both have a gain of 4.
+    A slow worker has a higher gain and less weight, so the weighted mean is the discount times the number of workers.
     """
     return 1 + FRAGILE_LEAD / min(inner_steps, FRAGILE_MAX_H)
 

@@ -49,11 +49,15 @@ class TrainingFacts:
     exact_epochs: bool = False
 
     @property
-    def is_fragile(self) -> bool:
-        """Whether SGD trains a model that no normalization protects."""
+    def may_be_fragile(self) -> bool:
+        """Whether SGD trains a model, and no normalization is known to protect it."""
         gradients = self.gradients
-        is_sgd = self.recipe.response == "linear" and not gradients.has_tuned_rate
-        return is_sgd and gradients.is_settled and not gradients.is_scale_invariant
+        return self.recipe.response == "linear" and not (gradients.has_tuned_rate or gradients.is_scale_invariant)
+
+    @property
+    def is_fragile(self) -> bool:
+        """Whether that is certain enough to retire workers."""
+        return self.may_be_fragile and self.gradients.is_settled
 
 
 @dataclass(frozen=True)

@@ -128,8 +128,8 @@ def _least_interval(cost: PlanCost, awaited_step_s: float, period_s: float) -> i
 def _longest_interval(cost: PlanCost) -> int:
     """Only a long job saves time by rare merges. A worker's death then loses a negligible share of it."""
     job = cost.situation.job
-    if len(cost.speeds) > 1 and job.recipe.response == "linear" and not job.gradients.is_settled:
-        return USUAL_INNER_STEPS  # It may yet prove fragile.
+    if len(cost.speeds) > 1 and job.may_be_fragile and not job.is_fragile:
+        return USUAL_INNER_STEPS
     further_workers = max(1.0, drift.equal_workers(cost.speeds) - 1)
     steps = job.steps / max(1.0, cost.oversize)
     return max(USUAL_INNER_STEPS, int(NEGLIGIBLE * steps / further_workers))

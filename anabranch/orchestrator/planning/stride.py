@@ -86,8 +86,8 @@ def allowed(job: TrainingFacts, oversize: float, speeds: list[float], inner_step
     else:
         worth = discount(oversize, gradients.noise, STRIDE_RISK * inner_steps, job.recipe.response)
     worth = max(cautious(job, oversize), min(worth, round(longest / oversize, 2)))
-    if job.is_fragile and not job.exact_epochs:
-        return min(worth, drift.fragile_gain(inner_steps) / workers)
+    if job.may_be_fragile and not job.exact_epochs:  # Harm in the first steps lasts to the end.
+        return min(worth, drift.fragile_gain(inner_steps) / len(speeds))
     return worth
 
 

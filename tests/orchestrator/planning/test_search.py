@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from anabranch.orchestrator.planning import shares
+from anabranch.orchestrator.planning import shares, stride
 from anabranch.orchestrator.planning.facts import GradientFacts, NetworkFacts, Situation, TrainingFacts, WorkerFacts
 from anabranch.orchestrator.planning.search import best_plan
 from anabranch.queue.protocol.messages import JobRecipe
@@ -82,6 +82,17 @@ def test_sgd_saves_no_time_by_rare_merges_before_its_gradients_are_known():
     facts = situation([1, 1], sgd, accumulation=2, gradients=GradientFacts(is_settled=False))
     workers = {number: replace(worker, sync_s=0.2) for number, worker in facts.workers.items()}
     assert best_plan(replace(facts, workers=workers)).inner_steps == 8
+
+
+@pytest.mark.parametrize("turns", [[1, 1, 1, 1], [6, 6, 2, 1]])
+def test_sgd_divides_its_first_steps_fully_only_once_its_model_is_known_to_be_protected(turns):
+    def discount(**gradients):
+        sgd = LOOP.model_copy(update={"response": "linear"})
+        job = TrainingFacts(sgd, 1000, accumulation=4, gradients=GradientFacts(is_settled=False, **gradients))
+        return stride.allowed(job, 1.0, turns, 8)
+
+    assert discount() == 1.5 / 4
+    assert discount(is_scale_invariant=True) == 1
 
 
 def test_without_spares_all_workers_train_and_the_forecast_shows_their_drift():
