@@ -19,6 +19,8 @@ from tests.support.core.loop_job import BATCH, RECIPE, LoopJob
 def robust_job(*names):
     job = LoopJob(*names, least=BATCH, accumulation=1, recipe=RECIPE.model_copy(update={"response": "normalized"}))
     job.noise = 300.0
+    for name in names:  # Rounds would wait a minute for this second step.
+        job.bench.puppets[name].train(1)
     return job
 
 
