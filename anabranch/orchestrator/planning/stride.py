@@ -86,9 +86,14 @@ def allowed(job: TrainingFacts, oversize: float, speeds: list[float], inner_step
     else:
         worth = discount(oversize, gradients.noise, STRIDE_RISK * inner_steps, job.recipe.response)
     worth = max(cautious(job, oversize), min(worth, round(longest / oversize, 2)))
-    if job.may_be_fragile and not job.exact_epochs:  # Harm in the first steps lasts to the end.
-        return min(worth, drift.fragile_gain(inner_steps) / len(speeds))
-    return worth
+    return min(worth, _fragile_limit(job, len(speeds), inner_steps))
+
+
+def _fragile_limit(job: TrainingFacts, count: int, inner_steps: float) -> float:
+    """It applies from the first step, because early harm lasts to the end."""
+    if job.may_be_fragile and not job.exact_epochs:
+        return drift.fragile_gain(inner_steps) / count
+    return 1.0
 
 
 def expected(job: TrainingFacts, oversize: float, speeds: list[float], inner_steps: float) -> float:
@@ -96,6 +101,7 @@ def expected(job: TrainingFacts, oversize: float, speeds: list[float], inner_ste
     worth = allowed(job, oversize, speeds, inner_steps)
     if not job.gradients.is_settled:
         worth = max(worth, discount(oversize, response=job.recipe.response))
+        worth = min(worth, _fragile_limit(job, len(speeds), inner_steps))
     if job.gradients.ceiling is not None and oversize > TOLERATED_OVERSIZE and not job.exact_epochs:
         worth = min(worth, job.gradients.ceiling / oversize)
     return worth

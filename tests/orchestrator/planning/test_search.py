@@ -77,11 +77,12 @@ def test_fragile_sgd_gains_no_more_by_smaller_batches_than_by_a_stride(recipe, a
     assert speedup(is_scale_invariant=True) == pytest.approx(4, rel=0.01)
 
 
-def test_sgd_saves_no_time_by_rare_merges_before_its_gradients_are_known():
+@pytest.mark.parametrize(("least", "most_steps"), [(BATCH, 7), (1, 8)], ids=["turns", "slices"])
+def test_sgd_saves_no_time_by_rare_merges_before_its_gradients_are_known(least, most_steps):
     sgd = LOOP.model_copy(update={"response": "linear"})
     facts = situation([1, 1], sgd, accumulation=2, gradients=GradientFacts(is_settled=False))
-    workers = {number: replace(worker, sync_s=0.2) for number, worker in facts.workers.items()}
-    assert best_plan(replace(facts, workers=workers)).inner_steps == 8
+    workers = {number: replace(worker, sync_s=0.2, least=least) for number, worker in facts.workers.items()}
+    assert best_plan(replace(facts, workers=workers)).inner_steps <= most_steps
 
 
 @pytest.mark.parametrize("turns", [[1, 1, 1, 1], [6, 6, 2, 1]])
