@@ -58,6 +58,9 @@ class LinkEstimates:
         sharing = {n for n, seconds in times_s.items() if seconds >= max(SLOW_PAUSE_S, least_s)}
         sharing |= self.far & downloading if resting else set()
         self.far = sharing | resting
+        if not all(self._latest_s[number] for number in sharing):
+            # A worker uses the link before its first measurement, so the earlier times had too low a count.
+            self._seen = {number: {} for number in workers}
         for number, seconds in times_s.items():
             self._record(number, seconds, len(sharing), weight)
         self._estimate_host()
