@@ -92,7 +92,6 @@ EXAMPLES = {
     ("qlora", 100, _FOUR): "QLoRA of an 8B model, on four equal machines",
     ("qlora", 100, (1.0, 0.6, 0.3)): "the same on three, with speeds of 1, 0.6 and 0.3",
     ("sdxl-lora", 100, _TWO): "an SDXL LoRA, on two machines",
-    ("detector", 1000, _TWO): "a small detector, on two machines",
     ("resnet", 100, _FOUR): "all weights of a ResNet-50, on four machines",
     ("resnet", 20, _FOUR): "the same on slow links",
 }
