@@ -13,7 +13,7 @@ from anabranch.queue.server.aof import rewritten_from
 from anabranch.spec import RunSpec
 
 MERGE_BYTES = 9  # temporaries of a merge, per parameter of the fragment
-PROCESS_BYTES = 600 * MB  # of `up` and its servers beside the tensors: code, buffers, and one large embedding
+PROCESS_BYTES = 800 * MB  # of `up` and its servers beside the tensors: code, buffers, and one large embedding
 LOG_SHARE = 0.1  # of the write budget, reserved for the journal and the event log
 
 
