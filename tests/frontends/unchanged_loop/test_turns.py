@@ -47,6 +47,7 @@ def test_a_skipped_first_batch_does_not_cost_the_later_epochs_their_progress(mac
     assert machines.share_of_examples() < 1.15
 
 
+@pytest.mark.parametrize("machines", [["--set=job.exact_epochs=true"]], indirect=True)
 def test_the_backward_passes_mark_the_batches_of_a_loop_without_a_loader(machines):
     machines.together("drawn_batches", loss="", a={"meets_at": 6}, b={"meets_at": 6})
     machines.all_succeed()

@@ -19,9 +19,13 @@ def test_unprotected_sgd_needs_frequent_merges_however_long_its_job_is(inner_ste
     assert planned_stride("linear", 10**6, inner_steps) == pytest.approx(stride)
 
 
-@pytest.mark.parametrize("evidence", [{"is_scale_invariant": True}, {"has_tuned_rate": True}, {"is_settled": False}])
+@pytest.mark.parametrize("evidence", [{"is_scale_invariant": True}, {"has_tuned_rate": True}])
 def test_other_long_jobs_with_such_steps_may_merge_rarely(evidence):
     assert planned_stride("linear", 10**6, 32, **evidence) >= 2
+
+
+def test_sgd_keeps_several_workers_at_a_short_stride_while_it_may_yet_prove_protected():
+    assert planned_stride("linear", 10**6, 32, is_settled=False) == pytest.approx(4 / 3)
 
 
 def test_even_two_workers_need_fifty_merges():

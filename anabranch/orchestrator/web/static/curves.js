@@ -5,7 +5,7 @@ import { Lines, rates } from "./charts.js";
 import { $ } from "./dom.js";
 import { count, duration, loss, percent } from "./format.js";
 import { known } from "./known.js";
-import { drawScriptCurves } from "./script-curves.js";
+import { drawScriptCurves } from "./script_curves.js";
 import { inUnits } from "./units.js";
 import { View } from "./views.js";
 
