@@ -51,6 +51,7 @@ class Quality:
         workers = drift.equal_workers(self._weights)
         facts = _facts(self._job, 0.0)
         if facts.is_fragile:
-            return drift.fragile_excess(workers, self._inner_steps, discount * len(self._weights), facts.steps)
+            gain = discount * len(self._weights)
+            return drift.fragile_excess(workers, self._inner_steps, gain, facts.steps, self._job.noise)
         gain = max(1.0, discount * self._oversize)
         return drift.excess(workers, self._inner_steps, gain, facts.steps)

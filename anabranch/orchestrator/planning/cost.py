@@ -113,7 +113,10 @@ class PlanCost:
         excess = drift.excess(workers, real_steps, shortest_stride, job.steps)
         if job.is_fragile:
             gain = 1.0 if job.exact_epochs else len(self.speeds) * least_discount  # The user has chosen that.
-            excess = drift.fragile_excess(workers, real_steps, gain, job.steps)
+            excess = drift.fragile_excess(workers, real_steps, gain, job.steps, job.gradients.noise)
+        elif job.may_be_fragile and self.candidate.mode != "turns" and workers > 1:
+            # Smaller batches do lasting harm before that is certain, and only turns can make up for them.
+            excess = drift.rarity(workers, real_steps, job.steps)
         return PlanForecast(
             self.candidate, inner_steps, discount, seconds, excess, drift.useful_share(workers, merges)
         )

@@ -16,7 +16,8 @@ TYPICAL_DRIFT = 0.2  # It fits the trials best, and decides how short an H is wo
 MERGES_PER_WORKER = 31.4  # With so many for each further worker, a drift of 1.4 still leaves a share of 0.8.
 LEAST_MERGES = 50  # With 33, two workers at their full stride have harmed a transformer.
 FRAGILE_MAX_H = 12  # Late versions have harmed SGD without BatchNorm from 16 on, and in long jobs too.
-FRAGILE_LEAD = 4  # Such a job tolerates this value of H · (gain − 1).
+FRAGILE_LEAD = 4  # Such a job tolerates this value of H · (gain − 1),
+FRAGILE_NOISE = 32  # and more in proportion to a gradient noise above this. The harmed jobs had less.
 FREQUENT_MERGES = 32  # Up to this value of H · (workers − 1), a short job keeps its quality too.
 
 
@@ -34,13 +35,18 @@ def longest_stride(workers: float, inner_steps: float, steps: int) -> float:
     return steps / inner_steps / max(LEAST_MERGES, MERGES_PER_WORKER * (workers - 1))
 
 
-def fragile_gain(inner_steps: float) -> float:
+def _tolerated_lead(noise: float | None) -> float:
+    """Gradients that are nearly all noise hardly react to the last steps, and so hardly to the workers' drift."""
+    return FRAGILE_LEAD * max(1.0, (noise or 0.0) / FRAGILE_NOISE)
+
+
+def fragile_gain(inner_steps: float, noise: float | None) -> float:
     """Return how many times an example may count for one worker, under SGD without a protecting normalization.
 
     A quarter of the batch shakes that worker's weights as much as four times the rate does, so both have a gain of 4.
     A slow worker has a higher gain and less weight, so the weighted mean is the discount times the number of workers.
     """
-    return 1 + FRAGILE_LEAD / min(inner_steps, FRAGILE_MAX_H)
+    return 1 + _tolerated_lead(noise) / min(inner_steps, FRAGILE_MAX_H)
 
 
 def rarity(workers: float, inner_steps: float, steps: int) -> float:
@@ -56,9 +62,9 @@ def excess(workers: float, inner_steps: float, stride: float, steps: int) -> flo
     return min(rarity(workers, inner_steps, steps), stride / longest_stride(workers, inner_steps, steps))
 
 
-def fragile_excess(workers: float, inner_steps: float, gain: float, steps: int) -> float:
+def fragile_excess(workers: float, inner_steps: float, gain: float, steps: int, noise: float | None) -> float:
     """Return the `excess` of a fragile job, which a greater length does not help."""
     if workers <= 1:
         return 0.0
     lead = inner_steps * (gain - 1)
-    return max(rarity(workers, inner_steps, steps), inner_steps / FRAGILE_MAX_H, lead / FRAGILE_LEAD)
+    return max(rarity(workers, inner_steps, steps), inner_steps / FRAGILE_MAX_H, lead / _tolerated_lead(noise))

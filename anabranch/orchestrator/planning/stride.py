@@ -92,7 +92,7 @@ def allowed(job: TrainingFacts, oversize: float, speeds: list[float], inner_step
 def _fragile_limit(job: TrainingFacts, count: int, inner_steps: float) -> float:
     """It applies from the first step, because early harm lasts to the end."""
     if job.may_be_fragile and not job.exact_epochs:
-        return drift.fragile_gain(inner_steps) / count
+        return drift.fragile_gain(inner_steps, job.gradients.noise) / count
     return 1.0
 
 

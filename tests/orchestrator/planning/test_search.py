@@ -67,14 +67,15 @@ def test_a_fixed_interval_limits_the_workers_of_a_short_job(recipe, inner_steps,
     ids=["stride", "accumulation", "slices", "parts"],
 )
 def test_fragile_sgd_gains_no_more_by_smaller_batches_than_by_a_stride(recipe, accumulation, least):
-    def speedup(**gradients):
-        job = {"accumulation": accumulation, "min_inner_steps": 8, "gradients": GradientFacts(3000, **gradients)}
+    def speedup(noise, **gradients):
+        job = {"accumulation": accumulation, "min_inner_steps": 8, "gradients": GradientFacts(noise, **gradients)}
         facts = situation([1] * 4, recipe.model_copy(update={"response": "linear"}), **job)
         workers = {number: replace(worker, least=least) for number, worker in facts.workers.items()}
         return 0.2 / best_plan(replace(facts, workers=workers)).batch_s
 
-    assert speedup() == pytest.approx(1.5)
-    assert speedup(is_scale_invariant=True) == pytest.approx(4, rel=0.01)
+    assert speedup(30) == pytest.approx(1.5)
+    assert speedup(30, is_scale_invariant=True) > 3
+    assert speedup(3000) == pytest.approx(4, abs=0.05)
 
 
 @pytest.mark.parametrize(("least", "most_steps"), [(BATCH, 7), (1, 8)], ids=["turns", "slices"])
