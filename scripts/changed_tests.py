@@ -26,7 +26,7 @@ INDIRECT = {
     "anabranch/identity/": ["tests/host/jobs", "tests/released"],
     "anabranch/frontends/": ["tests/frontends/comparison", "tests/frontends/trainers", "tests/job/test_launch.py"],
     "anabranch/job/": ["tests/frontends/comparison"],
-    "anabranch/launch/hook/": ["tests/launch/local", "tests/job/test_launch.py"],
+    "anabranch/hook/": ["tests/launch/local", "tests/job/test_launch.py"],
     "anabranch/frontends/share_loop/": ["tests/frontends/comparison", "tests/examples/test_shared_loops.py"],
     "anabranch/workers/member/": ["tests/fundamentals", "tests/promises"],
     "compose.yaml": ["tests/examples"],

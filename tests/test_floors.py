@@ -14,7 +14,7 @@ from anabranch._util.compat import tomllib
 from anabranch._version import OLDEST_PYTHON, OLDEST_TORCH
 from anabranch.cli import typer_check
 from anabranch.errors import UsageError
-from anabranch.launch.hook.startup import sitecustomize
+from anabranch.hook.startup import sitecustomize
 from anabranch.queue.protocol import host, messages
 
 ROOT = Path(__file__).parents[1]

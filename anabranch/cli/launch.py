@@ -395,7 +395,7 @@ def _launch_on_machines(
 def _launch_one_worker(where: str, command: list[str], worker: _WorkerOptions) -> None:
     """Run the program on this machine as one worker of a run (`launch/local/`), and exit as it does."""
     start_up.load("anabranch.launch.local.launch", "anabranch.launch.local.seeds")
-    from anabranch.launch.hook import late_url
+    from anabranch.hook import late_url
     from anabranch.launch.local import launch as local
     from anabranch.launch.local.presence import present
     from anabranch.launch.local.seeds import draw_for, scheduler_group

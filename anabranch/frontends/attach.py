@@ -16,9 +16,9 @@ from typing import Any
 
 from anabranch.errors import AnabranchError
 from anabranch.frontends.huggingface.own_seed import note_seed
-from anabranch.launch.hook import guards, other_front_ends
-from anabranch.launch.hook.options import launched, note_start
-from anabranch.launch.hook.startup.sitecustomize import TRAINERS
+from anabranch.hook import guards, other_front_ends
+from anabranch.hook.options import launched, note_start
+from anabranch.hook.startup.sitecustomize import TRAINERS
 from anabranch.workers.common.patching import replace, wrap_class
 
 UNCHANGED_LOOPS = "anabranch.frontends.unchanged_loop.hooks"

@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from anabranch._util.compat import tomllib
+from anabranch.hook.marks import is_placeholder
+from anabranch.hook.options import files_seen, launched
+from anabranch.hook.startup.sitecustomize import SETTINGS
 from anabranch.identity.machine import HARDWARE, PATH, is_local, names_the_machine, portable, short_digest
 from anabranch.identity.source_code import is_project
-from anabranch.launch.hook.marks import is_placeholder
-from anabranch.launch.hook.options import files_seen, launched
-from anabranch.launch.hook.startup.sitecustomize import SETTINGS
 from anabranch.queue.protocol.host import Input, Role
 
 MAX_FILES = 32

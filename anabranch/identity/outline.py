@@ -16,6 +16,7 @@ import numpy as np
 import torch
 from torch.utils.data import Subset
 
+from anabranch.hook.options import LaunchOptions, launched
 from anabranch.identity.captured_values import CapturedValues
 from anabranch.identity.configuration import (
     configuration_of,
@@ -29,7 +30,6 @@ from anabranch.identity.machine import short_digest
 from anabranch.identity.script import Script
 from anabranch.identity.source_code import PARSED_BYTES, QUICKLY_PARSED_BYTES, SourceCode
 from anabranch.identity.trials.probe import probed_loss
-from anabranch.launch.hook.options import LaunchOptions, launched
 from anabranch.queue.protocol.host import OUTLINE_REVISION, Input, Outline
 from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.model.description import described

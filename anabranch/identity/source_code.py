@@ -14,9 +14,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from anabranch.hook.options import files_seen
 from anabranch.identity.machine import MACHINE_OPTIONS, PATH, SCRIPT, is_location, short_digest
 from anabranch.identity.notebook_cells import notebook_code
-from anabranch.launch.hook.options import files_seen
 
 PARSED_BYTES = 1 << 20  # A package that is larger, such as a library's clone, is compared byte by byte.
 QUICKLY_PARSED_BYTES = 1 << 17  # This limit applies where every worker waits for the comparison.

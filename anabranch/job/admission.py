@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from anabranch.errors import DatasetMismatch, UsageError
+from anabranch.hook.options import launched
 from anabranch.identity.script import Script
 from anabranch.identity.trials.independence import LossTrial
 from anabranch.job.facts import JobFacts
@@ -22,7 +23,6 @@ from anabranch.job.remedies import how_to_set
 from anabranch.job.selection import choice_of
 from anabranch.job.splitting import Splitting, choose_splitting, split_by_groups
 from anabranch.job.verification import check_joined, check_order
-from anabranch.launch.hook.options import launched
 from anabranch.queue.protocol.messages import JobRecipe, JobStatus
 from anabranch.spec import RunSpec
 from anabranch.workers.common.notes import rank_and_size, show

@@ -9,7 +9,7 @@ from typing import Any
 
 from anabranch._util import compat
 from anabranch.errors import ServerError
-from anabranch.launch.hook.options import launched
+from anabranch.hook.options import launched
 from anabranch.queue.protocol.keys import CORE_FIELD
 from anabranch.queue.protocol.messages import STATE_LIMIT, Claim, pack, read_claims, unpack
 from anabranch.queue.protocol.record_changes import NEW_PREFIX, latest

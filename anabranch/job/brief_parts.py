@@ -6,7 +6,7 @@ import time
 from collections import defaultdict
 from statistics import median
 
-from anabranch.launch.hook.brief import brief_run
+from anabranch.hook.brief import brief_run
 from anabranch.queue.protocol.messages import JobStatus
 from anabranch.workers.member.steps.step_cost import StepCost
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from anabranch.launch.hook import host_move, marks
-from anabranch.launch.hook.options import keep_draw, launched
+from anabranch.hook import host_move, marks
+from anabranch.hook.options import keep_draw, launched
 from anabranch.queue.protocol.host import Outline
 
 NO_HOST = 0  # the number of the one job of a run without a host

@@ -10,6 +10,8 @@ from functools import partial
 from typing import Any
 
 from anabranch.errors import AnabranchError, ServerError, UsageError
+from anabranch.hook.brief import brief_run
+from anabranch.hook.options import launched
 from anabranch.job import time_account
 from anabranch.job.attachments import outlasting_outages
 from anabranch.job.brief_parts import BriefParts
@@ -20,8 +22,6 @@ from anabranch.job.optimizer.scaling import Factors, Scaling, exchange_tuned_rat
 from anabranch.job.optimizer.stride_evidence import StrideEvidence
 from anabranch.job.spares import SpareNotice, adopt_missed_versions
 from anabranch.job.step_clock import StepClock
-from anabranch.launch.hook.brief import brief_run
-from anabranch.launch.hook.options import launched
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.messages import Capacity, JobRecipe, JobStatus
 from anabranch.workers.member.steps.data_ranges import DataFeed, Items, JobRequest

@@ -12,10 +12,10 @@ from functools import partial
 from typing import Any
 
 from anabranch.errors import UsageError
+from anabranch.hook.options import launched, with_launch_options
 from anabranch.identity.captured_values import project_code
 from anabranch.identity.script import Script
 from anabranch.job.worker import JobWorker
-from anabranch.launch.hook.options import launched, with_launch_options
 from anabranch.workers.common.arguments import real, whole
 from anabranch.workers.common.notes import is_rank_0, show
 from anabranch.workers.sampling.order import plain_loader

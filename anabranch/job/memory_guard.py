@@ -14,9 +14,9 @@ import torch
 from torch.overrides import _get_current_function_mode
 from torch.utils.data import DistributedSampler, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
+from anabranch.hook.brief import brief_run
 from anabranch.identity.script import Script
 from anabranch.job.refusal import refuse
-from anabranch.launch.hook.brief import brief_run
 from anabranch.workers.common.torch_versions import without_compilation
 from anabranch.workers.model.comparison import allowed
 from anabranch.workers.model.dataflow import Dataflow

@@ -20,6 +20,9 @@ import torch
 from anabranch._util import compat
 from anabranch._util.loops import run_async
 from anabranch.errors import AnabranchError, CommandRefused, MemberRefused, ServerUnreachable, UsageError
+from anabranch.hook import host_move
+from anabranch.hook.brief import brief_run
+from anabranch.hook.options import LaunchOptions, launched, member_name, note_start
 from anabranch.identity.disclosure.keys import users_key
 from anabranch.identity.disclosure.outlines import Sealer
 from anabranch.identity.disclosure.report import report
@@ -29,9 +32,6 @@ from anabranch.identity.script import Script
 from anabranch.identity.source_code import script_file
 from anabranch.job.departure import UNFINISHED
 from anabranch.job.history import NO_HOST, JobHistory, own_folder
-from anabranch.launch.hook import host_move
-from anabranch.launch.hook.brief import brief_run
-from anabranch.launch.hook.options import LaunchOptions, launched, member_name, note_start
 from anabranch.queue.client.connection import connect, plainly
 from anabranch.queue.client.retries import REPLY_S, STALL
 from anabranch.queue.client.server_errors import is_unanswered, out_of_reach

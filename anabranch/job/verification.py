@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import Any
 
 from anabranch.errors import DatasetMismatch, MalformedMessage, UsageError
+from anabranch.hook.options import launched
 from anabranch.identity.comparison import ScriptDifference, decisive, differences, named, remedy
 from anabranch.identity.configuration import optimizer_settings
 from anabranch.identity.disclosure.keys import script_key, users_key
@@ -22,7 +23,6 @@ from anabranch.identity.outline import outline_of
 from anabranch.identity.script import Script
 from anabranch.job.facts import JobFacts
 from anabranch.job.selection import JobChoice
-from anabranch.launch.hook.options import launched
 from anabranch.queue.protocol.host import VISIT_BYTES, Outline
 from anabranch.queue.protocol.messages import FACT_LIMIT, JobRecipe, JobStatus
 from anabranch.workers.common.notes import rank_and_size

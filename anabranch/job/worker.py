@@ -7,6 +7,7 @@ from contextlib import ExitStack, contextmanager
 from enum import Enum, auto
 from typing import Any, NoReturn, TypeVar
 
+from anabranch.hook.brief import brief_run
 from anabranch.identity.script import Script
 from anabranch.job.admission import Admission
 from anabranch.job.departure import end_script
@@ -20,7 +21,6 @@ from anabranch.job.progress import EpochPosition, JobProgress
 from anabranch.job.rank_zero import RankZero
 from anabranch.job.result import JobResult
 from anabranch.job.selection import note_finish
-from anabranch.launch.hook.brief import brief_run
 from anabranch.workers.common.notes import rank_and_size, show
 from anabranch.workers.sampling.streams import StreamSource
 from anabranch.workers.session.controls import Controls

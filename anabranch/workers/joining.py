@@ -9,9 +9,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from anabranch.launch.hook import marks
-from anabranch.launch.hook.brief import brief_run
-from anabranch.launch.hook.options import launched, member_name, note_start, with_launch_options
+from anabranch.hook import marks
+from anabranch.hook.brief import brief_run
+from anabranch.hook.options import launched, member_name, note_start, with_launch_options
 from anabranch.queue.client.url import RunUrl
 from anabranch.serving.readings import Hook, Source
 from anabranch.workers.common.arguments import whole

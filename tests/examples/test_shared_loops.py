@@ -9,7 +9,7 @@ import sys
 import pytest
 import torch
 
-from anabranch.launch.hook.options import LaunchOptions
+from anabranch.hook.options import LaunchOptions
 from tests.support import zygote
 from tests.support.training.examples import EXAMPLES, TORCHRUN
 from tests.support.up import up
@@ -59,7 +59,7 @@ def test_the_accelerate_example_learns_in_a_run_under_torchrun(tmp_path):
 def test_a_launched_program_that_has_not_joined_is_told_once_at_its_first_step_and_continues(has_joined, tmp_path):
     program = f"""
 import sys, torch
-from anabranch.launch.hook.options import note_start
+from anabranch.hook.options import note_start
 if {has_joined}:
     note_start()
 optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())

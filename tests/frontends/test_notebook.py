@@ -15,7 +15,7 @@ import torch
 
 import anabranch
 from anabranch.errors import UsageError
-from anabranch.launch.hook.options import launched
+from anabranch.hook.options import launched
 from tests.support.tools import packages_path, require
 from tests.support.wait import wait_until_sync
 

@@ -9,9 +9,9 @@ import pytorch_lightning.trainer.trainer
 import transformers.trainer
 
 from anabranch.frontends.attach import attach
+from anabranch.hook.startup.sitecustomize import FilesSeen
 from anabranch.identity.disclosure.outlines import Sealer
 from anabranch.job import selection
-from anabranch.launch.hook.startup.sitecustomize import FilesSeen
 
 
 def ask(url, name, choice, *, again):

@@ -17,9 +17,9 @@ import pytest
 import torch
 
 from anabranch.frontends import ATTACH
+from anabranch.hook.options import LaunchOptions
 from anabranch.host.jobs.assignment import HostSituation, decide
 from anabranch.host.jobs.records import JobRecord
-from anabranch.launch.hook.options import LaunchOptions
 from anabranch.queue.protocol.host import AssignmentRequest, Outline
 from tests.support.zygote import ForkedTrainer
 

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import anabranch
 from anabranch.errors import DatasetMismatch, ServerError, UsageError
-from anabranch.launch.hook.options import VARIABLE, LaunchOptions
+from anabranch.hook.options import VARIABLE, LaunchOptions
 from anabranch.workers.member.log_lines import Waiting
 from tests.support.harness import bench
 from tests.support.training.sessions import equal, parameters, run_model, spec_of, tiny

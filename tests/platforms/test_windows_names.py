@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
+from anabranch.hook import catch_up_files
+from anabranch.hook.startup import sitecustomize
 from anabranch.identity.machine import is_location
-from anabranch.launch.hook import catch_up_files
-from anabranch.launch.hook.startup import sitecustomize
 from anabranch.launch.ssh.plan import local_environment
 
 

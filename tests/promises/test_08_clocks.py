@@ -44,7 +44,7 @@ REMARKS = {
     ("cli/studies.py", "chaos"),  # the same
     ("cli/studies.py", "show"),  # an event's own time, as people read it
     ("host/jobs/summary.py", "_update_workers_and_time"),  # when a job began and how long it took, for people
-    ("launch/hook/file_stamps.py", "stamp"),  # whether a file has changed; compared on its own machine only
+    ("hook/file_stamps.py", "stamp"),  # whether a file has changed; compared on its own machine only
     ("launch/ssh/host/host_copy.py", "_has"),  # likewise
     ("launch/ssh/host/host_copy.py", "upload"),  # likewise
     ("launch/ssh/remote/host_files.py", "send"),  # likewise
@@ -65,15 +65,15 @@ REMARKS = {
     ("identity/names.py", "is_clock_reading"),  # whether a variable of the script holds this machine's time
     ("identity/trials/snapshot.py", "_read_clocks"),  # the same
     # These tell a file's version by its time, or compare times of one machine and its disk, never of two machines.
-    ("launch/hook/file_layout.py", "files"),
-    ("launch/hook/file_stamps.py", "copy_with_time"),
-    ("launch/hook/file_stamps.py", "files_in"),
-    ("launch/hook/file_stamps.py", "is_unchanged"),
-    ("launch/hook/guards.py", "check_file"),
-    ("launch/hook/lookups.py", "append"),
-    ("launch/hook/marks.py", "changed_ns"),
-    ("launch/hook/marks.py", "first_joined_at"),
-    ("launch/hook/timeline.py", "_append"),
+    ("hook/file_layout.py", "files"),
+    ("hook/file_stamps.py", "copy_with_time"),
+    ("hook/file_stamps.py", "files_in"),
+    ("hook/file_stamps.py", "is_unchanged"),
+    ("hook/guards.py", "check_file"),
+    ("hook/lookups.py", "append"),
+    ("hook/marks.py", "changed_ns"),
+    ("hook/marks.py", "first_joined_at"),
+    ("hook/timeline.py", "_append"),
     ("launch/ssh/inputs/check.py", "_earlier_files"),
     ("launch/ssh/inputs/transfers.py", "_file_in_stream"),
     ("launch/ssh/outputs/arrivals.py", "versions_of"),

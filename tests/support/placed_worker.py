@@ -14,8 +14,8 @@ from types import SimpleNamespace
 
 from anabranch._util import compat
 from anabranch.errors import MachineFailed
-from anabranch.launch.hook import marks
-from anabranch.launch.hook.options import LaunchOptions
+from anabranch.hook import marks
+from anabranch.hook.options import LaunchOptions
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.display.activity import MachineActivity
 from anabranch.launch.ssh.inputs import check, link_check, proposal, remedy, transfers

@@ -11,7 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from anabranch._util import compat
-from anabranch.launch.hook import marks, save_tracker
+from anabranch.hook import marks, save_tracker
 from anabranch.launch.ssh import ending
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.holdings import MachineHolding

@@ -11,7 +11,7 @@ import sys
 import time
 from pathlib import Path
 
-from anabranch.launch.hook.options import note_start
+from anabranch.hook.options import note_start
 
 SENDING_S = 1.0  # during which a duplicate would arrive
 

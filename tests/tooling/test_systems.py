@@ -16,7 +16,7 @@ POSIX_ONLY = (
     "chaos/",
     "checkpoints/location.py",
     "host/",
-    "launch/hook/file_wrappers.py",
+    "hook/file_wrappers.py",
     "launch/local/process_family.py",
     "launch/local/signal_relay.py",
     "launch/local/supervision.py",

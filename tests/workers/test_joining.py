@@ -10,7 +10,7 @@ import torch
 
 import anabranch
 from anabranch.errors import UsageError
-from anabranch.launch.hook.options import VARIABLE, LaunchOptions
+from anabranch.hook.options import VARIABLE, LaunchOptions
 from anabranch.serving.readings import Source
 from anabranch.workers import evaluator as evaluator_module
 from anabranch.workers import joining

@@ -21,11 +21,11 @@ from anabranch.commands.estimate import protection
 from anabranch.commands.estimate.observer import MEASURING_S, BriefObserver
 from anabranch.commands.estimate.profile import ScriptNotes, ScriptProfile
 from anabranch.errors import UsageError
+from anabranch.hook import marks
+from anabranch.hook.brief import files
+from anabranch.hook.brief.brief_run import BriefRun
+from anabranch.hook.file_layout import FileLayout
 from anabranch.host.up import Led, lead, run_stored
-from anabranch.launch.hook import marks
-from anabranch.launch.hook.brief import files
-from anabranch.launch.hook.brief.brief_run import BriefRun
-from anabranch.launch.hook.file_layout import FileLayout
 from anabranch.launch.ssh.release import module_arguments
 from anabranch.launch.ssh.remote import folder as worker_folder
 from anabranch.orchestrator.options import LeadOptions

@@ -10,9 +10,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from anabranch.errors import UsageError
-from anabranch.launch.hook.brief import services
-from anabranch.launch.hook.file_layout import FileLayout
-from anabranch.launch.hook.private_files import CACHE_VARIABLES
+from anabranch.hook.brief import services
+from anabranch.hook.file_layout import FileLayout
+from anabranch.hook.private_files import CACHE_VARIABLES
 from anabranch.launch.local import write_limits
 
 _DEVICES = ("/dev", "/proc")  # CUDA writes to both.

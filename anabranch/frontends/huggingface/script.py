@@ -11,9 +11,9 @@ from typing import Any
 from anabranch.frontends.huggingface.own_seed import has_own_seed
 from anabranch.frontends.huggingface.trl_generation import groups_of, shares_generations
 from anabranch.frontends.trainers.independence import trainer_independence
+from anabranch.hook.options import with_launch_options
 from anabranch.identity.configuration import configuration_of
 from anabranch.identity.script import Script
-from anabranch.launch.hook.options import with_launch_options
 from anabranch.workers.common.patching import replace
 
 # The outline has these under other names, which do not depend on the release of transformers.

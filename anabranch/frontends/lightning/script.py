@@ -15,9 +15,9 @@ from torch.utils.data import DataLoader
 from anabranch.errors import UsageError
 from anabranch.frontends.lightning.checks import callbacks_of_kind, check_trainer
 from anabranch.frontends.trainers.independence import lightning_independence
+from anabranch.hook.options import with_launch_options
 from anabranch.identity.configuration import configuration_of
 from anabranch.identity.script import Script
-from anabranch.launch.hook.options import with_launch_options
 from anabranch.workers.common.patching import replace
 from anabranch.workers.sampling.iterables import Batches
 

@@ -32,13 +32,13 @@ from anabranch.frontends.share_loop.state.variables import LoopVariables
 from anabranch.frontends.share_loop.step import LoopStep
 from anabranch.frontends.share_loop.step_monitor import StepMonitor
 from anabranch.frontends.share_loop.step_selector import StepSelector
+from anabranch.hook.options import connected, launched, writes_for_its_machine
 from anabranch.identity.disclosure.keys import script_key
 from anabranch.identity.disclosure.references import References
 from anabranch.identity.script import Script
 from anabranch.job.refusal import refuse
 from anabranch.job.selection import join_job
 from anabranch.job.worker import JobWorker
-from anabranch.launch.hook.options import connected, launched, writes_for_its_machine
 from anabranch.workers.common.notes import show
 from anabranch.workers.session.generators import training_draws
 

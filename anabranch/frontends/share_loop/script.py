@@ -7,9 +7,9 @@ from typing import Any
 import torch
 
 from anabranch.frontends.share_loop.plan import LoopPlan
+from anabranch.hook.options import with_launch_options
 from anabranch.identity.captured_values import project_code
 from anabranch.identity.script import Script
-from anabranch.launch.hook.options import with_launch_options
 from anabranch.workers.model.tensors import is_sharded
 
 

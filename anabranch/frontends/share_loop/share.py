@@ -14,9 +14,9 @@ from anabranch.frontends.share_loop.interface import Loop
 from anabranch.frontends.share_loop.launched import LaunchedLoop
 from anabranch.frontends.share_loop.plan import LoopPlan, is_function, length_of
 from anabranch.frontends.share_loop.standalone import StandaloneLoop
+from anabranch.hook.options import launched
 from anabranch.identity.disclosure.values import is_stateful
 from anabranch.job.job import total_steps
-from anabranch.launch.hook.options import launched
 from anabranch.queue.client.url import URL_VARIABLE
 from anabranch.workers.common.arguments import whole
 from anabranch.workers.common.notes import show

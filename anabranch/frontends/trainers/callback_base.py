@@ -14,11 +14,11 @@ import torch
 
 from anabranch._util.compat import Self
 from anabranch.errors import UsageError
+from anabranch.hook.options import with_launch_options
 from anabranch.identity.disclosure.schema import is_needed_metric
 from anabranch.identity.script import Script
 from anabranch.job.selection import join_job
 from anabranch.job.worker import JobWorker
-from anabranch.launch.hook.options import with_launch_options
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.messages import DATASET_SIZE
 from anabranch.workers.common.arguments import real

@@ -10,8 +10,8 @@ from anabranch._util.system import locks
 from anabranch.frontends.unchanged_loop.membership.link import LoopStatus
 from anabranch.frontends.unchanged_loop.membership.speed import BatchTimes
 from anabranch.frontends.unchanged_loop.slicing.slices import SliceLimits
-from anabranch.launch.hook.brief import brief_run
-from anabranch.launch.hook.options import launched
+from anabranch.hook.brief import brief_run
+from anabranch.hook.options import launched
 from anabranch.workers.common.notes import show
 
 NO_GAIN = "Further machines cannot finish this job sooner"

@@ -32,9 +32,9 @@ from anabranch.frontends.unchanged_loop.tracking.accumulation import Accumulatio
 from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
 from anabranch.frontends.unchanged_loop.tracking.failures import ScriptFailures
 from anabranch.frontends.unchanged_loop.tracking.registry import Registry
+from anabranch.hook import other_front_ends, trainers
+from anabranch.hook.options import launched, starts_again
 from anabranch.job.departure import UNFINISHED
-from anabranch.launch.hook import other_front_ends, trainers
-from anabranch.launch.hook.options import launched, starts_again
 from anabranch.workers.common.notes import show
 
 if TYPE_CHECKING:

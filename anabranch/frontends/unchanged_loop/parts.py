@@ -29,7 +29,7 @@ from anabranch.frontends.unchanged_loop.turns.draws import RandomStates
 from anabranch.frontends.unchanged_loop.turns.running_statistics import RunningStatistics
 from anabranch.frontends.unchanged_loop.turns.skipped_turns import SkippedTurns
 from anabranch.frontends.unchanged_loop.turns.turn_taking import TurnTaking
-from anabranch.launch.hook.options import launched
+from anabranch.hook.options import launched
 
 
 class LoopSetup(NamedTuple):

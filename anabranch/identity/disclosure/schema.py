@@ -89,7 +89,7 @@ FACTS: dict[str, Content] = {
     "reason to start again|too late to start again|early end at a repetition|skipped batches": "numbers",
     r"(end|missed pauses) of worker \d+|position after \d+ trained batches \d+": "numbers",
     r"(actions in )?pause at \d+": "numbers",  # `unchanged_loop/past/history.py`
-    r"run \d+ in (W&B|MLflow)( without worker \d+)?": "own",  # its id (`launch/hook/trackers/runs.py`)
+    r"run \d+ in (W&B|MLflow)( without worker \d+)?": "own",  # its id (`hook/trackers/runs.py`)
     r"name of worker \d+": "own",  # `unchanged_loop/past/exchange.py`
     "reason for whole batches|kind of loss is confirmed": "numbers",  # `unchanged_loop/slicing/slice_check.py`
     "checksum of the last weights": "numbers",  # `unchanged_loop/membership/ending.py`

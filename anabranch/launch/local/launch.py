@@ -21,9 +21,9 @@ from anabranch._util import compat
 from anabranch._util.system import processes, signals
 from anabranch.errors import CommandRefused, ServerUnreachable, UsageError
 from anabranch.frontends import ATTACH
-from anabranch.launch.hook import catch_up_files, marks
-from anabranch.launch.hook.brief import brief_run
-from anabranch.launch.hook.options import AGAIN_SUFFIX, UNFINISHED_SUFFIX, LaunchOptions
+from anabranch.hook import catch_up_files, marks
+from anabranch.hook.brief import brief_run
+from anabranch.hook.options import AGAIN_SUFFIX, UNFINISHED_SUFFIX, LaunchOptions
 from anabranch.launch.local import unattached, write_limits
 from anabranch.launch.local.process_family import Family
 from anabranch.queue.client.connection import CONNECT_S, connect, plainly

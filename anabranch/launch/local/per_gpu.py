@@ -21,8 +21,8 @@ from typing import Any
 
 from anabranch._util.system import processes, signals
 from anabranch.errors import UsageError
-from anabranch.launch.hook import marks
-from anabranch.launch.hook.private_files import PrivateFiles
+from anabranch.hook import marks
+from anabranch.hook.private_files import PrivateFiles
 from anabranch.launch.local import gpus
 from anabranch.queue.client.url import URL_VARIABLE
 

@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from anabranch.launch.hook.trainers import started_trainers
+from anabranch.hook.trainers import started_trainers
 from anabranch.launch.local.process_family import Family, ProcessInfo, send
 
 # These are names, because Windows lacks some of the signals.

@@ -20,7 +20,7 @@ from enum import Enum, auto
 from pathlib import Path
 
 from anabranch._util.system import IS_LINUX, signals
-from anabranch.launch.hook.trainers import started_trainers
+from anabranch.hook.trainers import started_trainers
 from anabranch.launch.local import process_family
 from anabranch.launch.local.process_family import Family, send
 from anabranch.launch.local.signal_relay import RELAYED_SIGNALS, SignalRelay, is_terminating, live_trainers

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from anabranch._util.system import IS_WINDOWS, processes
 from anabranch.errors import UsageError
-from anabranch.launch.hook.startup.sitecustomize import TORCH_USERS
+from anabranch.hook.startup.sitecustomize import TORCH_USERS
 from anabranch.launch.local.process_family import Family
 
 

@@ -21,7 +21,7 @@ from ctypes.wintypes import HANDLE
 from pathlib import Path
 
 from anabranch._util.system import signals, windows
-from anabranch.launch.hook import trainers
+from anabranch.hook import trainers
 from anabranch.launch.local.process_family import Family, ProcessInfo
 from anabranch.launch.local.supervision import LINGER_S, MustEnd
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from anabranch.launch.hook.machine_paths import is_weights
+from anabranch.hook.machine_paths import is_weights
 from anabranch.launch.ssh import holdings
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines.machine import Machine

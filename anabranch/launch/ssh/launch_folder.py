@@ -23,8 +23,8 @@ from pydantic import BaseModel, Field, ValidationError
 
 from anabranch._util.system import locks
 from anabranch.errors import UsageError
+from anabranch.hook.file_stamps import stamp
 from anabranch.host.run_setup.run_directory import RunDirectory
-from anabranch.launch.hook.file_stamps import stamp
 from anabranch.launch.ssh.holdings import HOST_FOLDER, MachineHolding, host_folder
 from anabranch.launch.ssh.plan.packages import Packages
 from anabranch.launch.ssh.plan.project import OURS, Project

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 
 from anabranch._util import compat
 from anabranch.errors import AnabranchError, MachineFailed, UsageError
-from anabranch.launch.hook import marks
+from anabranch.hook import marks
 from anabranch.launch.ssh import data_deletion, holdings, requests
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.ending import EXIT_ERROR

@@ -21,7 +21,7 @@ from typing import Any
 import torch
 
 from anabranch.errors import UsageError
-from anabranch.launch.hook.options import launched
+from anabranch.hook.options import launched
 from anabranch.workers.model.devices import forked_rng
 from anabranch.workers.model.tensors import is_sharded, local
 

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from anabranch.launch.hook.options import launched
+from anabranch.hook.options import launched
 from anabranch.merge.fragments import Fragment, Layout, TensorSpec
 from anabranch.workers.member.versions.adoption import Float32
 from anabranch.workers.model.buffers import SMALL, FragmentBuffers

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from anabranch.errors import MemberRefused, UsageError
-from anabranch.launch.hook.options import launched
+from anabranch.hook.options import launched
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.workers.member.incarnation import Incarnation

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 import numpy as np
 import torch
 
-from anabranch.launch.hook.startup.sitecustomize import IN_TRAINING
+from anabranch.hook.startup.sitecustomize import IN_TRAINING
 from anabranch.workers.data_order import derive_seed, numpy_bit_generator, reseed_globals, restored_globals
 
 #: Seeds that a library has given to torch, although the script has chosen none.

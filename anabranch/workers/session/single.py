@@ -32,7 +32,7 @@ import torch
 from anabranch._util.compat import Self
 from anabranch._util.system import clocks
 from anabranch.errors import LayoutMismatch, MemberRefused, UsageError
-from anabranch.launch.hook.options import with_launch_options
+from anabranch.hook.options import with_launch_options
 from anabranch.merge.fragments import Layout
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 from anabranch.queue.protocol.messages import BEGUN_STEPS, LABEL_LIMIT, MAX_LOGGED, MAX_TOKENS, JobStatus

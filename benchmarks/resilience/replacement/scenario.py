@@ -15,7 +15,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from anabranch.launch.hook import marks
+from anabranch.hook import marks
 from benchmarks.common import live, ssh_machines
 from benchmarks.common.checkout import ROOT
 from benchmarks.common.hosts import linked_hosts

@@ -9,8 +9,8 @@ import pytest
 
 from anabranch.commands.estimate import protection
 from anabranch.errors import UsageError
-from anabranch.launch.hook.brief.brief_run import BriefRun
-from anabranch.launch.hook.options import STARTUP
+from anabranch.hook.brief.brief_run import BriefRun
+from anabranch.hook.options import STARTUP
 from anabranch.launch.local import write_limits
 from anabranch.launch.ssh.host.host_lookup import newest_launch
 from tests.support.planned_launch import planned, write

@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from anabranch.frontends import ATTACH
-from anabranch.launch.hook.options import LaunchOptions
+from anabranch.hook.options import LaunchOptions
 from tests.frontends.comparison.scripts.options import BATCH, Machine
 from tests.support.up import up
 from tests.support.wait import wait_until_sync

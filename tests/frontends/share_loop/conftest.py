@@ -2,7 +2,7 @@ import pytest
 import torch
 
 from anabranch.frontends.share_loop import launched
-from anabranch.launch.hook.options import VARIABLE, LaunchOptions
+from anabranch.hook.options import VARIABLE, LaunchOptions
 from tests.support.training.scripted_run import ScriptedRun
 
 

@@ -5,7 +5,7 @@ import sys
 import pytest
 import torch
 
-from anabranch.launch.hook.options import LaunchOptions
+from anabranch.hook.options import LaunchOptions
 from tests.support import zygote
 from tests.support.training.examples import TORCHRUN
 from tests.support.up import up

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from anabranch.launch.hook.options import LaunchOptions
+from anabranch.hook.options import LaunchOptions
 from tests.support import zygote
 from tests.support.harness import bench, shipped_spec
 

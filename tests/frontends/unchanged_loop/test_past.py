@@ -12,7 +12,7 @@ from anabranch.frontends.unchanged_loop.past import budget
 from anabranch.frontends.unchanged_loop.past.budget import DownloadBudget
 from anabranch.frontends.unchanged_loop.past.copies import find_copies
 from anabranch.frontends.unchanged_loop.past.exchange import Wanted, best_holders
-from anabranch.launch.hook import marks
+from anabranch.hook import marks
 from anabranch.queue.protocol.keys import SYNCHRONIZER
 
 pytestmark = pytest.mark.timeout(300)

@@ -13,7 +13,7 @@ from anabranch._util.loops import run_async
 from anabranch.checkpoints.listing import best_checkpoint
 from anabranch.cli import app
 from anabranch.frontends import ATTACH
-from anabranch.launch.hook.options import LaunchOptions
+from anabranch.hook.options import LaunchOptions
 from anabranch.launch.local.launch import await_run
 from anabranch.launch.local.presence import present
 from anabranch.queue.client.url import RunUrl

@@ -5,12 +5,12 @@ import sys
 
 import pytest
 
+from anabranch.hook.startup.sitecustomize import FilesSeen
 from anabranch.identity.comparison import differences
 from anabranch.identity.configuration import configuration_of
 from anabranch.identity.disclosure import keys
 from anabranch.identity.disclosure.outlines import Sealer, sealed
 from anabranch.identity.disclosure.schema import OUTLINE, check_fact
-from anabranch.launch.hook.startup.sitecustomize import FilesSeen
 from anabranch.queue.protocol.host import Outline, without_aliases
 from tests.identity.outlines import changed, kinds, unsealed
 from tests.support.canaries import found_in

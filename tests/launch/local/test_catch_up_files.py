@@ -6,14 +6,14 @@ import textwrap
 
 import pytest
 
-from anabranch.launch.hook import catch_up_files
+from anabranch.hook import catch_up_files
 
 pytestmark = pytest.mark.processes
 
 PREAMBLE = """
 import os, sys
 from pathlib import Path
-from anabranch.launch.hook.catch_up_files import CatchUpFiles
+from anabranch.hook.catch_up_files import CatchUpFiles
 files = CatchUpFiles(Path(sys.argv[1]), os.getcwd())
 """
 

@@ -38,6 +38,17 @@ def test_a_missing_program_is_named(url):
     assert (done.returncode, "cannot start 'no-such-program'" in done.stderr) == (2, True)
 
 
+def test_a_script_whose_environment_has_an_older_release_is_told_to_upgrade_it(url, tmp_path):
+    for package in ("anabranch", "wandb"):
+        (tmp_path / package).mkdir()
+        (tmp_path / package / "__init__.py").touch()
+    # Without `site`, an editable installation cannot supply the missing package.
+    (tmp_path / "train.py").write_text("import sitecustomize, wandb\n")
+    done = launch(url, "--", sys.executable, "-S", str(tmp_path / "train.py"))
+    assert done.returncode == 1
+    assert "has an older Anabranch than `anabranch launch`: upgrade it there" in done.stderr
+
+
 def test_the_exit_status_and_an_existing_sitecustomize_are_kept(url, tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text("STATUS = 7\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")

@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from anabranch.launch.hook import other_front_ends
-from anabranch.launch.hook.startup.sitecustomize import TRAINERS
+from anabranch.hook import other_front_ends
+from anabranch.hook.startup.sitecustomize import TRAINERS
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ pytestmark = pytest.mark.processes
 
 WORKER = """
 import os, pathlib, sys, time
-from anabranch.launch.hook import marks
-from anabranch.launch.hook.private_wrappers import PrivateFiles, PrivateWrappers
+from anabranch.hook import marks
+from anabranch.hook.private_wrappers import PrivateFiles, PrivateWrappers
 
 options = dict(word.split("=") for word in sys.argv if "=" in word)
 folder = options["--own-folder"]

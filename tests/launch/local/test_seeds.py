@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from anabranch.launch.hook.options import LaunchOptions, keep_draw
-from anabranch.launch.hook.startup import sitecustomize
+from anabranch.hook.options import LaunchOptions, keep_draw
+from anabranch.hook.startup import sitecustomize
 from anabranch.launch.local.seeds import draw_for, scheduler_group
 from anabranch.queue.protocol.host import Notice
 from tests.support.up import up

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from anabranch.launch.hook import marks, saves
+from anabranch.hook import marks, saves
 from anabranch.launch.ssh.machines import occupation
 from anabranch.launch.ssh.machines.subprocesses import output_of
 from tests.support.network.stand_in_fleet import AT_END, EPOCHS, Fleet, newest_epoch

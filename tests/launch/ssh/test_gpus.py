@@ -8,8 +8,8 @@ from unittest.mock import Mock
 import pytest
 from rich.console import Console
 
-from anabranch.launch.hook import guards, marks
-from anabranch.launch.hook.options import LaunchOptions, note_start, writes_for_its_machine
+from anabranch.hook import guards, marks
+from anabranch.hook.options import LaunchOptions, note_start, writes_for_its_machine
 from anabranch.launch.ssh.display import machine_states, screen
 from anabranch.launch.ssh.display.activity import MachineActivity
 from anabranch.launch.ssh.job_watcher import JobWatcher
@@ -104,8 +104,8 @@ def test_under_per_gpu_a_script_may_not_take_the_gpu_of_another_worker(tmp_path,
     words = WorkerCommand(SimpleNamespace(plan=plan), machine, slot, folder)._options(False)
     assert [word for word in words if "-gpu=" in word] == ["--only-gpu=3"]
     launch = LaunchOptions(str(tmp_path / "started"), own_folder=str(tmp_path), only_gpu="3")
-    monkeypatch.setattr("anabranch.launch.hook.options.launched", lambda: launch)
-    monkeypatch.setattr("anabranch.launch.hook.trainers.add_this_process", lambda _: None)
+    monkeypatch.setattr("anabranch.hook.options.launched", lambda: launch)
+    monkeypatch.setattr("anabranch.hook.trainers.add_this_process", lambda _: None)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     monkeypatch.setattr(guards.os, "_exit", (exits := []).append)
     note_start()

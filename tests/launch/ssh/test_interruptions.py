@@ -9,7 +9,7 @@ import re
 
 import pytest
 
-from anabranch.launch.hook import marks
+from anabranch.hook import marks
 from anabranch.launch.ssh import controller
 from anabranch.launch.ssh.remote import keeper
 from tests.support.network.elastic_fleet import TICK_S, ElasticFleet

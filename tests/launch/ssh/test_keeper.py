@@ -46,7 +46,7 @@ signal.signal(signal.SIGTERM, lambda *_: print("cannot save", flush=True))
 print("serving", flush=True)
 time.sleep(60)
 """
-WORKER = "from anabranch.launch.hook import marks; marks.add_note('.', 'größe\\nis missing')"
+WORKER = "from anabranch.hook import marks; marks.add_note('.', 'größe\\nis missing')"
 
 
 async def run(folder, code, variables, *, stop_s=1.0, fatal_line=None, **stop):

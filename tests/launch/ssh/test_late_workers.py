@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from anabranch.launch.hook import marks
-from anabranch.launch.hook.catch_up_files import STALE_SUFFIX
+from anabranch.hook import marks
+from anabranch.hook.catch_up_files import STALE_SUFFIX
 from anabranch.launch.ssh.remote import folder
 from tests.support.network.stand_in_fleet import Fleet
 

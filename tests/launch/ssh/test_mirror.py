@@ -14,7 +14,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from anabranch.launch.hook import marks, save_tracker
+from anabranch.hook import marks, save_tracker
 from anabranch.launch.ssh import ending
 from anabranch.launch.ssh.outputs import mirror, mirror_order, room, swap
 from anabranch.launch.ssh.remote import finished_files

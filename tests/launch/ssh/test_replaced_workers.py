@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 from anabranch._util import compat
-from anabranch.launch.hook import marks, timeline
+from anabranch.hook import marks, timeline
 from anabranch.launch.ssh.outputs.retrieval import Retrieval
 from tests.support.saving_workers import Job, SavingWorker
 

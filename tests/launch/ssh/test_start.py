@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from anabranch.errors import MachineFailed
-from anabranch.launch.hook import late_url
+from anabranch.hook import late_url
 from anabranch.launch.ssh.host import own_hosting, routes
 from anabranch.launch.ssh.host.placement import HostPlacement
 from anabranch.launch.ssh.launch_folder import LaunchFolder

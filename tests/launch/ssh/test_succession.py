@@ -9,7 +9,7 @@ import time
 import pytest
 
 from anabranch.errors import UsageError
-from anabranch.launch.hook import marks
+from anabranch.hook import marks
 from anabranch.launch.ssh.host.host_lookup import host_of
 from anabranch.launch.ssh.launch_folder import LaunchFolder
 from tests.support.network.stand_in_fleet import EPOCHS, KILLED, Fleet, newest_epoch

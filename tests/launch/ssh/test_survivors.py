@@ -1,6 +1,6 @@
 """Which script's weights a moved host gets, and which scripts are started again."""
 
-from anabranch.launch.hook import host_move, late_url, marks
+from anabranch.hook import host_move, late_url, marks
 from anabranch.launch.ssh.host import survivors
 from anabranch.launch.ssh.host.hosting import Route
 from anabranch.launch.ssh.remote import moving_scripts

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from anabranch.launch.hook import marks
-from anabranch.launch.hook.file_stamps import stamp
+from anabranch.hook import marks
+from anabranch.hook.file_stamps import stamp
 from anabranch.launch.ssh.outputs import returned
 from anabranch.launch.ssh.plan import project
 from anabranch.launch.ssh.remote import folder, inventory

@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from anabranch.launch.hook.options import LaunchOptions
-from anabranch.launch.hook.private_files import PrivateFiles
+from anabranch.hook.options import LaunchOptions
+from anabranch.hook.private_files import PrivateFiles
 
 pytestmark = pytest.mark.processes
 

@@ -23,7 +23,7 @@ exit_like(launch.launch("redis://127.0.0.1:1/0?run=x", sys.argv[1:]))
 """
 TRAINER = """
 import pathlib, signal, sys, time
-from anabranch.launch.hook.options import note_start
+from anabranch.hook.options import note_start
 
 def save(*_):
     print("saved", flush=True)

@@ -17,7 +17,7 @@ import typer
 from anabranch._util.loops import in_daemon_thread, run_beside
 from anabranch.cli.attach import attach
 from anabranch.errors import UsageError
-from anabranch.launch.hook import marks, timeline
+from anabranch.hook import marks, timeline
 from anabranch.launch.ssh import controller
 from anabranch.launch.ssh.host import host_backup, own_hosting
 from anabranch.launch.ssh.machines import machine, probe

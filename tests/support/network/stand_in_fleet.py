@@ -27,8 +27,8 @@ from types import SimpleNamespace
 
 from anabranch._util import compat
 from anabranch.errors import AnabranchError, ConnectionLost, MachineFailed
+from anabranch.hook import late_url, marks
 from anabranch.host.run_setup.run_directory import RunDirectory
-from anabranch.launch.hook import late_url, marks
 from anabranch.launch.ssh import controller, job_watcher, recovery, release, removal
 from anabranch.launch.ssh.context import opened
 from anabranch.launch.ssh.display.activity import MachineActivity

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import torch
 import wandb
 
-from anabranch.launch.hook.trackers import wandb_runs
-from anabranch.launch.hook.trackers.runs import script_runs
+from anabranch.hook.trackers import wandb_runs
+from anabranch.hook.trackers.runs import script_runs
 
 wandb_runs.watch(wandb)
 number = 0

@@ -6,7 +6,7 @@ import sys
 from collections import Counter
 
 from anabranch.frontends import ATTACH
-from anabranch.launch.hook.options import LaunchOptions
+from anabranch.hook.options import LaunchOptions
 from tests.support.training import job_scripts
 from tests.support.wait import wait_until_sync
 from tests.support.zygote import ForkedTrainer

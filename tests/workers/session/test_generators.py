@@ -12,8 +12,8 @@ import torch
 from torch.utils.data import DataLoader
 
 from anabranch.frontends.huggingface.own_seed import note_seed
+from anabranch.hook.startup import sitecustomize
 from anabranch.identity.script import Script
-from anabranch.launch.hook.startup import sitecustomize
 from anabranch.workers.common.torch_versions import has_torch
 from anabranch.workers.data_order import numpy_bit_generator, restored_globals
 from anabranch.workers.session import generators

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from enum import Enum
 
 from anabranch.frontends.unchanged_loop.states import LoopEvent, Shortcuts, after
+from anabranch.hook.brief import brief_run
 from anabranch.job.facts import JobFacts
-from anabranch.launch.hook.brief import brief_run
 from anabranch.workers.common.notes import show
 
 log = logging.getLogger("anabranch.worker")

@@ -15,13 +15,13 @@ from anabranch.frontends.unchanged_loop.membership.pauses import writing_weights
 from anabranch.frontends.unchanged_loop.patches.loaders import LoaderPass
 from anabranch.frontends.unchanged_loop.slicing.slices import SliceLimits, limits_for
 from anabranch.frontends.unchanged_loop.tracking.registry import Trained, parameters_of
+from anabranch.hook.options import note_unfinished, with_launch_options
 from anabranch.identity.script import Script
 from anabranch.job.departure import UNFINISHED
 from anabranch.job.facts import JobFacts
 from anabranch.job.optimizer.response import OptimizerResponse, response_of, summarize
 from anabranch.job.selection import JobChoice, choice_of, join_job
 from anabranch.job.verification import check_joined
-from anabranch.launch.hook.options import note_unfinished, with_launch_options
 from anabranch.queue.protocol.messages import Capacity, JobRecipe, ScriptPace
 from anabranch.workers.common.notes import rank_and_size, show
 from anabranch.workers.model.selection import declared_names

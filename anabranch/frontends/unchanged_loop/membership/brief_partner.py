@@ -10,8 +10,8 @@ import math
 from anabranch.frontends.unchanged_loop.membership.link import RunLink
 from anabranch.frontends.unchanged_loop.slicing.slices import SliceLimits
 from anabranch.frontends.unchanged_loop.turns.dealing import Turns
+from anabranch.hook.brief import brief_run
 from anabranch.job.brief_parts import BriefPhases
-from anabranch.launch.hook.brief import brief_run
 
 _PARTNER = -1
 _SLICED_PHASES = (1, 2)

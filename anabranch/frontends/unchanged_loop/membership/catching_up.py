@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from anabranch._util.values import count_text, duration_text
-from anabranch.launch.hook import catch_up_files, marks
-from anabranch.launch.hook.file_layout import FileLayout
-from anabranch.launch.hook.options import LaunchOptions, launched, note_about_files
+from anabranch.hook import catch_up_files, marks
+from anabranch.hook.file_layout import FileLayout
+from anabranch.hook.options import LaunchOptions, launched, note_about_files
 from anabranch.workers.common.notes import show
 
 MAX_RESTED_SHARE = 0.5  # A moving average has forgotten a rest that ended within this share of the batches.

@@ -16,11 +16,11 @@ from anabranch.frontends.unchanged_loop.membership.pauses import Pauses
 from anabranch.frontends.unchanged_loop.membership.tracked_job import TrackedLoop
 from anabranch.frontends.unchanged_loop.states import TrackedBatch
 from anabranch.frontends.unchanged_loop.tracking.interruptions import Interruptions
+from anabranch.hook.brief import brief_run
+from anabranch.hook.options import ask_to_start_again, note_about_files, note_lead, note_unfinished
+from anabranch.hook.trackers.runs import script_runs
 from anabranch.job.departure import UNFINISHED
 from anabranch.job.selection import note_finish
-from anabranch.launch.hook.brief import brief_run
-from anabranch.launch.hook.options import ask_to_start_again, note_about_files, note_lead, note_unfinished
-from anabranch.launch.hook.trackers.runs import script_runs
 from anabranch.workers.common.notes import show
 from anabranch.workers.model.comparison import ALLOW_VARIABLE, allowed
 

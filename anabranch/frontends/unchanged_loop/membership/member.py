@@ -33,10 +33,10 @@ from anabranch.frontends.unchanged_loop.patches.triggers import SyncTrigger
 from anabranch.frontends.unchanged_loop.slicing.saves import SaveHistory
 from anabranch.frontends.unchanged_loop.states import LoopEvent, StepState, TrackedBatch
 from anabranch.frontends.unchanged_loop.stepping.decisions import share_plateau_metrics
+from anabranch.hook.brief import brief_run
+from anabranch.hook.options import note_lead
 from anabranch.job.optimizer.rate_checks import LeadRateComparison
 from anabranch.job.time_account import TimeAccount
-from anabranch.launch.hook.brief import brief_run
-from anabranch.launch.hook.options import note_lead
 from anabranch.workers.model.comparison import allowed
 
 

@@ -17,10 +17,10 @@ from anabranch.frontends.unchanged_loop.membership.admission import Admitted
 from anabranch.frontends.unchanged_loop.membership.course import WORKER_FACTS
 from anabranch.frontends.unchanged_loop.membership.ending import LEAD_FACTS
 from anabranch.frontends.unchanged_loop.membership.link import POLL_S, LoopStatus, RunLink
+from anabranch.hook import host_move
+from anabranch.hook.host_move import Destination, Question, WeightsReport
 from anabranch.job.history import own_folder
 from anabranch.job.selection import ask_moved_host
-from anabranch.launch.hook import host_move
-from anabranch.launch.hook.host_move import Destination, Question, WeightsReport
 from anabranch.workers.common.notes import show
 from anabranch.workers.member.client import Client
 

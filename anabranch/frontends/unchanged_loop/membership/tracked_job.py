@@ -1,4 +1,4 @@
-"""Tells the script's runs in W&B or MLflow (`launch/hook/trackers/`) about their job."""
+"""Tells the script's runs in W&B or MLflow (`hook/trackers/`) about their job."""
 
 from __future__ import annotations
 

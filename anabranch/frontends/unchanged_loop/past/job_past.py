@@ -14,7 +14,7 @@ from anabranch.frontends.unchanged_loop.past.exchange import SnapshotExchange
 from anabranch.frontends.unchanged_loop.past.history import Actions, PauseHistory
 from anabranch.frontends.unchanged_loop.past.retracing import Retracing
 from anabranch.frontends.unchanged_loop.past.weights import SnapshotWeights
-from anabranch.launch.hook.options import launched
+from anabranch.hook.options import launched
 from anabranch.queue.past.store import SnapshotStore
 
 HOLDERS_PER_MACHINE = 2  # They share a disk.

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 
-from anabranch.launch.hook import marks
+from anabranch.hook import marks
 from anabranch.launch.ssh.display.screen import Screen
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.phrases import counted

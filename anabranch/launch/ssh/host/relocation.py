@@ -19,7 +19,7 @@ from functools import partial
 from anabranch._util.loops import run_beside
 from anabranch._util.values import duration_text
 from anabranch.errors import MachineFailed, ServerError
-from anabranch.launch.hook.host_move import Question
+from anabranch.hook.host_move import Question
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.host import routes, survivors
 from anabranch.launch.ssh.host.host_backup import HostBackup, await_last_merges, lost_work, restored_step

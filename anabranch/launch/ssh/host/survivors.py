@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from anabranch.errors import MachineFailed
-from anabranch.launch.hook.host_move import Destination, Question, WeightsReport
+from anabranch.hook.host_move import Destination, Question, WeightsReport
 from anabranch.launch.ssh.host.host_process import HostProcess
 from anabranch.launch.ssh.host.hosting import Route
 from anabranch.launch.ssh.machines.machine import Machine

@@ -19,10 +19,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from anabranch.launch.hook import lookups
-from anabranch.launch.hook.file_layout import is_within
-from anabranch.launch.hook.file_stamps import files_in, stamp
-from anabranch.launch.hook.machine_paths import is_weights
+from anabranch.hook import lookups
+from anabranch.hook.file_layout import is_within
+from anabranch.hook.file_stamps import files_in, stamp
+from anabranch.hook.machine_paths import is_weights
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.inputs import copies, settings_text
 from anabranch.launch.ssh.inputs.copies import Counterpart

@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 from anabranch._util.loops import in_daemon_thread
 from anabranch.errors import MachineFailed, UsageError
-from anabranch.launch.hook.file_layout import is_within
-from anabranch.launch.hook.file_stamps import stamp
+from anabranch.hook.file_layout import is_within
+from anabranch.hook.file_stamps import stamp
 from anabranch.launch.ssh import user_state
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines.machine import Machine

@@ -11,8 +11,8 @@ from collections.abc import Collection, Iterator, Mapping
 from itertools import islice
 from pathlib import Path
 
-from anabranch.launch.hook.file_stamps import files_in, stamp
-from anabranch.launch.hook.machine_paths import is_librarys_name, is_weights
+from anabranch.hook.file_stamps import files_in, stamp
+from anabranch.hook.machine_paths import is_librarys_name, is_weights
 from anabranch.launch.ssh import ownership
 from anabranch.launch.ssh.inputs.named_paths import NamedPath
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan

@@ -10,7 +10,7 @@ import os
 from collections.abc import Mapping
 
 from anabranch.errors import MachineFailed
-from anabranch.launch.hook.file_layout import is_within
+from anabranch.hook.file_layout import is_within
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.inputs import copies, settings_text
 from anabranch.launch.ssh.machines.machine import Machine

@@ -9,9 +9,9 @@ from typing import Literal
 
 from pydantic import BaseModel, Field
 
-from anabranch.launch.hook.file_layout import is_within
-from anabranch.launch.hook.file_stamps import is_environment
-from anabranch.launch.hook.machine_paths import is_librarys_name, is_machines_path
+from anabranch.hook.file_layout import is_within
+from anabranch.hook.file_stamps import is_environment
+from anabranch.hook.machine_paths import is_librarys_name, is_machines_path
 
 #: How the script writes a path. That of --send may be written in `any` way.
 Spelling = Literal["absolute", "home", "relative", "any"]

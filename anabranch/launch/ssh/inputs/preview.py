@@ -9,8 +9,8 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from anabranch._util.values import size_text
-from anabranch.launch.hook.file_layout import is_within
-from anabranch.launch.hook.file_stamps import files_in
+from anabranch.hook.file_layout import is_within
+from anabranch.hook.file_stamps import files_in
 from anabranch.launch.ssh.inputs.named_paths import NamedPath, topmost
 from anabranch.launch.ssh.launch_folder import LaunchPlan
 from anabranch.launch.ssh.phrases import counted, list_some, printable

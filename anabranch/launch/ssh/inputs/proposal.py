@@ -15,8 +15,8 @@ from functools import partial
 from itertools import islice
 from pathlib import Path
 
-from anabranch.launch.hook.file_layout import is_within
-from anabranch.launch.hook.file_stamps import files_in
+from anabranch.hook.file_layout import is_within
+from anabranch.hook.file_stamps import files_in
 from anabranch.launch.ssh.inputs import earlier_outputs, settings_text, tool_settings
 from anabranch.launch.ssh.inputs.named_paths import (
     Inputs,

@@ -6,7 +6,7 @@ import os
 from collections import Counter
 from collections.abc import Iterable
 
-from anabranch.launch.hook.file_layout import is_within
+from anabranch.hook.file_layout import is_within
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.inputs.check import Findings
 from anabranch.launch.ssh.inputs.named_paths import is_crowded, topmost

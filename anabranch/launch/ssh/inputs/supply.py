@@ -9,7 +9,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from anabranch.launch.hook.file_layout import is_within
+from anabranch.hook.file_layout import is_within
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.inputs import copies, link_check
 from anabranch.launch.ssh.inputs.distribution import DataDistribution

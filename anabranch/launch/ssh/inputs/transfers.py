@@ -13,7 +13,7 @@ from typing import Any
 
 from anabranch._util.loops import run_beside
 from anabranch.errors import MachineFailed
-from anabranch.launch.hook.file_stamps import is_unchanged, stamp
+from anabranch.hook.file_stamps import is_unchanged, stamp
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.host import routes
 from anabranch.launch.ssh.machines.machine import Machine

@@ -15,7 +15,7 @@ import time
 from contextlib import suppress
 
 from anabranch.errors import MachineFailed
-from anabranch.launch.hook import marks
+from anabranch.hook import marks
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.inputs import check, remedy
 from anabranch.launch.ssh.inputs.check import Findings

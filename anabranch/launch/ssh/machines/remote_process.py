@@ -46,7 +46,7 @@ class ProcessExit:
     status: int | None  # negative for a signal; None if the launch has not started the program there
     was_stopped: bool = False  # by a launcher, or for lack of one
     is_full: bool = False  # The disk is.
-    marks: Sequence[str] = ()  # that the script has left (`launch/hook/marks.py`)
+    marks: Sequence[str] = ()  # that the script has left (`hook/marks.py`)
     notes: Sequence[str] = ()  # the script's messages about its files (`marks.add_note`)
 
 

@@ -19,9 +19,9 @@ from typing import Any, Literal, NamedTuple
 from pydantic import BaseModel, ValidationError
 
 from anabranch.errors import UsageError
+from anabranch.hook.file_stamps import stamp
+from anabranch.hook.machine_paths import is_weights
 from anabranch.host.run_setup.run_directory import RunDirectory
-from anabranch.launch.hook.file_stamps import stamp
-from anabranch.launch.hook.machine_paths import is_weights
 from anabranch.launch.ssh.launch_folder import LaunchFolder
 from anabranch.launch.ssh.outputs import returned
 from anabranch.launch.ssh.remote.store import digest_of, is_same_time

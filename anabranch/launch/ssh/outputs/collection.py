@@ -13,8 +13,8 @@ from shlex import quote
 
 from anabranch._util.values import size_text
 from anabranch.errors import MachineFailed
-from anabranch.launch.hook import marks
-from anabranch.launch.hook.catch_up_files import STALE_SUFFIX
+from anabranch.hook import marks
+from anabranch.hook.catch_up_files import STALE_SUFFIX
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.subprocesses import last_line

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Literal
 
 from anabranch.errors import UsageError
-from anabranch.launch.hook.file_stamps import copy_with_time, stamp
-from anabranch.launch.hook.machine_paths import is_weights
+from anabranch.hook.file_stamps import copy_with_time, stamp
+from anabranch.hook.machine_paths import is_weights
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.outputs import arrivals, results, room, swap
 from anabranch.launch.ssh.outputs.arrivals import ArrivalRecord, FileVersion

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import ConnectionLost, MachineFailed
-from anabranch.launch.hook import marks
-from anabranch.launch.hook.catch_up_files import EARLIER_SUFFIX
-from anabranch.launch.hook.machine_paths import is_weights
+from anabranch.hook import marks
+from anabranch.hook.catch_up_files import EARLIER_SUFFIX
+from anabranch.hook.machine_paths import is_weights
 from anabranch.launch.ssh.background_transfers import TransferPacer
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines.subprocesses import read_report, write

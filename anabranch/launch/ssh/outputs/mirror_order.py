@@ -9,7 +9,7 @@ import os
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 
-from anabranch.launch.hook.machine_paths import is_weights
+from anabranch.hook.machine_paths import is_weights
 from anabranch.launch.ssh.remote.written_files import WrittenFile
 
 OTHER_BYTES = 16e6  # Once a round has so many of older checkpoints, or of other files, it takes no more of them.

@@ -9,10 +9,10 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
-from anabranch.launch.hook.catch_up_files import STALE_SUFFIX
-from anabranch.launch.hook.file_layout import is_within
-from anabranch.launch.hook.file_stamps import is_unchanged, stamp
-from anabranch.launch.hook.machine_paths import is_generated_code
+from anabranch.hook.catch_up_files import STALE_SUFFIX
+from anabranch.hook.file_layout import is_within
+from anabranch.hook.file_stamps import is_unchanged, stamp
+from anabranch.hook.machine_paths import is_generated_code
 from anabranch.launch.ssh.plan.file_choice import is_ignored
 from anabranch.launch.ssh.plan.project import MAX_COPIED_FILE_BYTES, OURS, Project
 from anabranch.launch.ssh.plan.secret_files import has_keys_name

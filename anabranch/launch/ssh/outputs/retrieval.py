@@ -17,10 +17,10 @@ from shlex import quote
 from anabranch._util import compat
 from anabranch._util.values import size_text
 from anabranch.errors import ConnectionLost, MachineFailed
-from anabranch.launch.hook import marks
-from anabranch.launch.hook.file_layout import TREE, is_within
-from anabranch.launch.hook.file_stamps import PROJECT
-from anabranch.launch.hook.machine_paths import is_weights
+from anabranch.hook import marks
+from anabranch.hook.file_layout import TREE, is_within
+from anabranch.hook.file_stamps import PROJECT
+from anabranch.hook.machine_paths import is_weights
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.holdings import HoldingKind, MachineHolding
 from anabranch.launch.ssh.host.host_copy import HostCopy

@@ -11,8 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from anabranch._util.system import locks
+from anabranch.hook.file_stamps import stamp
 from anabranch.host.run_setup.run_directory import RunDirectory
-from anabranch.launch.hook.file_stamps import stamp
 
 OURS = ".anabranch"
 FILE = "returned.json"

@@ -21,8 +21,8 @@ from pathlib import Path
 from pydantic import BaseModel, Field
 
 from anabranch.errors import UsageError
+from anabranch.hook.file_stamps import is_unchanged
 from anabranch.host.run_setup.run_directory import RunDirectory
-from anabranch.launch.hook.file_stamps import is_unchanged
 from anabranch.launch.ssh.launch_folder import LaunchFolder
 from anabranch.launch.ssh.outputs import arrivals, results, room
 from anabranch.launch.ssh.outputs.arrivals import ArrivalRecord, FileVersion

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from anabranch.errors import UsageError
-from anabranch.launch.hook.guards import starts_ranks
+from anabranch.hook.guards import starts_ranks
 
 _ASSIGNMENT = re.compile(r"([A-Za-z_]\w*)=(.*)", re.ASCII | re.DOTALL)
 _KEY = re.compile(r"([^=,]+)=(.*)", re.DOTALL)

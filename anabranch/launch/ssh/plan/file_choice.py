@@ -10,8 +10,8 @@ from itertools import islice, pairwise
 from pathlib import Path
 
 from anabranch.errors import UsageError
-from anabranch.launch.hook.file_layout import is_within
-from anabranch.launch.hook.file_stamps import files_in, stamp
+from anabranch.hook.file_layout import is_within
+from anabranch.hook.file_stamps import files_in, stamp
 from anabranch.launch.ssh.inputs.named_paths import Inputs, is_crowded, topmost
 from anabranch.launch.ssh.outputs import returned
 from anabranch.launch.ssh.plan import command as commands

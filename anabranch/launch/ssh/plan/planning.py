@@ -9,8 +9,8 @@ from pathlib import Path
 
 from anabranch._util.system import locks
 from anabranch.errors import UsageError
+from anabranch.hook.file_stamps import stamp
 from anabranch.host.run_setup.run_directory import RunDirectory
-from anabranch.launch.hook.file_stamps import stamp
 from anabranch.launch.ssh import release
 from anabranch.launch.ssh.inputs.named_paths import Inputs
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan

@@ -11,8 +11,8 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from anabranch._util.values import size_text
-from anabranch.launch.hook.file_layout import is_within
-from anabranch.launch.hook.startup.sitecustomize import SETTINGS
+from anabranch.hook.file_layout import is_within
+from anabranch.hook.startup.sitecustomize import SETTINGS
 from anabranch.launch.ssh.inputs.named_paths import Inputs
 from anabranch.launch.ssh.outputs.returned import OURS as OURS
 from anabranch.launch.ssh.phrases import counted, list_some

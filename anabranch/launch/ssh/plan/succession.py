@@ -15,8 +15,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from anabranch.errors import UsageError
+from anabranch.hook.file_layout import is_within
 from anabranch.host.run_setup.run_directory import RunDirectory
-from anabranch.launch.hook.file_layout import is_within
 from anabranch.launch.ssh import holdings, ownership
 from anabranch.launch.ssh.launch_folder import ESTIMATE, LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.outputs import returned

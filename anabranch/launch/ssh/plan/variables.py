@@ -12,9 +12,9 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from anabranch.errors import UsageError
+from anabranch.hook.machine_paths import is_machines_variable
+from anabranch.hook.options import VARIABLE
 from anabranch.identity.machine import is_local, names_the_machine
-from anabranch.launch.hook.machine_paths import is_machines_variable
-from anabranch.launch.hook.options import VARIABLE
 from anabranch.queue.client.url import URL_VARIABLE
 
 _SECRET = re.compile("TOKEN(?!IZER|S)|SECRET|PASS(?!ES)|CREDENTIAL|AUTH(?!OR)|(^|_)KEY|APIKEY", re.IGNORECASE)

@@ -10,8 +10,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from anabranch.launch.hook.file_layout import is_within
-from anabranch.launch.hook.file_stamps import is_environment, stamp
+from anabranch.hook.file_layout import is_within
+from anabranch.hook.file_stamps import is_environment, stamp
 from anabranch.launch.ssh.outputs.returned import OURS
 from anabranch.launch.ssh.plan.ignore_rules import IgnoreRules
 from anabranch.launch.ssh.plan.project import Project

@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from anabranch.launch.hook.file_layout import is_within
+from anabranch.hook.file_layout import is_within
 from anabranch.launch.ssh.remote import keeper, manifest, placing, store
 
 

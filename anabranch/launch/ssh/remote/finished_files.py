@@ -22,9 +22,9 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
-from anabranch.launch.hook import marks, timeline
-from anabranch.launch.hook.file_layout import FileLayout
-from anabranch.launch.hook.file_stamps import is_unchanged
+from anabranch.hook import marks, timeline
+from anabranch.hook.file_layout import FileLayout
+from anabranch.hook.file_stamps import is_unchanged
 from anabranch.launch.ssh.remote import folder, manifest, written_files
 from anabranch.launch.ssh.remote.store import digest_of, pieces, report
 from anabranch.launch.ssh.remote.written_files import WriteHistory, WrittenFile

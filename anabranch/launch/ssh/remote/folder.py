@@ -34,9 +34,9 @@ from pathlib import Path
 from stat import S_ISLNK
 from typing import Any
 
-from anabranch.launch.hook import marks, timeline
-from anabranch.launch.hook.file_layout import TREE, FileLayout, is_within
-from anabranch.launch.hook.file_stamps import PROJECT, is_unchanged, stamp
+from anabranch.hook import marks, timeline
+from anabranch.hook.file_layout import TREE, FileLayout, is_within
+from anabranch.hook.file_stamps import PROJECT, is_unchanged, stamp
 from anabranch.launch.ssh.remote import manifest, overlay, placing
 from anabranch.launch.ssh.remote.keeper import end_previous
 from anabranch.launch.ssh.remote.links import withdraw

@@ -16,10 +16,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from anabranch.launch.hook import lookups, marks
-from anabranch.launch.hook.file_layout import FileLayout, is_within
-from anabranch.launch.hook.file_stamps import files_in
-from anabranch.launch.hook.machine_paths import is_librarys_name, is_machines_path
+from anabranch.hook import lookups, marks
+from anabranch.hook.file_layout import FileLayout, is_within
+from anabranch.hook.file_stamps import files_in
+from anabranch.hook.machine_paths import is_librarys_name, is_machines_path
 from anabranch.launch.ssh.remote import folder, keeper, links, written_files
 from anabranch.launch.ssh.remote.sought import on_disk
 

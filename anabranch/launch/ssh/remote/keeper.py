@@ -34,7 +34,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from anabranch.launch.hook import late_url, marks
+from anabranch.hook import late_url, marks
 from anabranch.launch.ssh.remote import log_only
 from anabranch.launch.ssh.remote.relay import Relays
 

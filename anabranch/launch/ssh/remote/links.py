@@ -14,8 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
-from anabranch.launch.hook import marks
-from anabranch.launch.hook.file_layout import TREE, FileLayout, is_within
+from anabranch.hook import marks
+from anabranch.hook.file_layout import TREE, FileLayout, is_within
 from anabranch.launch.ssh.remote import keeper, manifest
 
 STARTING_S = 3600.0  # for which a prepared worker may still start, as after a long setup command

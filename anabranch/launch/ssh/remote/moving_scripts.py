@@ -13,8 +13,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from anabranch.launch.hook import host_move, marks
-from anabranch.launch.hook.host_move import Destination, Question, WeightsReport
+from anabranch.hook import host_move, marks
+from anabranch.hook.host_move import Destination, Question, WeightsReport
 from anabranch.launch.ssh.remote.host_files import run_name
 from anabranch.launch.ssh.remote.keeper import end_previous
 

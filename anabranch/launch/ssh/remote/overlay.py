@@ -72,7 +72,7 @@ def _create(folder: Path, paths: list[str], sites: list[str], description: dict[
     version = ".".join(map(str, sys.version_info[:3]))
     settings = f"home = {os.path.dirname(interpreter)}\ninclude-system-site-packages = false\nversion = {version}\n"
     (folder / "pyvenv.cfg").write_bytes(os.fsencode(settings))
-    hook = Path(__file__).parents[2] / "hook" / "startup"
+    hook = Path(__file__).parents[3] / "hook" / "startup"
     (packages / f"{_START_MODULE}.py").write_text(_START.format(paths=paths, sites=sites, hook=str(hook)))
     (packages / "anabranch-overlay.pth").write_text(f"import {_START_MODULE}\n")
     _copy_scripts(programs)

@@ -21,7 +21,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from anabranch.launch.hook.file_layout import FileLayout, is_within
+from anabranch.hook.file_layout import FileLayout, is_within
 from anabranch.launch.ssh.remote import links, view
 
 MAX_REWRITTEN_BYTES = 1 << 28

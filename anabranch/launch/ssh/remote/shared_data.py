@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-from anabranch.launch.hook import marks
-from anabranch.launch.hook.file_layout import FileLayout
+from anabranch.hook import marks
+from anabranch.hook.file_layout import FileLayout
 from anabranch.launch.ssh.remote import links, manifest
 from anabranch.launch.ssh.remote.store import Store, is_same_time
 

@@ -16,9 +16,9 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any
 
-from anabranch.launch.hook import lookups, marks
-from anabranch.launch.hook.file_layout import FileLayout, is_within
-from anabranch.launch.hook.machine_paths import is_librarys_name
+from anabranch.hook import lookups, marks
+from anabranch.hook.file_layout import FileLayout, is_within
+from anabranch.hook.machine_paths import is_librarys_name
 from anabranch.launch.ssh.remote import manifest, placing, shared_data
 from anabranch.launch.ssh.remote.store import digest_of
 

@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, suppress
 from typing import IO, NamedTuple
 
-from anabranch.launch.hook.file_stamps import copy_with_time
+from anabranch.hook.file_stamps import copy_with_time
 
 FOLDER = "store"
 UNUSED_S = 14 * 24 * 3600.0  # An entry that no worker's tree has had for so long is deleted.

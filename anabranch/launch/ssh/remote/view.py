@@ -16,7 +16,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from anabranch.launch.hook.file_layout import FileLayout
+from anabranch.hook.file_layout import FileLayout
 
 _NEW_MOUNTS = 0x20000
 _NEW_USERS = 0x10000000

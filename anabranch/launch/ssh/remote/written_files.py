@@ -22,11 +22,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from anabranch.launch.hook import marks, timeline
-from anabranch.launch.hook.file_layout import FileLayout
-from anabranch.launch.hook.file_stamps import is_unchanged
-from anabranch.launch.hook.machine_paths import is_weights
-from anabranch.launch.hook.save_tracker import MAX_EVENTS
+from anabranch.hook import marks, timeline
+from anabranch.hook.file_layout import FileLayout
+from anabranch.hook.file_stamps import is_unchanged
+from anabranch.hook.machine_paths import is_weights
+from anabranch.hook.save_tracker import MAX_EVENTS
 
 QUIET_S = 60.0
 SLOW_DISK_BYTES_PER_S = 10e6

@@ -11,7 +11,7 @@ from enum import auto
 from anabranch._util.compat import StrEnum
 from anabranch._util.loops import run_all, run_beside
 from anabranch.errors import ConnectionLost, MachineFailed, ServerError
-from anabranch.launch.hook import marks
+from anabranch.hook import marks
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.host.hosting import Hosting
 from anabranch.launch.ssh.inputs.supply import Supply

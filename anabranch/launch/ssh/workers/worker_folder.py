@@ -8,7 +8,7 @@ from typing import Any
 
 from anabranch._util.values import size_text
 from anabranch.errors import ConnectionLost, MachineFailed
-from anabranch.launch.hook.file_layout import TREE
+from anabranch.hook.file_layout import TREE
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.inputs import link_check
 from anabranch.launch.ssh.inputs.supply import Manifest, Supply

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from anabranch.errors import ConnectionLost, MachineFailed, ServerError
-from anabranch.launch.hook import late_url
+from anabranch.hook import late_url
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.host import survivors
 from anabranch.launch.ssh.host.hosting import Hosting, Route

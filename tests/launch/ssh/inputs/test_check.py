@@ -12,7 +12,7 @@ from tests.support.planned_launch import write
 
 pytestmark = pytest.mark.processes
 
-JOIN = "from anabranch.launch.hook import marks; marks.note_join(PLACE); import time; time.sleep(0.02)\n"
+JOIN = "from anabranch.hook import marks; marks.note_join(PLACE); import time; time.sleep(0.02)\n"
 
 
 @pytest.fixture
@@ -161,7 +161,7 @@ def test_what_anabranch_itself_reads_is_not_taken_for_the_scripts(worker, lab):
     write(lab, "job.json", text='{"unused": "data/rows.csv", "save_to": "runs/best.pt"}')
     worker.start("1")
     code = JOIN.replace("PLACE", repr(worker.place))
-    code += "from anabranch.identity import inputs; from anabranch.launch.hook.options import files_seen\n"
+    code += "from anabranch.identity import inputs; from anabranch.hook.options import files_seen\n"
     code += "open('job.json').read(); print(*(Path(one).name for one in files_seen().read if '/gpu1/' in one))\n"
     code += "inputs.inputs_of([], ['unused', 'save_to'], {})"
     assert worker.run(code) == "job.json\n"

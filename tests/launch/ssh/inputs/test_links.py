@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from anabranch.launch.hook import marks
-from anabranch.launch.hook.machine_paths import is_librarys_name
+from anabranch.hook import marks
+from anabranch.hook.machine_paths import is_librarys_name
 from anabranch.launch.ssh.inputs import copies
 from anabranch.launch.ssh.outputs import results
 from anabranch.launch.ssh.remote import links, placing

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from anabranch.launch.hook.file_layout import FileLayout
+from anabranch.hook.file_layout import FileLayout
 from anabranch.launch.ssh.remote import folder, placing, view
 from tests.support.documents import lines_of
 from tests.support.network.machines import ROOT

@@ -6,7 +6,7 @@ from collections import defaultdict
 
 import pytest
 
-from anabranch.launch.hook import marks
+from anabranch.hook import marks
 from anabranch.launch.ssh.remote import inventory
 
 pytestmark = [pytest.mark.processes, pytest.mark.release]
@@ -26,7 +26,7 @@ def loop(save):
         if step % 2 == 0:
             save(f"out/checkpoint-{step}")
 
-from anabranch.launch.hook.save_tracker import SaveTracker
+from anabranch.hook.save_tracker import SaveTracker
 def note_and_die(tracker, name, note=SaveTracker._note_written):
     note(tracker, name)
     if "checkpoint-6" in name:

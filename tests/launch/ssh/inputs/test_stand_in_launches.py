@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from anabranch.launch.hook import lookups, marks
+from anabranch.hook import lookups, marks
 from anabranch.launch.ssh.inputs import distribution
 from anabranch.launch.ssh.remote import folder
 from tests.support.network.stand_in_fleet import EPOCHS, KILLED, Fleet, newest_epoch

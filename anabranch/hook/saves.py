@@ -14,8 +14,8 @@ from contextlib import AbstractContextManager, suppress
 from types import ModuleType
 from typing import Any
 
-from anabranch.launch.hook import marks
-from anabranch.launch.hook.file_stamps import copy_with_time
+from anabranch.hook import marks
+from anabranch.hook.file_stamps import copy_with_time
 
 #: By module, the function that saves and the name of its second parameter, which is the file.
 SAVERS = {

@@ -230,11 +230,11 @@ class Finder:
     def _watch_optimizers(self, module: Any) -> None:
         if self._launch and _has_anabranch():
             is_declared = bool(self._launch.get("loss"))
-            importlib.import_module("anabranch.launch.hook.unjoined").watch(module, is_declared=is_declared)
+            _import_part("unjoined").watch(module, is_declared=is_declared)
 
     def _watch_tracker(self, module: Any) -> None:
         if self._launch and sys.version_info[:2] >= OLDEST_PYTHON and _has_anabranch():
-            importlib.import_module(f"anabranch.launch.hook.trackers.{TRACKERS[module.__name__]}").watch(module)
+            _import_part(f"trackers.{TRACKERS[module.__name__]}").watch(module)
 
     def _seed_and_attach(self, module: Any) -> None:
         _seed(module)
@@ -274,6 +274,13 @@ def _has_anabranch() -> bool:
     return importlib.util.find_spec("anabranch") is not None
 
 
+def _import_part(name: str) -> Any:
+    """This file is the launcher's, whereas the rest of the hook comes from the script's environment."""
+    if importlib.util.find_spec("anabranch.hook") is None:
+        raise ImportError(f"{sys.executable} has an older Anabranch than `anabranch launch`: upgrade it there")
+    return importlib.import_module(f"anabranch.hook.{name}")
+
+
 def _note_torch(launch: dict[str, Any]) -> None:
     """The launcher looks for processes that have torch but not this hook, until a trainer has started."""
     if "started" in launch and not os.path.exists(launch["started"]):
@@ -287,7 +294,7 @@ def _install_guards(launch: dict[str, Any], finder: Finder, files: FilesSeen) ->
         return
     if sys.version_info[:2] < OLDEST_PYTHON or not _has_anabranch():
         return
-    guards = importlib.import_module("anabranch.launch.hook.guards")
+    guards = _import_part("guards")
     if launch["own_gpu"]:
         guards.check_program(launch["own_folder"], _program())
     if launch["has_placeholders"]:
@@ -300,12 +307,12 @@ def _watch_files(launch: dict[str, Any], finder: Finder) -> None:
     if not launch.get("own_folder") or sys.version_info[:2] < OLDEST_PYTHON or not _has_anabranch():
         return
     if launch.get("first_folder"):
-        private = importlib.import_module("anabranch.launch.hook.private_wrappers")
+        private = _import_part("private_wrappers")
         files = private.PrivateFiles(launch["own_folder"], launch["first_folder"])
         _keep_files_apart(private.PrivateWrappers(files), finder)
         return
-    file_wrappers = importlib.import_module("anabranch.launch.hook.file_wrappers")
-    saves = importlib.import_module("anabranch.launch.hook.saves")
+    file_wrappers = _import_part("file_wrappers")
+    saves = _import_part("saves")
     wrappers = file_wrappers.FileWrappers(launch["own_folder"])
     wrappers.watch()
     for name in file_wrappers.COMPILED_READERS:
@@ -323,11 +330,11 @@ def _isolate_brief_run(finder: Finder) -> None:
     if not os.environ.get(BRIEF_RUN):
         return
     try:
-        run = importlib.import_module("anabranch.launch.hook.brief.brief_run").current()
-        _keep_files_apart(importlib.import_module("anabranch.launch.hook.brief.files").DivertingWrappers(run), finder)
+        run = _import_part("brief.brief_run").current()
+        _keep_files_apart(_import_part("brief.files").DivertingWrappers(run), finder)
         for name in TRACKERS:
             del finder.after_import[name]
-        finder.after_import.update(importlib.import_module("anabranch.launch.hook.brief.services").AFTER_IMPORT)
+        finder.after_import.update(_import_part("brief.services").AFTER_IMPORT)
     except Exception as error:
         if importlib.util.find_spec("torch") is not None:  # Otherwise it is a tool such as `conda run`.
             sys.stderr.write(f"anabranch: {sys.executable} cannot load Anabranch ({error}): install it there\n")
@@ -335,7 +342,7 @@ def _isolate_brief_run(finder: Finder) -> None:
 
 
 def _keep_files_apart(wrappers: Any, finder: Finder) -> None:
-    private_wrappers = importlib.import_module("anabranch.launch.hook.private_wrappers")
+    private_wrappers = _import_part("private_wrappers")
     wrappers.watch()
     for name in private_wrappers.LIBRARIES:
         finder.add(name, wrappers.watch_library)

@@ -23,12 +23,12 @@ from contextlib import AbstractContextManager, nullcontext
 from types import ModuleType
 from typing import Any
 
-from anabranch.launch.hook import marks, saves
-from anabranch.launch.hook.file_layout import TREE, FileLayout, is_within
-from anabranch.launch.hook.lookups import LISTED, MADE, MISSED, OF_IMPORTS, READ, UNSET, WROTE, Notes, path_of
-from anabranch.launch.hook.machine_paths import is_weights
-from anabranch.launch.hook.save_tracker import SaveTracker
-from anabranch.launch.hook.wrapping import FunctionWrapper, wrap_function
+from anabranch.hook import marks, saves
+from anabranch.hook.file_layout import TREE, FileLayout, is_within
+from anabranch.hook.lookups import LISTED, MADE, MISSED, OF_IMPORTS, READ, UNSET, WROTE, Notes, path_of
+from anabranch.hook.machine_paths import is_weights
+from anabranch.hook.save_tracker import SaveTracker
+from anabranch.hook.wrapping import FunctionWrapper, wrap_function
 
 #: These functions open their first argument without Python. OpenCV does not even raise an error for a missing file.
 COMPILED_READERS = {

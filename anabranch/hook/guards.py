@@ -16,8 +16,8 @@ from contextlib import suppress
 from types import ModuleType
 from typing import Any, NoReturn
 
-from anabranch.launch.hook import marks
-from anabranch.launch.hook.wrapping import wrap_safe_open
+from anabranch.hook import marks
+from anabranch.hook.wrapping import wrap_safe_open
 
 #: These start a process for each GPU, as programs or as modules.
 RANK_LAUNCHERS = frozenset(

@@ -11,9 +11,9 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from anabranch.launch.hook import guards, marks, trainers
-from anabranch.launch.hook.startup.sitecustomize import IN_TRAINING, FilesSeen
-from anabranch.launch.hook.startup.sitecustomize import VARIABLE as VARIABLE
+from anabranch.hook import guards, marks, trainers
+from anabranch.hook.startup.sitecustomize import IN_TRAINING, FilesSeen
+from anabranch.hook.startup.sitecustomize import VARIABLE as VARIABLE
 from anabranch.queue.client.url import URL_VARIABLE
 
 STARTUP = Path(__file__).parent / "startup"

@@ -11,7 +11,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from anabranch.launch.hook.wrapping import wrap_function
+from anabranch.hook.wrapping import wrap_function
 
 #: A script's own arguments can override these, so the most common services are wrapped too.
 VARIABLES = {

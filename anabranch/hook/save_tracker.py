@@ -20,8 +20,8 @@ from types import ModuleType
 from typing import Any
 from weakref import WeakSet
 
-from anabranch.launch.hook import marks, timeline
-from anabranch.launch.hook.machine_paths import is_weights
+from anabranch.hook import marks, timeline
+from anabranch.hook.machine_paths import is_weights
 
 STEP_INTERVAL_S = 0.5  # Leaving a step out of the timeline only joins two saves.
 BACKGROUND_PAUSE_S = 2.0  # that a saving thread may make between two files

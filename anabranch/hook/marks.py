@@ -14,9 +14,9 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
-from anabranch.launch.hook import timeline
-from anabranch.launch.hook.file_layout import FileLayout
-from anabranch.launch.hook.file_stamps import stamp
+from anabranch.hook import timeline
+from anabranch.hook.file_layout import FileLayout
+from anabranch.hook.file_stamps import stamp
 
 RUNNING = "running"  # The keeper's command has not ended.
 JOINED = "joined"  # The script has joined a job.

@@ -8,8 +8,8 @@ from functools import cache, partial
 from types import ModuleType
 from typing import Any
 
-from anabranch.launch.hook.trackers.runs import MAX_HELD_CALLS, TrackerRun, script_runs
-from anabranch.launch.hook.wrapping import wrap_function
+from anabranch.hook.trackers.runs import MAX_HELD_CALLS, TrackerRun, script_runs
+from anabranch.hook.wrapping import wrap_function
 
 _CHANGES = ("log_param", "set_tag", "delete_tag", "update_run", "log_inputs", "log_outputs", "_record_logged_model")
 _UPLOADS = ("log_artifact", "log_artifacts", "_log_artifact_async")

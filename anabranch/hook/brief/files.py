@@ -10,10 +10,10 @@ import errno
 import os
 from typing import Any
 
-from anabranch.launch.hook.brief.brief_run import BriefRun
-from anabranch.launch.hook.file_layout import is_within
-from anabranch.launch.hook.private_files import PrivateFiles
-from anabranch.launch.hook.private_wrappers import MOVES, READS, PrivateWrappers
+from anabranch.hook.brief.brief_run import BriefRun
+from anabranch.hook.file_layout import is_within
+from anabranch.hook.private_files import PrivateFiles
+from anabranch.hook.private_wrappers import MOVES, READS, PrivateWrappers
 
 MAX_LINKS = 40  # in a row, as on Linux
 _ABOUT_LINKS = ("lstat", "readlink", "islink", "lexists", "symlink")

@@ -25,7 +25,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from anabranch._util.system import locks
-from anabranch.launch.hook.file_stamps import PROJECT
+from anabranch.hook.file_stamps import PROJECT
 
 _OUTSIDE = "outside"
 _NETWORK = "UNC"

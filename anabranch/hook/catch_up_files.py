@@ -22,9 +22,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from anabranch.launch.hook import timeline
-from anabranch.launch.hook.file_stamps import stamp
-from anabranch.launch.hook.options import launched
+from anabranch.hook import timeline
+from anabranch.hook.file_stamps import stamp
+from anabranch.hook.options import launched
 
 STALE_SUFFIX = ".from-catching-up"
 EARLIER_SUFFIX = ".before-catching-up"

@@ -10,9 +10,9 @@ import os
 import re
 import sys
 
-from anabranch.launch.hook.startup.sitecustomize import TRAINERS
+from anabranch.hook.startup.sitecustomize import TRAINERS
 
-_OWN_FOLDER = os.path.abspath(os.path.join(__file__, "..", "..", "..")) + os.sep  # It may be a checkout.
+_OWN_FOLDER = os.path.abspath(os.path.join(__file__, "..", "..")) + os.sep  # It may be a checkout.
 _NAMES = rb"(share|join|connect|evaluator|Job|Session)"
 _USES = (rb"\banabranch\.%s\(" % _NAMES, rb"from anabranch[\w.]* import [\w\s,(]*\b%s\b" % _NAMES, rb"anabranch as ")
 _CALLS_ANABRANCH = re.compile(rb"^[^#\n]*(%s)" % b"|".join(_USES), re.MULTILINE)

@@ -20,9 +20,9 @@ from functools import lru_cache, partial
 from types import ModuleType
 from typing import Any
 
-from anabranch.launch.hook.private_files import PrivateFiles
-from anabranch.launch.hook.saves import TORCHSCRIPT_CLASSES
-from anabranch.launch.hook.wrapping import FunctionWrapper, wrap_function, wrap_safe_open
+from anabranch.hook.private_files import PrivateFiles
+from anabranch.hook.saves import TORCHSCRIPT_CLASSES
+from anabranch.hook.wrapping import FunctionWrapper, wrap_function, wrap_safe_open
 
 # The uses of a path, as methods of `PrivateFiles`.
 READS = "for_reading"

@@ -16,9 +16,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-from anabranch.launch.hook import marks
-from anabranch.launch.hook.file_layout import FileLayout
-from anabranch.launch.hook.machine_paths import is_librarys_name, is_machines_path
+from anabranch.hook import marks
+from anabranch.hook.file_layout import FileLayout
+from anabranch.hook.machine_paths import is_librarys_name, is_machines_path
 
 MISSED = "missed"  # The path does not exist.
 LISTED = "listed"  # The script has listed this folder, perhaps for the pattern of a glob.

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 from shlex import quote
 
-from anabranch.launch.hook import host_move
+from anabranch.hook import host_move
 
 _FILE = "host-url"  # in the worker's own folder
 _POLL_INTERVAL_S = 0.01

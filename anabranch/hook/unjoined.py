@@ -10,7 +10,7 @@ import os
 import sys
 from types import ModuleType
 
-from anabranch.launch.hook import trainers
+from anabranch.hook import trainers
 
 MESSAGE = """\
 anabranch: this program makes optimizer steps without having joined the run, so each worker makes them alone. That \

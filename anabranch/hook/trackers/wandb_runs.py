@@ -15,8 +15,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
 
-from anabranch.launch.hook.trackers.runs import MAX_HELD_CALLS, TrackerRun, script_runs
-from anabranch.launch.hook.wrapping import wrap_function
+from anabranch.hook.trackers.runs import MAX_HELD_CALLS, TrackerRun, script_runs
+from anabranch.hook.wrapping import wrap_function
 
 MAX_LAG_STEPS = 100  # A new lead worker that trails the run by more counts its steps differently.
 

@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from anabranch.launch.hook.file_stamps import PROJECT, files_in
+from anabranch.hook.file_stamps import PROJECT, files_in
 
 TREE = "files"
 _FILE = "layout"  # With the suffix of JSON, it would count among the settings that the script has read.
