@@ -171,10 +171,13 @@ class PlanCost:
         return job.divided_evaluation * divided_s + (1 - job.divided_evaluation) * whole_s
 
     def _slowdown(self) -> float:
-        """An untried group resembles the nearest measured one. One worker is presumed to lose no time."""
+        """An untried group resembles the nearest measured one, whose further workers share the blame for a delay."""
         measured = self.situation.slowdowns
         count = len(self._group)
         if count == 1:
             return measured.get(1, 1.0)
         nearest = min(measured.keys() - {1}, key=lambda other: abs(other - count), default=1)
-        return measured.get(nearest, 1.0)
+        slowdown = measured.get(nearest, 1.0)
+        if count < nearest and slowdown > 1:
+            return 1 + (slowdown - 1) * (count - 1) / (nearest - 1)
+        return slowdown

@@ -56,7 +56,7 @@ def _of_spares(state: State, situation: Situation, old: CandidatePlan, retired: 
             cause = f"{link}, which {remedy}"
         else:
             cause = f"The host's merges {remedy}"
-        if situation.job.may_be_fragile:
+        if situation.job.is_fragile:
             cause += ". SGD needs very frequent merges in a model without BatchNorm or a similar layer"
     else:
         why = "the others are faster without it"

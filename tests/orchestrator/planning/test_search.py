@@ -34,6 +34,12 @@ def situation(speeds, recipe=LOOP, link_s=0.0, evaluation_s=0.0, **job):
     return Situation(TrainingFacts(recipe, **usual | job), workers, NetworkFacts(host_link_s=link_s))
 
 
+@pytest.mark.parametrize(("slowdowns", "training"), [({}, 3), ({3: 1.5}, 2), ({3: 1.5, 2: 1.5}, 3)])
+def test_a_group_that_is_slower_than_predicted_tries_a_smaller_one(slowdowns, training):
+    plan = best_plan(replace(situation([1, 1, 0.3]), slowdowns=slowdowns))
+    assert len(plan.candidate.shares) == training
+
+
 def test_a_slow_worker_gets_fewer_batches_for_its_longer_evaluation():
     plan = best_plan(situation([1, 0.5], evaluation_s=10))
     assert plan.candidate.shares == {0: 3, 1: 1}
