@@ -54,7 +54,7 @@ tools: $(STAMP)  ## install the programs that the quick and slow tests drive
 demo: $(DEMO)  ## train with three unequal workers for two minutes
 	$(BIN)/anabranch demo
 
-test: $(STAMP)  ## quick tests: those without processes, and about 20 with a real server, trainers and a browser
+test: $(STAMP)  ## quick tests: those without processes, and about 20 with a real server and trainers; needs no system package
 	$(BIN)/python -m tests.support.tools --install
 	$(BIN)/python -m pytest $(PYTEST) -m 'not slow and not soak'
 
