@@ -54,7 +54,7 @@ tools: $(STAMP)  ## install the programs that the quick and slow tests drive
 demo: $(DEMO)  ## train with three unequal workers for two minutes
 	$(BIN)/anabranch demo
 
-test: $(STAMP)  ## quick tests: those without processes, and about 20 with a real server and trainers; needs no system package
+test: $(STAMP)  ## quick tests: those without processes, and ten with a real server; needs no system package
 	$(BIN)/python -m tests.support.tools --install
 	$(BIN)/python -m pytest $(PYTEST) -m 'not slow and not soak'
 
@@ -85,7 +85,7 @@ test-oldest: $(TOOLS)/bin/uv  ## the core and every front end with the oldest Py
 	  -c tests/oldest/tools.txt -o $(OLDEST).txt pyproject.toml
 	$(INSTALL_OLDEST) -r $(OLDEST).txt -r tests/oldest/tools.txt -e .
 	$(OLDEST)/bin/python -c 'import anabranch.merge.kernels.compiled'  # Otherwise several tests compile them at once.
-	$(PYTEST_OLDEST) -m 'not slow and not soak' @tests/oldest/core.txt
+	$(PYTEST_OLDEST) -m '(smoke or not processes) and not release and not soak' @tests/oldest/core.txt
 	$(INSTALL_OLDEST) -r tests/oldest/trainers.txt $$(grep -E '^(numpy|torch)==' $(OLDEST).txt)
 	$(PYTEST_OLDEST) @tests/oldest/front_ends.txt
 

@@ -254,6 +254,7 @@ specs = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(specs)
 def test_what_is_printed_can_be_read_again(tmp_path_factory: pytest.TempPathFactory, data: dict[str, Any]) -> None:

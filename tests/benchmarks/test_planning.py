@@ -39,11 +39,13 @@ def test_a_slow_link_leaves_the_rest_of_the_hosts_to_the_others():
     assert network.transfer_times(scenario, [1, 2, 3]) == pytest.approx({1: 20, 2: 10, 3: 10})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 2, 3])
 def test_the_planner_meets_its_targets(seed):
     assert not tables.misses(runs.compare(seed))
 
 
+@pytest.mark.slow
 def test_a_trace_ends_with_the_best_fixed_plan(capsys):
     main(["--trace", "2", "--neighbor", "link"])
     assert capsys.readouterr().out.splitlines()[-1].startswith("best fixed plan: ")

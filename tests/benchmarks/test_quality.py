@@ -43,6 +43,7 @@ def test_one_worker_without_rounding_or_spectral_rule_equals_the_plain_loop():
     assert short(method="fedavg")["loss"] == alone < short(method="untrained")["loss"] - 0.5
 
 
+@pytest.mark.slow
 def test_a_run_and_its_baseline_train_on_equally_many_tokens():
     assert short(speeds=UNEQUAL)["tokens"] == short(speeds=UNEQUAL, method="sync")["tokens"] == 2 * 16 * 64
 
@@ -129,6 +130,7 @@ def test_jobs_are_compared_with_one_machine_at_equal_loss(factor, cell):
     ]
 
 
+@pytest.mark.slow
 def test_one_worker_of_a_job_without_rounding_or_spectral_rule_equals_the_recipe_alone():
     exact = {
         "merge.matrix": "radial",

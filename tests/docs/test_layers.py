@@ -9,6 +9,8 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "anabranch"
 COMMON = {"errors", "_version", "_util", "adapters", "compat", "system", "values", "toml_files"}
@@ -162,6 +164,7 @@ def test_nothing_outside_the_core_changes_its_state() -> None:
             assert not found, f"{module}: {found}"
 
 
+@pytest.mark.slow
 def test_helpers_are_shared_through_the_support_package() -> None:
     for path in (ROOT / "tests").rglob("*.py"):
         assert not [name for name in imports(path) if name.startswith("tests.") and ".test_" in name], path

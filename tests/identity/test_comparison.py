@@ -144,6 +144,7 @@ def test_a_rate_may_follow_the_number_of_gpus_and_nothing_else():
     assert [kinds(outline(batch=16, devices=2, rate=rate))[0] for rate in (0.02, 0.03)] == ["doubt", "experiment"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("uptime_s", [20, 600, 7 * 86_400])
 def test_only_what_the_code_reads_from_a_clock_counts_as_a_time(monkeypatch, uptime_s):
     def on_a_machine(later_s, positives):
@@ -211,6 +212,7 @@ def test_tensors_that_a_loop_indexes_with_its_batches_are_its_data():
     assert kinds(holding(labels, rows=range(9000)), first) == ["experiment"]
 
 
+@pytest.mark.slow
 def test_a_tables_layout_and_folder_are_no_difference():
     def table(folder, numbers):
         return datasets.Dataset.from_list([{"file": f"/{folder}/{n}.png", "ids": [n] * (n % 3)} for n in numbers])

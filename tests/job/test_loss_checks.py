@@ -50,6 +50,7 @@ def test_the_checks_go_on_until_late_in_the_job_and_take_at_most_a_hundredth_of_
     assert checked[-1] > 3500
 
 
+@pytest.mark.slow
 def test_cheap_checks_come_in_every_epoch(monkeypatch):
     checked, _ = run(monkeypatch, 1000, 0.001, epoch_steps=130)
     assert set(checked) >= set(range(130, 1000, 130))

@@ -218,6 +218,7 @@ def test_a_second_worker_stops_and_names_the_memory(body):
     assert _get_current_function_mode() is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("body", OTHERS)
 def test_other_tensors_are_no_memory_and_cost_three_traced_steps_at_most(body):
     assert train(Model(body)) == ([] if body in (unchanged, lazy_cache) else [2, 3, 5])

@@ -138,6 +138,7 @@ def test_matches_the_reference(rule: Rule, case: tuple[int, list[float], int]) -
 # properties
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["average", "radial", "orthogonal"])
 @pytest.mark.parametrize("scale", [1.0, 1e-30])  # the second takes the float64 path
 def test_neither_threads_nor_known_norms_change_a_bit(
@@ -161,6 +162,7 @@ def test_neither_threads_nor_known_norms_change_a_bit(
     assert result.tobytes() == alone.tobytes()
 
 
+@pytest.mark.slow
 @given(cases)
 @pytest.mark.parametrize("rule", ["average", "radial"])
 def test_another_order_changes_rounding_only(rule: Rule, case: tuple[int, list[float], int]) -> None:
@@ -171,6 +173,7 @@ def test_another_order_changes_rounding_only(rule: Rule, case: tuple[int, list[f
     assert_close(shuffled, merged(rule, deltas, weights), deltas)
 
 
+@pytest.mark.slow
 @given(cases)
 @pytest.mark.parametrize("rule", ["average", "radial"])
 def test_repeating_a_merge_gives_the_same_bits(rule: Rule, case: tuple[int, list[float], int]) -> None:
@@ -179,6 +182,7 @@ def test_repeating_a_merge_gives_the_same_bits(rule: Rule, case: tuple[int, list
     assert merged(rule, deltas, weights).tobytes() == merged(rule, deltas, weights).tobytes()
 
 
+@pytest.mark.slow
 @given(cases, st.sampled_from([2.0**-3, 2.0, 2.0**10]))
 @pytest.mark.parametrize("rule", ["average", "radial"])
 def test_scaling_the_deltas_scales_the_result(rule: Rule, case: tuple[int, list[float], int], factor: float) -> None:
@@ -188,6 +192,7 @@ def test_scaling_the_deltas_scales_the_result(rule: Rule, case: tuple[int, list[
     assert_close(merged(rule, scaled, weights), merged(rule, deltas, weights) * factor, scaled)
 
 
+@pytest.mark.slow
 @given(cases, st.floats(1e-6, 1e6))
 @pytest.mark.parametrize("rule", ["average", "radial"])
 def test_only_ratios_of_weights_matter(rule: Rule, case: tuple[int, list[float], int], factor: float) -> None:

@@ -54,6 +54,7 @@ def test_the_error_of_a_float32_base_follows_the_last_step_and_not_the_size_of_t
         assert np.array_equal(complete(held, parts["rest"][1], size, exact), step.theta)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compiled_from", [0, kernels.COMPILED_FROM])
 def test_zeros_have_the_same_sign_for_workers_as_for_the_synchronizer(compiled_from, monkeypatch):
     """Weights that were stored in float16 are often −0, and the digest tells that from 0."""

@@ -63,6 +63,7 @@ def all_results(rule, scale, read, map_blocks=map):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rule", "scale"),
     [("auto", 1), ("lift", 1), ("average", 1), ("auto", 0), ("auto", 1e-36), ("radial", 1e-41), ("auto", 1e36)],

@@ -129,6 +129,7 @@ DEFAULT = merger_for(RunSpec()).rules
 large_shapes = pytest.mark.parametrize("shape", [(260, 600), (600, 260)])
 
 
+@pytest.mark.slow
 @large_shapes
 @pytest.mark.parametrize("decay", [0, 0.5, 1, 1.5])
 def test_the_default_approximates_lift_on_large_matrices(shape, decay):

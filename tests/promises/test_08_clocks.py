@@ -205,6 +205,7 @@ def wall_clock_readings(source: str) -> set[str]:
     return readings.found
 
 
+@pytest.mark.slow
 def test_nothing_in_the_package_reads_a_wall_clock_but_for_remarks() -> None:
     found = {
         (path.relative_to(PACKAGE).as_posix(), function)

@@ -39,6 +39,7 @@ def runs(tmp_path):
     return tmp_path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("archive", sorted(HERE.glob("format_*.tar.xz")), ids=lambda path: path.name)
 def test_a_released_journal_replays(archive, tmp_path):
     replays = [replay_decisions(segments(folder)) for folder in journals_in(archive, tmp_path)]
@@ -70,6 +71,7 @@ def test_each_segment_of_an_upgraded_run_gets_its_own_rules(tmp_path):
     assert rules.rules_of(1).core is not Core is rules.rules_of(REVISION).core
 
 
+@pytest.mark.slow
 def test_an_old_run_is_played_with_other_settings(tmp_path):
     [folder] = journals_in(HERE / "format_2.tar.xz", tmp_path)
     recording = read_recording(segments(folder))

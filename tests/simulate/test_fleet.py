@@ -97,6 +97,7 @@ def test_a_day_of_a_fleet(tmp_path: Path) -> None:
     assert laptop["worth"] == pytest.approx(2, abs=1), "a transfer takes 2.7 s, and the sync period is about 1.6 s"
 
 
+@pytest.mark.slow
 def test_machines_cost_by_the_hour_and_rounds_are_counted_by_the_hour(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plan, "STEPS", 1)  # a few cycles will do
     kind = {"name": "box", "count": 3, "tokens_per_s": 100, "price_per_hour": 0.5}

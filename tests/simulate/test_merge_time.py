@@ -28,6 +28,7 @@ def test_the_sync_interval_adapts_at_the_second_merge():
     assert set(chosen[1:]) == {64}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("steps", "workers"), [(4, 1), (6, 1), (12, 1), (8, 3), (16, 3)])
 def test_each_fragment_is_merged_once_in_h_steps(steps, workers):
     machines = [SimulatedMachine(f"w{index}", joins_at=index / workers) for index in range(workers)]

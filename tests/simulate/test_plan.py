@@ -43,6 +43,7 @@ def test_what_is_wrong_is_named_once_with_its_line(tmp_path):
     assert ";" not in said
 
 
+@pytest.mark.slow
 def test_two_kinds_may_have_the_same_name(monkeypatch):
     monkeypatch.setattr("anabranch.simulate.plan.STEPS", 200)
     kinds = tuple(Kind(name="gpu", tokens_per_s=speed) for speed in (5000, 1000))

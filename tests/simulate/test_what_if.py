@@ -51,6 +51,7 @@ def test_machines_are_found_as_they_were(tmp_path: Path, monkeypatch: pytest.Mon
     assert laptop.up_s == pytest.approx(0.5, abs=0.3)
 
 
+@pytest.mark.slow
 def test_the_same_settings_give_what_was_recorded_and_others_something_else(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

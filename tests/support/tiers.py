@@ -78,16 +78,14 @@ def pytest_collection_modifyitems(config, items):
     smoke = config.getini("smoke_tests")
     config.stash[COLLECTED] = {item.nodeid for item in items}
     for item in items:
+        if "processes" in getattr(item, "fixturenames", ()):
+            item.add_marker(pytest.mark.processes)
         if item.nodeid in smoke:
             item.add_marker(pytest.mark.smoke)
-        elif _starts_processes(item) or item.get_closest_marker("release"):
+        elif item.get_closest_marker("processes") or item.get_closest_marker("release"):
             item.add_marker(pytest.mark.slow)
     long_scopes = {item.parent for item in items if item.get_closest_marker("long")}
     items.sort(key=lambda item: (item.nodeid not in smoke, item.parent not in long_scopes))
-
-
-def _starts_processes(item):
-    return item.get_closest_marker("processes") or "processes" in getattr(item, "fixturenames", ())
 
 
 def pytest_terminal_summary(terminalreporter, config):

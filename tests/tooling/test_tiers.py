@@ -79,8 +79,9 @@ def test_a_quick_test_fails_if_it_starts_a_process_without_declaring_it(run_suit
     assert "started `true word` without declaring it. Mark it with `pytest.mark.processes`" in done.stdout
 
 
-def test_a_mark_or_a_fixture_puts_a_test_into_the_slow_tier(run_suite):
-    assert outcomes(run_suite("slow and not release")) == {"marked": "PASSED", "fixture": "PASSED"}
+@pytest.mark.parametrize("marks", ["slow and not release", "processes and not smoke"])
+def test_a_mark_or_a_fixture_puts_a_test_into_the_slow_tier(run_suite, marks):
+    assert outcomes(run_suite(marks)) == {"marked": "PASSED", "fixture": "PASSED"}
 
 
 def test_a_release_test_counts_as_slow_and_its_file_is_timed(run_suite):
@@ -101,7 +102,7 @@ def test_each_tier_installs_only_its_own_tools(monkeypatch):
 def test_the_smoke_tests_exist_and_are_few(pytestconfig):
     """A renamed test would otherwise leave the quick tier unnoticed."""
     smoke = pytestconfig.getini("smoke_tests")
-    assert 0 < len(smoke) <= 24
+    assert 0 < len(smoke) <= 12
     assert [test for test in smoke if not (ROOT / test.partition("::")[0]).is_file()] == []
     if pytestconfig.args_source == pytestconfig.ArgsSource.TESTPATHS:  # The whole suite was collected.
         assert set(smoke) - pytestconfig.stash[COLLECTED] == set()

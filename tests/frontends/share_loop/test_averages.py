@@ -34,6 +34,7 @@ def averaged(rate, buffer_rate=0.0):
     return {name: one.item() for name, one in average.state_dict().items()}, plain
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("buffer_rate", [0.0, 0.03, 1.0])
 @pytest.mark.parametrize("stride", [1, 2, 4])
 def test_a_worker_that_skips_steps_has_the_average_of_the_script_alone(scripted, stride, buffer_rate):
@@ -50,6 +51,7 @@ def test_a_late_worker_corrects_its_average_from_its_first_steps(scripted):
     assert averaged(lambda _: 0.01)[0]["weight"] == pytest.approx(alone["weight"], rel=0.03)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "rate",
     [lambda n: 1 / n, lambda n: 9 / (10 + n), lambda n: 0.1 * (n % 2 == 0), lambda n: 0.1 * (n % 4 == 1)],

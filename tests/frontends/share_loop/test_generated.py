@@ -71,6 +71,7 @@ def test_a_worker_that_skips_and_repeats_steps_after_a_kill_is_right_or_stops(sc
         assert all(saved.get(key) == expected.get(key) for key in ("scores", "fixed"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", REFUSED)
 def test_the_first_worker_stops_at_what_a_job_cannot_follow(scripted, name, round_):
     loop, run = GeneratedLoop.drawn(f"refused {name} {round_}", including=[name]), scripted(range(STEPS))

@@ -128,6 +128,7 @@ def in_a_stateful_object(declare):
     return repr(tracker.state_dict() | {"seen": sorted(tracker.state_dict()["seen"])})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", [in_a_generator, in_slots, in_deques, in_a_small_tensor, in_words])
 def test_a_joiner_ends_with_the_values_of_the_script_alone(scripted, script):
     assert script() == joined(scripted, script)[0]

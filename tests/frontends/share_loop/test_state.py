@@ -151,6 +151,7 @@ FORGED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FORGED)
 def test_a_record_cannot_set_a_path_or_a_command(scripted, name):
     own, *change = FORGED[name]

@@ -96,6 +96,7 @@ def test_a_joiner_makes_the_calls_before_the_loop_and_at_the_start_of_its_epoch_
     assert last_rate() == 0.125
 
 
+@pytest.mark.slow
 @WITH_FIXTURE
 @given(turns=progress(22).filter(bool))
 def test_the_steps_of_an_interval_and_the_last_one_come_exactly_once(scripted, turns):
@@ -111,6 +112,7 @@ def test_the_steps_of_an_interval_and_the_last_one_come_exactly_once(scripted, t
     assert before == model.weight.item() == FINAL
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["plain", "compiled", "accelerate"])
 def test_a_step_with_fewer_micro_batches_has_the_whole_gradient_before_it_is_clipped(scripted, request, kind):
     scripted([(0, 1), (1, 3), (2, 4), (2, 1), (3, 2)])  # The third does not fit into the epoch's short last step.
@@ -212,6 +214,7 @@ class TestLeavingTheLoop:
                 break
         assert (self.run.stopped_at, self.model.weight.item(), self.run.closed) == (8, FINAL, ["done"])
 
+    @pytest.mark.slow
     @pytest.mark.usefixtures("loop")
     @pytest.mark.parametrize("wrapped", [iter, enumerate, lambda epochs: tqdm(enumerate(epochs))])
     @pytest.mark.parametrize("how", ["break", "return", "raise", "raise and catch"])

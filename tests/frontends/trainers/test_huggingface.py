@@ -409,6 +409,7 @@ def test_predictions_in_one_mapping_are_counted() -> None:
     assert counter.take()[0] == 48
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compiled", [False, True])
 def test_tokens_and_loss_are_summed_over_a_step_and_not_over_evaluation(compiled: bool) -> None:
     model = Toy().train()

@@ -87,6 +87,7 @@ class Net(torch.nn.Module):
         return {"loss": self.loss(out, labels)}
 
 
+@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize("name", LOSSES)
 def test_a_batch_is_compared_with_its_parts(name, tmp_path):
@@ -157,6 +158,7 @@ class Module(pl.LightningModule):
         self.traces = self.steps, self.average.count_nonzero().item(), self.net.layers[1].training
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("name", LOSSES)
 def test_a_lightning_loss_is_tried_without_a_trace(name):
@@ -236,6 +238,7 @@ def test_a_standard_model_is_tried_if_the_script_has_replaced_its_criterion(tmp_
     assert "is a sum" in refusal(trainer)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 def test_a_dataset_that_forms_its_own_batches_is_tried():
     class Table(torch.utils.data.Dataset):

@@ -20,6 +20,7 @@ DIVIDED = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("features", DIVIDED, ids=str)
 def test_a_loop_is_divided_and_learns_as_alone(features):
     outcome = compare(features, Fleet())
@@ -55,6 +56,7 @@ def test_a_small_gpu_makes_up_for_the_batches_that_only_it_skips(skips):
     assert large.log == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("sources", "passes"), [("one", 2.0), ("indexed", 1.0)])
 def test_a_small_gpu_leaves_if_it_cannot_make_up_for_them(sources, passes):
     large, small = run_fleet(Features(sources=sources, skips="forward memory"), Fleet(passes=passes))

@@ -113,10 +113,12 @@ LOSSES = {
 
 @pytest.mark.parametrize("is_carried", [False, True])
 class TestKernels:
+    @pytest.mark.slow
     @pytest.mark.parametrize("name", MOVES)
     def test_one_that_makes_the_state(self, name, is_carried):
         check(is_carried, move=MOVES[name])
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("name", LOSSES)
     def test_one_that_makes_the_loss(self, name, is_carried):
         check(is_carried, loss_of=LOSSES[name])

@@ -79,6 +79,7 @@ REVEALING = {  # with the step from which the length is known
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", REVEALING)
 def test_a_revealed_length_is_found(script):
     known_from, options = REVEALING[script]

@@ -77,6 +77,7 @@ def counts(layer, inputs):
     layer.total += inputs.isfinite().sum()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "habit",
     [notes_a_tensor, notes_a_number, notes_a_field, passes_heads_on, overwrites_a_buffer, rewrites_equal_values],
@@ -130,6 +131,7 @@ def awaits_a_step(layer, inputs):
     return inputs * 2 if layer.total > 1000 else inputs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "habit",
     [
@@ -193,6 +195,7 @@ HOOKS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", HOOKS)
 def test_only_a_hook_that_collects_must_run(name):
     hook, obstacle = HOOKS[name]

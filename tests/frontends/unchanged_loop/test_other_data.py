@@ -62,6 +62,7 @@ LOSSES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOSSES)
 def test_a_repetition_has_the_last_real_loss(worker, name, capfd):
     losses = worker.run(lambda _: train(worker, LOSSES[name])[1].item(), TURNS)
@@ -123,6 +124,7 @@ class Meter(nn.Module):
         self.total += (outputs - labels).sum().item()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["list", "module", "columns", "sums"])
 @pytest.mark.parametrize("evaluates", [False, True])
 def test_other_figures_are_announced_once_and_must_not_choose_a_checkpoint(worker, way, evaluates, capfd):
@@ -141,6 +143,7 @@ def test_other_figures_are_announced_once_and_must_not_choose_a_checkpoint(worke
     assert worker.evidence.obstacle is (None if evaluates else Obstacle.OTHER_LOSS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "obstacle"), [(np, Obstacle.OTHER_LOSS), (torch, Obstacle.STATE_PER_EXAMPLE)])
 def test_false_priorities_are_refused(worker, kind, obstacle):
     priorities = kind.ones(99)

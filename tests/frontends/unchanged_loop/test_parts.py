@@ -352,6 +352,7 @@ def test_only_a_tested_tools_own_classes_need_no_declaration():
     assert known_loss(model(), []) == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_unchanged_loop", [True, False])
 def test_statistics_of_the_first_batch_do_not_set_two_workers_apart(is_unchanged_loop):
     def held(seed):

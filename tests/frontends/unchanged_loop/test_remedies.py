@@ -71,6 +71,7 @@ def own_failure(script, is_remedied):
     return script.model(script.inputs, lambda outputs: [outputs] if is_remedied else [outputs, threading.Lock()])[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_remedied", [False, True])
 @pytest.mark.parametrize(
     "habit",

@@ -146,6 +146,7 @@ def test_a_module_whose_hooks_collect_activations_always_runs(stack):
     assert worker.model.calls == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_reentrant", [False, True])
 @pytest.mark.parametrize("is_sequential", [False, True])
 def test_a_checkpoint_in_the_loop_is_repeated_in_both_of_its_runs(stack, is_reentrant, is_sequential):
@@ -254,6 +255,7 @@ def fail(*_, **__):
     raise TypeError("no such thing")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "part",
     [

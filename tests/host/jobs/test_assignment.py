@@ -23,6 +23,7 @@ def ask(ours, jobs, now, **request):
     return decision.action, decision.job
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "said"),
     [
@@ -64,6 +65,7 @@ def test_another_experiment_is_refused_or_waits_while_a_job_runs():
 STAYING = HostSituation("running", busy=True, has_trained=True, stays=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "remedy"),
     [

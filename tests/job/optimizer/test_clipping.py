@@ -52,6 +52,7 @@ def test_the_limit_of_adam_grows_as_the_part_shrinks(kind, part, factor):
     assert fixed_factors(getattr(torch.optim, kind)([weight_with_gradient()]), part, 16).limit == factor
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "clip",
     [

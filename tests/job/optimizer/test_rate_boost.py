@@ -37,6 +37,7 @@ def test_the_boost_follows_the_part_of_the_batch_and_leaves_the_merged_length_al
     assert moved == pytest.approx(plain, rel=0.02)
 
 
+@pytest.mark.slow
 def test_whole_batches_get_no_boost():
     assert boosted(4, least=8)[0] == 1
 

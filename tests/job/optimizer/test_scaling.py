@@ -220,6 +220,7 @@ async def test_a_real_worker_scales_its_steps_and_the_merges_replay(run_url, run
     assert replay_merges(tmp_path).difference is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("averaged", "share"), [(True, 0.75), (False, 0.9)])
 def test_averaged_updates_count_by_their_tokens(averaged, share):
     def train(script, row, positions, *_):

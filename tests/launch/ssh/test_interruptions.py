@@ -122,6 +122,7 @@ def interrupt(tmp_path, monkeypatch, stage, fault, seed):
         assert newest_epoch(fleet.project) >= saved, fleet.said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("stage", STAGES)
 def test_the_newest_checkpoint_comes_here_or_is_named_before_anything_is_deleted(tmp_path, monkeypatch, stage, fault):

@@ -60,6 +60,7 @@ def test_neither_the_beginning_of_a_save_nor_the_rest_of_the_one_before_arrives(
     assert "arrived here is best." in job.said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("written", [1, 2, 3, 4])
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_save_that_a_kill_has_interrupted_gets_no_place(job, worker, written, restarts):
@@ -91,6 +92,7 @@ def test_a_last_save_may_be_as_short_as_an_earlier_one(job, worker):
     assert job.end() == {"last.pt": "2", "best.pt": "1"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "save"), [("last.pt", torch.save), ("model.safetensors", save_file)])
 @pytest.mark.parametrize("length", [0, 20, -30, None])
 def test_a_half_written_file_never_replaces_a_whole_one(job, worker, name, save, length):
@@ -114,6 +116,7 @@ def test_steps_do_not_divide_what_another_thread_saves(job, worker, monkeypatch)
     assert len(job.look(worker)) == 3
 
 
+@pytest.mark.slow
 def test_a_launcher_that_dies_at_any_rename_leaves_no_mixture(job, worker, monkeypatch):
     class Killed(BaseException):
         pass

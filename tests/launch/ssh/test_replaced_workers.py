@@ -36,6 +36,7 @@ def late(job, first):
     return SavingWorker(job, "gpu2")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_mirrored", [False, True])
 @pytest.mark.parametrize("finishes", [False, True])
 def test_the_files_from_before_a_gap_are_kept_and_named(job, late, is_mirrored, finishes):

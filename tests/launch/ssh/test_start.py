@@ -53,6 +53,7 @@ def test_later_launches_keep_the_hosts_machine_without_renewing_the_measurement(
     assert measurements == ["gpu1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["a day later", "other machines", "lost machine", "busy machine"])
 def test_the_links_are_measured_again_after_a_change(fleet, measurements, monkeypatch, change):
     names = ["gpu1"] if change == "other machines" else None

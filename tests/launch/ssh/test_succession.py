@@ -46,6 +46,7 @@ def test_the_same_command_continues_despite_its_own_fetched_files_and_an_undone_
     assert places(fleet) == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "options", "named"),
     [

@@ -26,6 +26,7 @@ bounded = settings(
 )
 
 
+@pytest.mark.slow
 @bounded
 @given(
     seed=st.integers(0, 2**16),

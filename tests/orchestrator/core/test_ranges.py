@@ -505,5 +505,5 @@ class Storm(RuleBasedStateMachine):
         return sum((e, r) == (epoch, range_) for _, e, r, _ in again) > 1
 
 
-TestStorm = Storm.TestCase
+TestStorm = pytest.mark.slow(Storm.TestCase)
 TestStorm.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)

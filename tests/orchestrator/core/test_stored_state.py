@@ -643,6 +643,7 @@ class Twins:
         return self._one
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_a_core_that_goes_on_from_an_image_decides_the_same(seed: int) -> None:
     world = World(seed, quorum=1 + seed % 3, in_flight=1 + seed % 2)

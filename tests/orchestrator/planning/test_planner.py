@@ -29,6 +29,7 @@ def said(bench):
     return [note.reason for note in notes("spares", bench.log)]
 
 
+@pytest.mark.slow
 def test_the_others_train_and_merge_during_a_slow_workers_evaluation_and_it_is_not_hung():
     loop = unequal([1, 0.5], evaluation_s=10)
     loop.run(epochs=2)
@@ -96,6 +97,7 @@ def test_a_slow_spare_is_judged_anew_after_a_while(monkeypatch):
     assert job.slices.keys() == {"a", "b"}
 
 
+@pytest.mark.slow
 def test_a_journal_replays_without_the_planner(tmp_path, monkeypatch):
     loop = LinkedLoop(4, 4.0, epochs=0)
     journal = Journal(tmp_path)
@@ -108,6 +110,7 @@ def test_a_journal_replays_without_the_planner(tmp_path, monkeypatch):
     assert replayed.decisions > 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_extreme_reports_always_leave_a_plan_that_covers_the_batch(seed):
     draw = random.Random(seed)
@@ -140,6 +143,7 @@ def trainers(transfer_s, **times):
     return bench
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("steps", "evaluation_s", "training"), [(5, 0.0, 1), (300, 0.0, 4), (5, 20.0, 4)])
 def test_a_trainers_workers_train_unless_their_waits_cost_more_than_they_save(steps, evaluation_s, training):
     bench = trainers(0.3, pause_batches=steps, evaluation_s=evaluation_s, saved_s=evaluation_s)
@@ -155,6 +159,7 @@ def test_a_trainers_spares_rest_until_the_job_ends_and_its_speedup_is_measured()
     assert recall.incarnations == [3, 4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_clearing", "resting"), [(True, (3, 4)), (False, ())])
 def test_a_link_is_not_blamed_while_new_spares_still_use_the_hosts(is_clearing, resting):
     bench = trainers(2.5, pause_batches=200)

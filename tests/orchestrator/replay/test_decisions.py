@@ -124,6 +124,7 @@ def three_segments(directory: Path) -> list[Path]:
     return segments(directory / FOLDER)
 
 
+@pytest.mark.slow
 def test_a_job_replays_across_segments(tmp_path):
     bench = Recorded(tmp_path, limit_bytes=SEGMENTS * 4096)
     request = RangeRequest(

@@ -219,6 +219,7 @@ async def test_damaged_ones_do_not_count_and_go(where: str, keep: int) -> None:
     assert kept(where) == [2, 3, 6, 7][-keep:]
 
 
+@pytest.mark.slow
 async def test_random_lives_always_leave_the_newest_complete_one(where: str, seed: int) -> None:
     """Saves, roll-backs, deaths in the middle and damage in any order: what was last written whole can be read."""
     generator = np.random.default_rng(seed)

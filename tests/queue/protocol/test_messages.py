@@ -38,6 +38,7 @@ def test_the_round_trip_below_covers_every_field_of_every_message() -> None:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", sorted(TYPES))
 def test_what_is_encoded_is_decoded_again(kind: str) -> None:
     @settings(max_examples=40)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -43,6 +44,7 @@ class Hash:
         return unpack(data) if data is not None else None
 
 
+@pytest.mark.slow
 @given(VALUES, VALUES)
 def test_what_changed_and_what_was_give_what_is(old: Any, new: Any) -> None:
     assert applied(unpack(pack(old)), unpack(pack(difference(old, new)))) == new

@@ -116,6 +116,7 @@ async def test_an_export_has_the_outputs_and_settings_of_the_scripts_own_folder(
     assert not [record for record in caplog.records if record.name == "anabranch.export"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [peft.LoraConfig, peft.LoHaConfig])
 @pytest.mark.parametrize("family", [bert, resnet])
 async def test_an_adapter_folder_has_what_the_base_model_lacks(tmp_path, family, method):
@@ -127,6 +128,7 @@ async def test_an_adapter_folder_has_what_the_base_model_lacks(tmp_path, family,
     assert settings(publish(tmp_path / "own", processor)).items() <= settings(out).items()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lora", [{"modules_to_save": ["embed_tokens"]}, {"target_modules": ["embed_tokens"]}])
 async def test_adapters_of_tied_embeddings_are_exported(tmp_path, lora):
     llama(tmp_path / "base")
@@ -180,6 +182,7 @@ class OwnHead(hf.BertPreTrainedModel):
         return [self.head(self.bert(input_ids).pooler_output)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("frozen", [False, True])
 @pytest.mark.parametrize(("kind", "loader"), [(OwnLoss, hf.AutoModelForSequenceClassification), (OwnHead, OwnHead)])
 async def test_a_subclass_is_exported(tmp_path, kind, loader, frozen):

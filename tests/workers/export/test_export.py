@@ -478,6 +478,7 @@ def test_an_older_library_saves_tensors_under_the_names_that_it_has_in_memory(mo
     assert _as_saved(tensors, None) is tensors
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::UserWarning:peft")
 @pytest.mark.parametrize(
     ("target", "whole", "added"),

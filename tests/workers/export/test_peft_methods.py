@@ -84,6 +84,7 @@ def test_other_adapters_cannot_start_a_run_but_can_continue_one(base, nobody, ca
     assert "only with --format safetensors" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["LORA", "IA3"])
 async def test_a_classifier_keeps_its_head(base, tmp_path, method):
     classifier = transformers.AutoModelForSequenceClassification.from_pretrained

@@ -37,6 +37,7 @@ def member(bases, name="base", *, labels="abc", tokens="", template="t", lora=No
     return selection, json.loads(json.dumps(full_description(selection, words)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "named"),
     [
@@ -106,6 +107,7 @@ def test_the_override_can_come_from_the_environment(monkeypatch):
         allowed(False)
 
 
+@pytest.mark.slow
 def test_a_model_with_many_frozen_tensors_has_a_small_description():
     model = torch.nn.ParameterList(torch.nn.Parameter(torch.randn(2), requires_grad=not n) for n in range(3000))
     description = full_description(select(model, shares=False))

@@ -15,11 +15,13 @@ from anabranch.workers.model.torch_store import TorchStore
 from tests.support.training.twins import VARIANTS, assert_joining_changes_no_bits, assert_same_bits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", [*VARIANTS, {"dtype": torch.float64}], ids=str)
 def test_it_gives_the_same_bits_as_the_float32_store(monkeypatch, variant):
     assert_same_bits("cpu", monkeypatch, variant)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [PackedStore, TorchStore])
 @pytest.mark.parametrize("variant", VARIANTS, ids=str)
 def test_small_tensors_are_joined_without_changing_any_bits(kind, variant):

@@ -46,6 +46,7 @@ def main(tmp_path, monkeypatch):
     return repository / "refs/main"
 
 
+@pytest.mark.slow
 async def test_samples_and_exports_use_the_commit_that_was_trained_on(main, tmp_path, nobody, caplog):
     model, spec = HFTask(OPTIONS).build_model(), make_spec("run", task={"name": "hf", "options": OPTIONS})
     tensors = {name: parameter.detach().numpy() for name, parameter in trainable(model)}

@@ -97,6 +97,7 @@ def test_no_byte_sees_a_later_one(small: tuple[GPTTask, GPT]) -> None:
     assert not torch.allclose(before[0, 20:], after[0, 20:], atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["adamw", "muon"])
 def test_training_lowers_the_held_out_loss(optimizer: str) -> None:
     task = GPTTask({**SMALL, "optimizer": optimizer})

@@ -44,6 +44,7 @@ def step(folder, **options):
     return loss.item(), torch.cat([parameter.grad.flatten() for parameter in trained]), len(passes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "passes", "error"),
     [

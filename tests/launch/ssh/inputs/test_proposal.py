@@ -34,6 +34,7 @@ def traveling(home, inputs, **options):
     return {name.removeprefix(f"{home}/") for name in project.files.keys() - project.placeholders}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("encoding", "ending"), [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", "\r\n")])
 @pytest.mark.parametrize(
     ("name", "text"),

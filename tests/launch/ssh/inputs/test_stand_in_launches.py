@@ -44,6 +44,7 @@ def empty_machines(monkeypatch):
     monkeypatch.setattr(folder, "_basis", lambda layout, name, *rest: basis(layout, f"absent{name}", *rest))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("empty_machines")
 @pytest.mark.parametrize(("reach_each_other", "copies"), [(True, 1), (False, 3)])
 def test_data_crosses_the_uplink_once_if_it_can_and_never_again(fleet, monkeypatch, reach_each_other, copies):

@@ -44,6 +44,7 @@ def test_eight_workers_on_slow_links_train_quarters_and_make_the_recipes_progres
     assert "2 times the script's batch" in said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("workers", "inner_steps", "part"), [(2, 24, 12), (4, 8, 6), (4, 12, 8)])
 def test_fewer_workers_train_if_the_user_has_fixed_a_long_interval(workers, inner_steps, part):
     fleet = started(workers, FAST, steps=200, rounds={"inner_steps": inner_steps}, spares=True)
@@ -82,6 +83,7 @@ def test_the_parts_shrink_again_once_the_links_are_fast():
     assert (part_after(fleet, 100), len(notices(fleet))) == (3, 1)
 
 
+@pytest.mark.slow
 def test_the_setting_that_the_notice_names_restores_the_parts():
     fleet = started()
     assert part_after(fleet, 35) == 6

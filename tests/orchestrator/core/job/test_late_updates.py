@@ -20,6 +20,7 @@ def movement(fleet):
     return (sum(theta.mean() for theta in fleet.world.theta) - before) / len(fleet.world.theta) / (0.01 * STEPS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("upload_s", [0.0, 0.4])
 def test_a_worker_that_misses_rounds_does_not_move_the_model_too_far(upload_s):
     fleet, (_, late) = fleet_of("a", "b", rounds={"inner_steps": 8, "grace_cap_s": 0.05})
@@ -27,6 +28,7 @@ def test_a_worker_that_misses_rounds_does_not_move_the_model_too_far(upload_s):
     assert movement(fleet) == pytest.approx(1, abs=0.04)
 
 
+@pytest.mark.slow
 def test_a_worker_that_adopts_versions_more_slowly_than_they_appear_is_still_merged():
     fleet, (_, slow) = fleet_of("a", "b", rounds={"inner_steps": 4})
     slow.down_s = 3.0

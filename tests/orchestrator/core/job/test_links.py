@@ -13,6 +13,7 @@ def reasons(loop, what):
     return [note.reason for note in notes(what, loop.bench.log)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("workers", "update_s", "speedup"), [(2, 4.7, 1.4), (4, 1.1, 2.4), (4, 4.7, 1.3)])
 def test_every_merge_has_all_workers_and_a_pause_costs_about_one_exchange(workers, update_s, speedup):
     loop = LinkedLoop(workers, update_s)
@@ -26,6 +27,7 @@ def test_every_merge_has_all_workers_and_a_pause_costs_about_one_exchange(worker
     assert job["speedup"] == pytest.approx(measured, rel=0.03)
 
 
+@pytest.mark.slow
 def test_no_round_opens_that_an_expected_pause_would_have_to_repeat():
     loop = LinkedLoop(4, 1.1)
     loop.run(epochs=1)
@@ -35,6 +37,7 @@ def test_no_round_opens_that_an_expected_pause_would_have_to_repeat():
     assert len(loop.merges) - merges == FRAGMENTS
 
 
+@pytest.mark.slow
 def test_the_queue_of_merges_in_a_pause_does_not_raise_the_sync_interval():
     loop = LinkedLoop(2, 0.4)
     loop.merge_s = 0.29
@@ -44,6 +47,7 @@ def test_the_queue_of_merges_in_a_pause_does_not_raise_the_sync_interval():
     assert loop.bench.state.inner_steps <= before
 
 
+@pytest.mark.slow
 def test_the_steps_that_a_pause_has_merged_make_no_round_due_after_it():
     loop = LinkedLoop(2, 1.1)
     loop.run(epochs=2)
@@ -60,6 +64,7 @@ def exchanges_of_a_pause(link_weight):
     return (loop.bench.now - began) / (3 * 3.5)
 
 
+@pytest.mark.slow
 def test_a_pauses_downloads_overlap_its_uploads_if_one_worker_gets_little_of_the_link():
     assert exchanges_of_a_pause(0.2) < 1.5
 
@@ -73,6 +78,7 @@ def test_the_rounds_go_on_if_an_expected_pause_does_not_come():
     assert len(loop.merges) >= merges + FRAGMENTS
 
 
+@pytest.mark.slow
 def test_the_sync_interval_follows_the_shared_link():
     loop = LinkedLoop(4, 1.1)
     loop.run(epochs=3)
@@ -81,6 +87,7 @@ def test_the_sync_interval_follows_the_shared_link():
     assert loop.bench.state.real_inner_steps == loop.bench.state.inner_steps
 
 
+@pytest.mark.slow
 def test_one_worker_trains_if_the_pauses_cost_more_than_the_others_save():
     loop = LinkedLoop(2, 23.0)
     assert loop.run(epochs=8) > 0.95
@@ -107,6 +114,7 @@ def test_a_spare_does_not_return_because_its_link_seems_slightly_faster():
     assert most_training == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stage", ["training", "merging"])
 @pytest.mark.parametrize("fault", ["dies", "hangs"])
 def test_a_failed_worker_delays_the_rounds_only_for_seconds(stage, fault):
@@ -154,6 +162,7 @@ def test_a_worker_gets_turns_only_once_it_has_nearly_the_current_versions():
     assert job.slices.keys() == {"a", "b"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("report", "keeps_its_turns"),
     [({"idle": True, "downloading": True}, True), ({"loading": True}, True), ({"downloading": True}, False)],

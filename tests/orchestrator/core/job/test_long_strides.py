@@ -55,11 +55,13 @@ class Job:
         return part, round(job.discount * sum(job.batches.values()) / BATCH, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("workers", "expected"), [(2, (32, 2)), (3, (32, 3)), (4, (32, 4)), (8, (16, 4))])
 def test_the_parts_grow_up_to_a_stride_of_four(workers, expected):
     assert Job(workers).train() == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "case",
     [

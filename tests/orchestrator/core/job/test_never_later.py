@@ -9,6 +9,7 @@ from tests.support.core.linked_loop import BATCH_S, LinkedLoop
 from tests.support.core.loop_job import BATCH, LoopJob
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [2, 4])
 def test_a_very_slow_link_costs_not_even_one_pause(workers):
     loop = LinkedLoop(workers, 30.0)
@@ -34,6 +35,7 @@ def test_the_worker_beside_the_host_stays_although_the_other_seems_a_little_fast
     assert loop.training == ["w0"]
 
 
+@pytest.mark.slow
 def test_a_worker_that_has_missed_batches_saves_no_weights_without_the_spares_steps():
     loop = LinkedLoop(2, 30.0)
     loop.workers["w0"].missed = 100

@@ -20,6 +20,7 @@ def rested():
     return loop
 
 
+@pytest.mark.slow
 def test_two_workers_are_faster_than_four_or_one():
     loop = rested()
     assert loop.run(epochs=5) > 1.15
@@ -57,6 +58,7 @@ def test_a_futile_rest_is_tried_only_once():
     assert len(notes("spares", loop.bench.log)) == said
 
 
+@pytest.mark.slow
 def test_a_slow_start_does_not_end_the_rest():
     loop = rested()
     loop.batch_s[2] = 0.8
@@ -82,6 +84,7 @@ def test_the_files_of_a_spare_count_only_long_after_its_rest():
     assert not catch_up.problem_of_rest(200)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", ["death", "setting", "end", "new leader"])
 def test_the_spares_download_again(event):
     loop = rested()

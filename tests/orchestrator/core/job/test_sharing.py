@@ -40,6 +40,7 @@ def test_unequal_workers_divide_the_batch_by_speed_and_train_each_position_once(
     assert [usual_size(fleet, name) for name in "abcd"] == [8, 4, 2, 2]
 
 
+@pytest.mark.slow
 def test_every_worker_follows_the_progress_of_the_whole_job():
     fleet, seen = Fleet(steps=100), []
     fleet.join("a")
@@ -53,6 +54,7 @@ def test_every_worker_follows_the_progress_of_the_whole_job():
     assert all(a[1] <= b[1] for script in fleet.scripts.values() for a, b in pairwise(script.steps))
 
 
+@pytest.mark.slow
 def test_the_unmerged_share_of_a_dead_worker_is_redone_and_the_batch_grows_back():
     fleet = Fleet(steps=100)
     fleet.join("a")
@@ -96,6 +98,7 @@ def test_a_micro_batch_is_not_divided_where_that_saves_no_time():
     assert usual_size(fleet, "a") == 32
 
 
+@pytest.mark.slow
 def test_progress_survives_a_new_leader_that_has_older_heartbeats():
     fleet = Fleet(steps=100)
     fleet.join("a")
@@ -148,6 +151,7 @@ def test_last_steps_that_miss_the_quorum_are_given_up_and_reported():
     assert "whose updates could not be merged" in fleet.events("job")[-1]
 
 
+@pytest.mark.slow
 def test_a_job_does_not_end_unmerged_while_the_quorum_is_missing():
     fleet = Fleet(steps=10, rounds={"quorum": 2})
     fleet.join("a")

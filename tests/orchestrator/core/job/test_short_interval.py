@@ -60,6 +60,7 @@ def test_h_holds_although_steps_end_at_different_times(steps):
     assert measured == pytest.approx(steps, rel=0.04)
 
 
+@pytest.mark.slow
 def test_waiting_for_the_end_of_a_long_step_is_not_a_missing_quorum():
     world, phases = started(step_s=12.0).world, set()
     for _ in range(30):
@@ -86,6 +87,7 @@ def test_h_rises_while_synchronizing_costs_more_than_it_buys(monkeypatch, cost_s
     assert fleet.world.state.inner_steps == 1
 
 
+@pytest.mark.slow
 def test_a_worker_whose_downloads_hang_delays_rounds_only_to_the_usual_h():
     fleet = started()
     fleet.world.workers[0].fetching = 0
@@ -93,6 +95,7 @@ def test_a_worker_whose_downloads_hang_delays_rounds_only_to_the_usual_h():
     assert len(merges(fleet, 2.0 * 17)) >= 2 * FRAGMENTS
 
 
+@pytest.mark.slow
 def test_transfers_share_a_simulated_link():
     fleet = started(link_s=5.0, rounds={"inner_steps": 8})
     assert 0 < sum(merges(fleet, 100)) <= WORKERS * (100 / 5.0 + 1)

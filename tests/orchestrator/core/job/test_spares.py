@@ -29,6 +29,7 @@ def spares(fleet):
     return "".join(state.members[number].name for number in state.job.spares)
 
 
+@pytest.mark.slow
 def test_the_fastest_worker_trains_whole_batches_and_the_host_says_why():
     fleet = started([SLOW] * 3)
     assert spares(fleet) == "ac"
@@ -81,6 +82,7 @@ def test_one_spare_takes_over(failure):
     assert set(fleet.trained) == set(range(800))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["setting", "links", "own data"])
 def test_spares_train_again_and_every_worker_tells_its_user(change, monkeypatch):
     fleet, lines = started([SLOW] * 2, steps=200), []
@@ -103,6 +105,7 @@ def test_an_existing_run_keeps_all_its_workers():
     assert not parse_stored(RunSpec().to_wire(7)).job.spares
 
 
+@pytest.mark.slow
 def test_fewer_workers_train_where_even_whole_batches_would_end_worse():
     fleet = Fleet(600, 8)
     fleet.recipe = fleet.recipe.model_copy(update={"averaged": True})

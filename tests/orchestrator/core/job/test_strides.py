@@ -161,6 +161,7 @@ def test_a_trainers_job_whose_loss_stays_exploded_has_no_final_model():
     assert state.job.stage == "closing"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("response", "grows"), [("normalized", True), ("unknown", False)])
 def test_a_trainers_indivisible_batch_gets_a_stride_only_with_a_known_optimizer(response, grows):
     fleet = Fleet(steps=100)

@@ -63,6 +63,7 @@ def test_a_hung_worker_loses_its_slice_and_its_say_and_returns_when_it_has_caugh
     assert job.lead == "b"
 
 
+@pytest.mark.slow
 def test_nobody_hangs_in_an_evaluation_that_all_workers_make():
     job = LoopJob("a", "b")
     job.run(1, "a", "b")

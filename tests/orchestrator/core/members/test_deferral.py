@@ -148,6 +148,7 @@ def test_who_is_deferred_is_not_called_and_named() -> None:
     assert calls[(False, True)] > calls[(True, False)] > 20
 
 
+@pytest.mark.slow
 def test_a_synchronization_is_every_fragment_once() -> None:
     fleet = Fleet().run()
     [first, second, *_] = fleet.recalls()[1:]

@@ -21,6 +21,7 @@ def share_with_whole_batches(fixed, noise):
     return whole / WORKERS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fixed", "noise"), [(0.3, 0.0), (0.3, 0.3), (0.0, 0.6)])
 def test_noise_does_not_make_a_worker_give_up_smaller_steps_that_are_faster(fixed, noise):
     assert share_with_whole_batches(fixed, noise) <= 0.02
