@@ -216,6 +216,14 @@ async def test_a_port_that_is_taken_is_an_error_at_the_start(tmp_path):
                 pytest.fail("it listens where somebody else does")
 
 
+@pytest.mark.processes
+async def test_a_start_that_takes_too_long_names_its_limit(tmp_path, monkeypatch):
+    monkeypatch.setattr("anabranch.host.services.encryption.START_S", 0.0)
+    with pytest.raises(ServerError, match="the TLS proxy did not start within 0 s"):
+        async with Front(tmp_path, LOOPBACK, [(None, 1)]).running():
+            pytest.fail("it has started in no time")
+
+
 @pytest.mark.parametrize(
     ("before", "host", "asked", "encrypted"),
     [

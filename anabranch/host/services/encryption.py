@@ -19,7 +19,7 @@ from anabranch.queue.server.tls_front import certificate
 
 log = logging.getLogger("anabranch.server")
 
-START_S = 20.0  # on a busy machine
+START_S = 120.0  # Imports can be this slow on a busy or networked disk. A proxy that exits is noticed at once.
 FIRST_WAIT_S = 0.1
 MAX_WAIT_S = 10.0
 
@@ -70,10 +70,15 @@ class Front:
             )
         self._process = process
         assert process.stdout is not None
-        output = [b"", b""]
-        with suppress(TimeoutError):
+        try:
             async with compat.timeout(START_S):
                 output = [await process.stdout.readline() for _ in range(2)]  # its pid, its ports
+        except TimeoutError:
+            await self._end()
+            raise ServerError(
+                f"no member can connect: {self.title} did not start within {START_S:g} s. "
+                "This machine or its disk may be overloaded"
+            ) from None
         if not output[1]:
             await self._end()
             lines = (self._folder / self.log_name).read_text(errors="replace").strip().splitlines()
