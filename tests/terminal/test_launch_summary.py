@@ -57,6 +57,17 @@ def test_each_display_has_the_same_lines(show):
         assert out.getvalue().count(line) == 1
 
 
+def test_a_log_does_not_join_new_progress_with_earlier_states_of_the_machines(capsys):
+    screen = Screen()
+    screen.machines([MachineState(name="gpu1", state="starting", detail="the script")])
+    screen.progress(STATUS)
+    screen.machines(MACHINES)
+    [line] = capsys.readouterr().err.splitlines()
+    assert "batch 700" in line
+    assert "waiting as a spare" in line
+    assert "starting" not in line
+
+
 def test_a_loops_remaining_time_follows_its_revealed_end():
     rounds = dict.fromkeys(["all arrived", "grace expired", "abandoned"], 0)
     shown = STATUS | {"rounds": rounds, "data": None, "participating": 1, "goodput": None, "memory": 0}

@@ -56,6 +56,7 @@ def test_one_workers_bar_is_shown_unless_the_job_has_a_length(monkeypatch, is_te
     shown.script_bars("second", ["6/340"])
     shown.forget_bars("lost")
     shown.progress(STATUS | {"progress": progress})
+    shown.machines([])
     shown.end_progress()
     assert ("[bold] 7/340" in output.getvalue()) == is_shown
     assert "5/340" not in output.getvalue()

@@ -83,7 +83,10 @@ class Screen:
                 sys.stdout.flush()
 
     def progress(self, status: dict[str, Any] | None) -> None:
-        """Update the progress bar. `status` is the run's, or None once the job no longer trains."""
+        """Note the job's progress. `status` is the run's, or None once the job no longer trains.
+
+        The next call of `machines` shows it, because the machines' present states come from an older status.
+        """
         if status is None:
             self._progress_line = ""
             return
@@ -93,10 +96,9 @@ class Screen:
         self._progress = share_done(status)
         self._has_exact_length = status.get("progress") is not None
         self._time_line = time_line(status)
-        self._show()
 
     def machines(self, states: list[MachineState], launch: LaunchHeading | None = None) -> None:
-        """Update the table of machines."""
+        """Update the table of machines, and redraw the screen."""
         self._machines = [state.shown() for state in states]
         self._heading = "" if launch is None else heading(launch.model_dump())
         self._show()
