@@ -8,14 +8,12 @@ import threading
 from contextlib import suppress
 from typing import NoReturn
 
-from anabranch.workers.common.notes import show
-
 UNFINISHED = 75  # EX_TEMPFAIL: the same command may succeed later
+LEAVES_AS_ASKED = "this worker leaves the job as asked, so its script ends here"
 
 
-def end_script(reason: str, signal_number: int | None, exit_with: type[SystemExit] = SystemExit) -> NoReturn:
+def end_script(signal_number: int | None, exit_with: type[SystemExit] = SystemExit) -> NoReturn:
     """Die by the signal `signal_number` as the script would alone, or else exit with a status that is not 0."""
-    show(f"this script ends without the job's final model ({reason}). The same command joins the job again")
     if (
         signal_number
         and signal.getsignal(signal_number) == signal.SIG_DFL

@@ -281,6 +281,10 @@ class HostClient:
             time.sleep(POLL_S)
 
     @property
+    def is_drained(self) -> bool:
+        return self._controls.client.is_drained
+
+    @property
     def is_complete(self) -> bool:
         """Whether the job's final model is ready, and this worker has not been asked to leave."""
         return self.is_trained and self._controls.stopped() in (None, self._controls.client.stopped)

@@ -10,7 +10,7 @@ from typing import Any, NoReturn, TypeVar
 from anabranch.hook.brief import brief_run
 from anabranch.identity.script import Script
 from anabranch.job.admission import Admission
-from anabranch.job.departure import end_script
+from anabranch.job.departure import LEAVES_AS_ASKED, end_script
 from anabranch.job.evaluation.coordinator import EvaluationCoordinator
 from anabranch.job.facts import JobFacts
 from anabranch.job.host_client import RESULT_TIMEOUT_S, HostClient, Turn
@@ -410,8 +410,14 @@ class JobWorker:
         """Send this worker's last work, and end the script."""
         session = self._session
         reason = reason or session.stopped or session.notice.signal_name or "the job is not finished"
+        client = self._rank_zero.client
+        is_drained = client is not None and client.is_drained
         session.close(reason, final_s=0)
-        end_script(reason, session.notice.received, exit_with)
+        if is_drained:
+            show(LEAVES_AS_ASKED)
+        else:
+            show(f"this script ends without the job's final model ({reason}). The same command joins the job again")
+        end_script(session.notice.received, exit_with)
 
     def stop(self, step: int, reason: str) -> None:
         """End the job for all workers at this step, and load the final model."""

@@ -307,14 +307,16 @@ def test_an_unchanged_loop_can_be_detached_and_attached(laptop):
 @pytest.mark.release
 @pytest.mark.parametrize("script", ["paced_loop", "counting_loop"])
 def test_the_only_machine_of_a_detached_job_is_replaced_as_the_guide_says(laptop, script):
+    remark = f"a private remark for {script}"  # The machines may still have the files of another test.
+
     def copies():
         files = laptop.machines.folder.glob("gpu*/home/.anabranch/[ps]*/**/*")
-        return [file for file in files if file.is_file() and file.read_bytes() == b"a private remark"]
+        return [file for file in files if file.is_file() and file.read_bytes() == remark.encode()]
 
     text = (ROOT / f"tests/support/training/{script}.py").read_text()
     slower = re.sub(r"else 0\.\d\)", "else 1.0)", text)  # The job must outlast the commands.
     (laptop.project / "train.py").write_text(slower)
-    (laptop.project / "rows.txt").write_text("a private remark")
+    (laptop.project / "rows.txt").write_text(remark)
     laptop.type(DETACH_ONE).ends()
     assert "First add one" in laptop.type(REMOVE).ends(2)
     watching = laptop.type(ADD)
@@ -324,13 +326,19 @@ def test_the_only_machine_of_a_detached_job_is_replaced_as_the_guide_says(laptop
     said = laptop.type(REMOVE).ends()
     assert "The host moves to gpu2" in said
     assert "It may be switched off now" in said
-    assert "is lost" not in said
+    assert "leaves the job as asked" in said
     assert not [one for one in laptop.machines.net.processes("gpu1") if "-m anabranch" in one.info["line"]]
     laptop.pace.touch()
     assert "its data remain on gpu1, gpu2" in laptop.type(ATTACH).ends()
     if script == "paced_loop":
         assert laptop.result()["machine"] == "gpu2"
+        # A leaver's last update can miss a closing round, so the number of repeated steps depends on the timing.
+        logs = laptop.project / ".anabranch/1/logs"
+        after_the_workers = (logs / "the-host.gpu1.log").read_text().partition("gpu2 left: SIGTERM")[2]
+        [restored] = re.findall(r"restored from \S+(/checkpoints/[\w-]+)", (logs / "the-host-1.gpu2.log").read_text())
+        assert restored in after_the_workers
     else:
+        assert "is lost" not in said
         losses = json.loads((laptop.project / "result.json").read_text())["losses"]
         assert losses[-1] == pytest.approx(counting_loop.LOSS_ALONE, rel=0.05)
     assert copies()

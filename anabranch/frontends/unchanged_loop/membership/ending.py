@@ -19,7 +19,7 @@ from anabranch.frontends.unchanged_loop.tracking.interruptions import Interrupti
 from anabranch.hook.brief import brief_run
 from anabranch.hook.options import ask_to_start_again, note_about_files, note_lead, note_unfinished
 from anabranch.hook.trackers.runs import script_runs
-from anabranch.job.departure import UNFINISHED
+from anabranch.job.departure import LEAVES_AS_ASKED, UNFINISHED
 from anabranch.job.selection import note_finish
 from anabranch.workers.common.notes import show
 from anabranch.workers.model.comparison import ALLOW_VARIABLE, allowed
@@ -228,7 +228,7 @@ class JobEnding:
 
     def leave(self, reason: str, *, contribute: bool) -> NoReturn:
         if self._link.is_drained:
-            show("this worker leaves the job as asked, so its script ends here")
+            show(LEAVES_AS_ASKED)
         else:
             show(f"this script ends without the job's result ({reason})")
         self.close(reason, contribute=contribute)
