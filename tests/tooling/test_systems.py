@@ -10,16 +10,19 @@ import pytest
 from tests.support.tools import TOOLS, require
 
 ROOT = Path(__file__).parents[2]
-#: These run only in a host, under `launch --on`, in place of `windows_supervision.py`, or to inject faults.
+#: These run only in a host, under `launch --on` or `--estimate`, in place of `windows_supervision.py`, or to inject
+#: faults.
 POSIX_ONLY = (
     "_util/faults.py",
     "chaos/",
     "checkpoints/location.py",
+    "commands/estimate/",
     "host/",
     "hook/file_wrappers.py",
     "launch/local/process_family.py",
     "launch/local/signal_relay.py",
     "launch/local/supervision.py",
+    "launch/local/write_limits.py",
     "launch/ssh/",
     "queue/server/",
 )

@@ -16,7 +16,16 @@ def test_the_tests_of_the_workflows_windows_job_pass(pc, project):
 
 
 @pytest.mark.parametrize(
-    "command", ["up", "demo", "attach", "launch --on gpu1 -- python train.py", "launch --per-gpu -- python train.py"]
+    "command",
+    [
+        "up",
+        "demo",
+        "attach",
+        "launch --on gpu1 -- python train.py",
+        "launch --per-gpu -- python train.py",
+        "launch --estimate -- python train.py",
+        "gpu-check --on gpu1",
+    ],
 )
 def test_a_refusal_gives_the_commands_that_work(pc, command):
     [line] = pc.run("anabranch", *command.split(), status=2).splitlines()

@@ -76,8 +76,11 @@ class Machines:
             add_note(error, self.logs())
             raise
 
+    def has_ended(self, name):
+        return self._processes[name].poll() is not None
+
     def status(self, name):
-        self.until(lambda: self._processes[name].poll() is not None, f"{name} has ended")
+        self.until(lambda: self.has_ended(name), f"{name} has ended")
         return self._processes[name].returncode
 
     def ends(self, name, status=0):

@@ -15,7 +15,7 @@ import torch
 from tests.frontends.unchanged_loop.conftest import seeds
 from tests.support.training import mixed_loop
 
-pytestmark = [pytest.mark.timeout(300), pytest.mark.long]
+pytestmark = pytest.mark.long
 
 PATTERNS = [
     "accumulation", "two_optimizers", "average", "best_by_validation", "best_by_training_loss", "checkpoints",
@@ -101,6 +101,17 @@ def true_reasons(scenario, name):
     return reasons
 
 
+def follow_epochs(machines, name):
+    """Limit the time of each epoch. All epochs of two folds on the simulated device take minutes on busy cores."""
+
+    def reached():
+        return set(machines.folder.glob("* fold * epoch *"))
+
+    while not machines.has_ended(name):
+        before = reached()
+        machines.until(lambda before=before: machines.has_ended(name) or reached() > before, "an epoch has ended")
+
+
 def check(machines, scenario):
     events = dict(zip("ab", scenario.events(), strict=True))
     for name in ("alone", "a", "b"):
@@ -112,6 +123,7 @@ def check(machines, scenario):
     machines.ends("alone")
     finished = []
     for name in "ab":
+        follow_epochs(machines, name)
         status = machines.status(name)
         output = machines.log(name)
         if ["die"] in [actions[-1:] for actions in events[name].values() if isinstance(actions, list)]:
