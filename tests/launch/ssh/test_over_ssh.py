@@ -326,14 +326,14 @@ def test_the_only_machine_of_a_detached_job_is_replaced_as_the_guide_says(laptop
     said = laptop.type(REMOVE).ends()
     assert "The host moves to gpu2" in said
     assert "It may be switched off now" in said
-    assert "leaves the job as asked" in said
+    logs = laptop.project / ".anabranch/1/logs"
+    assert "leaves the job as asked" in (logs / "gpu1.log").read_text()
     assert not [one for one in laptop.machines.net.processes("gpu1") if "-m anabranch" in one.info["line"]]
     laptop.pace.touch()
     assert "its data remain on gpu1, gpu2" in laptop.type(ATTACH).ends()
     if script == "paced_loop":
         assert laptop.result()["machine"] == "gpu2"
         # A leaver's last update can miss a closing round, so the number of repeated steps depends on the timing.
-        logs = laptop.project / ".anabranch/1/logs"
         after_the_workers = (logs / "the-host.gpu1.log").read_text().partition("gpu2 left: SIGTERM")[2]
         [restored] = re.findall(r"restored from \S+(/checkpoints/[\w-]+)", (logs / "the-host-1.gpu2.log").read_text())
         assert restored in after_the_workers
