@@ -3,8 +3,8 @@ PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
 CORES  := $(shell getconf _NPROCESSORS_ONLN)
-# Tests with processes wait for more than half of their time. In `make test`, one extra process runs all of them.
-JOBS   ?= $(shell echo $$(($(CORES) + $(if $(filter test,$@),1,$(CORES)))))
+# Tests with processes wait for more than half of their time. `make test` has only a few of them.
+JOBS   ?= $(shell echo $$(($(CORES) + $(if $(filter test,$@),0,$(CORES)))))
 PYTEST = -q -n $(strip $(JOBS)) --maxprocesses 4 --dist loadscope --no-loadscope-reorder --max-worker-restart 4 --durations 20
 SINCE  ?= HEAD
 RUNS   ?= 10
