@@ -9,6 +9,7 @@ from anabranch.merge.codecs import encoded_bytes
 from anabranch.merge.fragments import Layout
 from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.core.state import State
+from anabranch.orchestrator.planning.corrections import times_of
 from anabranch.orchestrator.planning.facts import TrainingFacts, WorkerFacts
 from anabranch.orchestrator.planning.measurements import Measurements
 
@@ -31,6 +32,7 @@ class BriefObserver:
         self._latest: ScriptProfile | None = None
         self._first_step: tuple[float, int] | None = None  # when a step was first seen, and the count then
         self._step_s = 0.0
+        self._paused_s = 0.0  # in all evaluations and saves so far
         self._now = 0.0
 
     def observe(self, state: State, layout: Layout, now: float) -> None:
@@ -50,6 +52,9 @@ class BriefObserver:
             worker = replace(worker, batch_s=self._step_s / accumulation)
         if not worker.batch_s:
             return
+        times = times_of(state.members[number])
+        if times is not None:
+            self._paused_s = times.script_s + times.saved_s
         codec = state.spec.workers.codec
         self._latest = ScriptProfile(
             job=situation.job,
@@ -89,6 +94,8 @@ class BriefObserver:
         if notes.has_ended:
             steps = seen.measured_steps
         job = _whole_job(seen.job, steps)
+        if self._paused_s:
+            job = replace(job, divided_evaluation=min(1.0, notes.divided_evaluations_s / self._paused_s))
         worker = _noted_worker(seen.worker, job, notes)
         return seen.model_copy(update={"job": job, "worker": worker, "notes": notes, "known_steps": steps})
 

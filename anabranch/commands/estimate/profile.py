@@ -16,6 +16,7 @@ class ScriptNotes(BaseModel):
     remedy: str = ""  # completes "To divide it, …"
     allows_slices: bool = False  # despite that obstacle
     overhead: float | None = None  # of a trainer's step, as in `WorkerFacts`
+    divided_evaluations_s: float = 0.0  # of all its evaluations so far, which a trainer's workers would have divided
     revealed_batches: int = 0  # of a whole unchanged loop
     has_ended: bool = False  # Its training has.
 

@@ -187,15 +187,19 @@ def _assumptions(profile: ScriptProfile, about_machines: str) -> Iterator[str]:
     worker = profile.worker
     yield "Assumed:"
     if worker.evaluation_s:
-        yield (
-            f"- Every {count_text(max(1, job.pause_batches // job.accumulation), 'step')}, each GPU evaluates or "
-            f"saves for {duration_text(worker.evaluation_s)}."
-            + ("" if job.recipe.is_unchanged_loop else " If they can divide the evaluation, they gain more.")
-        )
+        steps = count_text(max(1, job.pause_batches // job.accumulation), "step")
+        pause = f"- Every {steps}, the script evaluates or saves for {duration_text(worker.evaluation_s)}."
+        if job.divided_evaluation:
+            yield f"{pause} The GPUs divide {100 * job.divided_evaluation:.0f} % of that work."
+        else:
+            yield f"{pause} Each GPU does all of that work."
     else:
         yield "- No whole evaluation or save was seen, so they count as instant. Long or frequent ones cost speed."
     if not profile.known_steps:
-        yield f"- The script has not revealed its length, so it counts as {job.steps:,} steps. More may gain more."
+        yield (
+            f"- The script has not revealed its length, so it counts as {job.steps:,} steps. A much shorter job "
+            "gains less, because its first steps are not divided."
+        )
     if worker.repeat_s == 0 or not (job.recipe.is_unchanged_loop or profile.notes.overhead is not None):
         yield "- A GPU's time falls in proportion to its share of the examples. That could not be measured."
     if worker.batch_s < SHORT_BATCH_S:

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from anabranch.hook.brief import brief_run
 from anabranch.job.evaluation import meeting
 from anabranch.job.evaluation.costs import DatasetCost, is_long
 from anabranch.job.evaluation.dataset import BatchEvaluator, JointEvaluation, weights_of
@@ -54,13 +55,16 @@ class EvaluationDivider:
         self._overdue_at = 0.0  # for the last evaluation that was left to another worker
         self._joint: JointEvaluation | None = None  # from a successful meeting to the end of its evaluation
         self._is_evaluating = False
+        self._is_brief = brief_run.current() is not None  # Its only worker then tries what several would do.
+        self._divided_s = 0.0  # the time that all datasets which were divided so far take alone
 
     @property
     def _is_enabled(self) -> bool:
         incarnation = self._controls.client.current
         if incarnation is None or incarnation.record.schema < SCHEMA or self._controls.stopped():
             return False
-        return incarnation.settings.job.divide_evaluation and len(meeting.training_workers(self._controls)) > 1
+        has_partners = self._is_brief or len(meeting.training_workers(self._controls)) > 1
+        return incarnation.settings.job.divide_evaluation and has_partners
 
     @property
     def _divisible_s(self) -> float:
@@ -129,6 +133,8 @@ class EvaluationDivider:
             if joint is not None and joint.was_divided:
                 self._on_saving(joint.saved_s)
                 self._undivided_s = 0.0
+                self._divided_s += self._divisible_s
+                brief_run.note(divided_evaluations_s=self._divided_s)
             else:
                 self._undivided_s = time.monotonic() - began
         finally:

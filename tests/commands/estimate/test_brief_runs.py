@@ -82,6 +82,45 @@ module.model = model
 lightning.Trainer(max_epochs=6).fit(module, loader)
 """,
 }
+EVALUATING = {
+    "Trainer": """
+from transformers import Trainer, TrainingArguments
+
+class Evaluating(Trainer):
+    def prediction_step(self, *arguments, **options):
+        evaluate()
+        return super().prediction_step(*arguments, **options)
+
+settings = TrainingArguments("out", max_steps=200, eval_strategy="steps", eval_steps=40, save_strategy="no")
+Evaluating(model, settings, train_dataset=data, eval_dataset=data[:160]).train()
+""",
+    "Lightning": """
+import pytorch_lightning as lightning
+
+class Module(lightning.LightningModule):
+    def training_step(self, batch):
+        return self.model(**batch)["loss"]
+
+    def validation_step(self, batch):
+        evaluate()
+        self.log("loss", self.model(**batch)["loss"])
+
+    def configure_optimizers(self):
+        return optimizer
+
+module = Module()
+module.model = model
+trainer = lightning.Trainer(max_epochs=10, check_val_every_n_epoch=2, num_sanity_val_steps=0)
+trainer.fit(module, loader, DataLoader(data, 16))
+""",
+}
+LONG_EVALUATION = """
+model.seen = []
+
+def evaluate():
+    time.sleep(0.15)
+    {}
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -118,6 +157,17 @@ def test_a_trainer_is_timed_with_small_steps_too(kind, capfd):
     assert profile.notes.overhead is not None
     assert forecast.is_divisible(profile)
     assert "published" not in capfd.readouterr().out
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("kind", "effect", "is_divided"),
+    [("Trainer", "", True), ("Lightning", "", True), ("Trainer", "model.seen.append(1)", False)],
+)
+def test_a_trainers_evaluation_counts_as_divided_only_if_a_launch_would_divide_it(kind, effect, is_divided):
+    profile = measure(START + LONG_EVALUATION.format(effect) + EVALUATING[kind])
+    assert profile.worker.evaluation_s >= 3
+    assert (profile.job.divided_evaluation > 0) == is_divided
 
 
 @pytest.mark.release

@@ -54,6 +54,15 @@ def test_work_that_every_gpu_does_limits_the_gain_and_is_named(slow, loss):
     assert report.LOSSES[loss] in said(measured(**slow))
 
 
+def test_a_divided_evaluation_costs_less_and_is_reported():
+    whole = measured(recipe=TRAINER, evaluation_s=4000)
+    divided = whole.model_copy(update={"job": replace(whole.job, divided_evaluation=0.9)})
+    assert on_four(whole, 1000).speedup == pytest.approx(2 / (1 / 4 + 1), abs=0.05)
+    assert on_four(divided, 1000).speedup == pytest.approx(2 / (1.9 / 4 + 0.1), abs=0.1)
+    assert "Each GPU does all of that work" in said(whole)
+    assert "The GPUs divide 90 % of that work" in said(divided)
+
+
 def test_the_report_has_each_link_the_memory_and_the_transfers():
     text = said(measured())
     for row in ("in one PC", "at 1,000 Mbit/s", "at 100 Mbit/s", "at 20 Mbit/s"):
