@@ -202,6 +202,8 @@ def _assumptions(profile: ScriptProfile, about_machines: str) -> Iterator[str]:
         )
     if worker.repeat_s == 0 or not (job.recipe.is_unchanged_loop or profile.notes.overhead is not None):
         yield "- A GPU's time falls in proportion to its share of the examples. That could not be measured."
+    if not worker.sync_s:
+        yield "- Packing and applying updates count as instant, because too few were exchanged to time them."
     if worker.batch_s < SHORT_BATCH_S:
         yield "- A step is no faster without Anabranch. With such short ones it may well be, which lowers the gain."
     if profile.device.endswith("cpu"):

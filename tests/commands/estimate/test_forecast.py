@@ -74,10 +74,15 @@ def test_the_report_has_each_link_the_memory_and_the_transfers():
 
 @pytest.mark.parametrize(
     ("unknown", "words"),
-    [("evaluation_s", "No whole evaluation"), ("known_steps", "not revealed"), ("repeat_s", "could not be measured")],
+    [
+        ("evaluation_s", "No whole evaluation"),
+        ("known_steps", "not revealed"),
+        ("repeat_s", "could not be measured"),
+        ("sync_s", "too few were exchanged"),
+    ],
 )
 def test_only_what_was_not_seen_is_assumed(unknown, words):
-    seen = {"evaluation_s": 5.0}
+    seen = {"evaluation_s": 5.0, "sync_s": 0.1}
     assert words not in said(measured(**seen))
     assert words in said(measured(**seen | {unknown: 0}))
 
