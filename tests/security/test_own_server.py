@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import shutil
 import socket
+import ssl
 import subprocess
+from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 from urllib.parse import urlencode
 
 import pytest
@@ -14,8 +18,10 @@ from anabranch.admin.invitations import install_roles, invite, role_lines
 from anabranch.admin.operate import command, status
 from anabranch.commands.doctor import examine
 from anabranch.errors import CommandRefused, ServerUnreachable
+from anabranch.queue.client import tls_contexts
 from anabranch.queue.client.preflight import check_server
 from anabranch.queue.client.url import RunUrl
+from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol.keys import Keys
 from tests.support.harness import bench, make_spec
 from tests.support.network.authority import Authority
@@ -93,6 +99,33 @@ async def test_a_server_under_another_name_is_refused(place):
 async def test_a_server_of_another_authority_is_refused(place, tmp_path):
     with pytest.raises(ServerUnreachable, match="certificate is not trusted here"):
         await reach(place.url(ssl_ca_certs=Authority(tmp_path, "other").file))
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(tls_contexts, "time", clock)
+    return clock
+
+
+async def test_all_connections_load_the_systems_authorities_only_once(place, clock, tmp_path, monkeypatch):
+    loads = []
+    monkeypatch.setattr(ssl.SSLContext, "load_default_certs", lambda *arguments: loads.append(arguments))
+    url = place.url(ssl_ca_certs=shutil.copy(place.authority.file, tmp_path))
+    for _ in range(3):
+        async with connected(replace(url, max_upload="1Gbit")) as redis:  # Payloads then get blocking connections.
+            await redis.ping()
+            await RedisBlobs(redis, Keys("run")).put("guest", memoryview(b"payload"), "fp32", 10)
+    assert len(loads) == 1
+
+
+async def test_a_replaced_authority_counts_after_a_minute(place, clock, tmp_path):
+    trusted = shutil.copy(place.authority.file, tmp_path)
+    await reach(place.url(ssl_ca_certs=trusted))
+    shutil.copy(Authority(tmp_path, "other").file, trusted)
+    clock.now += 60
+    with pytest.raises(ServerUnreachable, match="certificate is not trusted here"):
+        await reach(place.url(ssl_ca_certs=trusted))
 
 
 async def test_without_a_certificate_of_its_own_nobody_is_let_in(place):

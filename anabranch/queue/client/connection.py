@@ -24,14 +24,14 @@ from anabranch.errors import CommandRefused, InvitationOver, ServerChanged, Serv
 from anabranch.queue.client.cluster import Slot, following, following_plainly, slot_of
 from anabranch.queue.client.internals import (
     limited_parser,
-    pinned,
-    pinned_blocking,
     replace_timeouts,
     socket_of,
     tls_of,
     tunneled,
     tunneled_blocking,
     with_checked_writes,
+    with_shared_tls,
+    with_shared_tls_blocking,
     without_library_name,
 )
 from anabranch.queue.client.server_errors import (
@@ -358,9 +358,10 @@ def connect(
     else:
         slot = None
     pool.connection_class = with_checked_writes(pool.connection_class)
-    if url.cert:
-        pool.connection_class = pinned(pool.connection_class)
-        wires.derive(pinned_blocking)
+    if url.server.startswith("rediss:"):
+        is_pinned = bool(url.cert)
+        pool.connection_class = with_shared_tls(pool.connection_class, is_pinned=is_pinned)
+        wires.derive(partial(with_shared_tls_blocking, is_pinned=is_pinned))
     if url.gateway:
         from anabranch.queue.tunnel.client import open_tunnel  # aiohttp is slow to import
 

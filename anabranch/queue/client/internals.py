@@ -17,6 +17,7 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 
 from anabranch._util import compat
 from anabranch.errors import ReplyTooLong
+from anabranch.queue.client.tls_contexts import TlsOptions, shared_context
 from anabranch.queue.client.url import Address
 
 
@@ -80,38 +81,36 @@ def with_checked_writes(kind: type[Any]) -> type[Any]:
     return Checked
 
 
-def _for_a_pinned_certificate() -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
-    return context
+def _tls_context(connection: Any, *, is_pinned: bool) -> ssl.SSLContext:
+    options = TlsOptions(
+        verify_mode=ssl.CERT_NONE if is_pinned else connection.cert_reqs,
+        check_hostname=connection.check_hostname,
+        ca_certs=connection.ca_certs,
+        certfile=connection.certfile,
+        keyfile=connection.keyfile,
+    )
+    return shared_context(options)
 
 
-def pinned(kind: type[Any]) -> type[Any]:
-    """Derive an asyncio connection class whose owner checks the certificate's digest.
+def with_shared_tls(kind: type[Any], *, is_pinned: bool) -> type[Any]:
+    """Derive an asyncio connection class with a shared TLS context. Its owner checks a pinned certificate."""
 
-    redis-py would load the system's authorities for each connection, which takes tens of milliseconds.
-    """
+    class SharedTls(kind):  # type: ignore[misc]
+        def _connection_arguments(self) -> Any:
+            self.ssl_context.context = _tls_context(self, is_pinned=is_pinned)
+            return super()._connection_arguments()
 
-    class Pinned(kind):  # type: ignore[misc]
-        def __init__(self, **options: Any) -> None:
-            super().__init__(**options)
-            if not self.certfile:
-                self.ssl_context.context = _for_a_pinned_certificate()
-
-    return Pinned
+    return SharedTls
 
 
-def pinned_blocking(kind: type[Any]) -> type[Any]:
-    """Like `pinned`, for blocking connections."""
+def with_shared_tls_blocking(kind: type[Any], *, is_pinned: bool) -> type[Any]:
+    """Like `with_shared_tls`, for blocking connections."""
 
-    class PinnedBlocking(kind):  # type: ignore[misc]
+    class SharedTlsBlocking(kind):  # type: ignore[misc]
         def _wrap_socket_with_ssl(self, sock: Any) -> Any:
-            if self.certfile:
-                return super()._wrap_socket_with_ssl(sock)
-            return _for_a_pinned_certificate().wrap_socket(sock, server_hostname=self.host)
+            return _tls_context(self, is_pinned=is_pinned).wrap_socket(sock, server_hostname=self.host)
 
-    return PinnedBlocking
+    return SharedTlsBlocking
 
 
 def tunneled(kind: type[Any], open_tunnel: Callable[[], Future[Address]]) -> type[Any]:

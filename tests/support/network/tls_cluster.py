@@ -12,6 +12,7 @@ from cryptography.x509 import DNSName, IPAddress
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from anabranch.queue.client.internals import with_shared_tls_blocking
 from anabranch.queue.server.program import ServerProgram
 from benchmarks.common.cluster import Cluster, Node
 from tests.support.network.authority import Authority
@@ -39,7 +40,7 @@ class TlsNode(Node):
         )
 
     def _client(self) -> redis.Redis:
-        return redis.Redis(
+        client = redis.Redis(
             host="127.0.0.1",
             port=self.port,
             ssl=True,
@@ -49,6 +50,9 @@ class TlsNode(Node):
             socket_timeout=1.0,
             retry=Retry(NoBackoff(), 0),
         )
+        # The tests poll each node through new connections.
+        client.connection_pool.connection_class = with_shared_tls_blocking(redis.SSLConnection, is_pinned=False)
+        return client
 
 
 class TlsCluster(Cluster):
