@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from typing import Any, NamedTuple, cast
+from urllib.parse import parse_qs, urlsplit
 
 from redis.asyncio import BlockingConnectionPool, Redis
 from redis.asyncio.retry import Retry
@@ -91,9 +92,13 @@ class _Guard:
     @property
     def tls(self) -> dict[str, Any]:
         """TLS options for redis-py. A pinned digest replaces the CA, host name and date checks."""
-        if not self._url.cert:
+        if self._url.cert:
+            return {"ssl_cert_reqs": "none", "ssl_check_hostname": False}
+        server = urlsplit(self._url.server)
+        if server.scheme != "rediss":
             return {}
-        return {"ssl_cert_reqs": "none", "ssl_check_hostname": False}
+        trusts_any = parse_qs(server.query).get("ssl_cert_reqs") == ["none"]
+        return {"ssl_check_hostname": not trusts_any}  # redis-py 5 would accept another server's certificate.
 
     def wrap(self, greet: Callable[[Any], Awaitable[None]]) -> Callable[[Any], Awaitable[None]]:
         async def guarded(connection: Any) -> None:
