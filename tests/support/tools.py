@@ -157,6 +157,8 @@ TOOLS: dict[str, Callable[[], str | None]] = {
 # Only `make test-windows` needs these.
 _FOR_WINDOWS = {
     "wine64": partial(shutil.which, "/usr/lib/wine/wine64"),
+    # Without it, Linux sometimes places the heap at an address that Wine needs, and a process fails to start.
+    "wine64-preloader": partial(shutil.which, "/usr/lib/wine/wine64-preloader"),
     "wine": partial(shutil.which, "/usr/lib/wine/wineserver"),
     "binutils-mingw-w64-x86-64": partial(system_path, "x86_64-w64-mingw32-ld"),
 }
