@@ -17,7 +17,7 @@ from anabranch.job.loss_checks import LossChecks
 from anabranch.job.optimizer import stride_evidence
 from anabranch.job.optimizer.fixed_scaling import can_boost
 from anabranch.job.optimizer.rate_checks import RateComparison
-from anabranch.job.optimizer.response import OptimizerResponse, response_of, summarize
+from anabranch.job.optimizer.response import PLAIN_SCHEMA, OptimizerResponse, response_of, summarize
 from anabranch.job.optimizer.scaling import Scaling
 from anabranch.job.remedies import how_to_set
 from anabranch.job.selection import choice_of
@@ -57,7 +57,8 @@ class Admission:
         client: The connection to the job on rank 0, unless the run has stopped.
         rates: Compares learning rates on rank 0, if this script has the job's length and batch.
         loss_checks: The checks of the loss, if only they show that micro-batches may be divided.
-        scales_clipping: Whether a part of a batch gets a higher limit on its gradient norm.
+        scales_clipping: Whether a part of a batch is clipped as the whole batch would be.
+        micro_batch_setting: The run's `job.micro_batch`.
     """
 
     facts: JobFacts
@@ -75,6 +76,7 @@ class Admission:
 
         existing, start = on_rank_0(self._read_job)
         setting = on_rank_0(lambda controls: _settings(controls).job.micro_batch)
+        self.micro_batch_setting = setting
         self.groups = self._groups(existing, setting)
         self.steps_per_generation = self.groups.reuse if self.groups else 1
         self.source = self._open_source(existing)
@@ -198,7 +200,8 @@ class Admission:
         may_average = settings.measures_rates and not own_data and _schema(controls) >= AVERAGING_SCHEMA
         is_averaged = may_average and bool(responses) and all(responses)
         summary = summarize(responses, _schema(controls)) if may_average else ""
-        recipe = self._own_recipe.model_copy(update={"averaged": is_averaged, "response": summary})
+        plain = may_average and _schema(controls) >= PLAIN_SCHEMA
+        recipe = self._own_recipe.model_copy(update={"averaged": is_averaged, "response": summary, "plain": plain})
         client = HostClient(controls, recipe, sizes, source.size, source.fingerprint(), own_data=own_data)
         self.client = client
         client.planner.boosts = (

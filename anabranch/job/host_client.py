@@ -49,6 +49,7 @@ class Turn:
     held: list[tuple[int, int]]  # on request: the ranges of positions that are leased and not yet reserved
     boost: float = 1.0  # the factor on the step's learning rate
     factors: Sequence[Factors] = ()  # for each optimizer
+    position: int = 0  # of the step's first item
 
 
 class HostClient:
@@ -128,10 +129,11 @@ class HostClient:
             if self._reserved and not (adopt_missed_versions(self._controls, idle=False) and self._has_weights):
                 time.sleep(POLL_S)
             elif self._reserved and planner.is_training:  # The job may have ended during that download.
+                position = int(self._reserved[0].indices[0])
                 size, boost = self._begin_step()
                 factors = [scaling.next(size, *planner.stride) for scaling in self.scalings]
                 held = planner.feed.held if with_held else []
-                return Turn(reserved, size, planner.done, held, boost, factors)
+                return Turn(reserved, size, planner.done, held, boost, factors, position)
             if self.is_trained or not self._wait(idle=planner.idle):
                 break
             if self._controls.client.connection.outages:

@@ -57,6 +57,7 @@ class LossChecks:
 
     Attributes:
         smallest_part: The fewest examples on which the loss works.
+        is_by_token: Whether the loss is a mean over its labels. That is usual, so it holds until a check refutes it.
     """
 
     def __init__(
@@ -67,6 +68,7 @@ class LossChecks:
         on_rank_0: Callable[[Callable[[], Any]], Any],
     ) -> None:
         self.smallest_part = 1
+        self.is_by_token = True
         self._trial = trial
         self._order = order
         self._steps = steps
@@ -121,6 +123,7 @@ class LossChecks:
         evenly_spread = [items[number * len(items) // count] for number in range(count)]
         examples = Examples(self._trial.loader, evenly_spread)
         comparison.compare(examples, [size] * parts)
+        self._note_kind_of_mean(comparison)
         if comparison.has_noise:
             for seed in range(1, len(QUANTILES)):
                 comparison.compare(examples, [count // 2, count - count // 2], seed)
@@ -136,7 +139,8 @@ class LossChecks:
             check()
         except MustStayWhole as error:
             found = (str(error), error.is_proven)
-        return LossVerdict(*self._on_rank_0(lambda: found))
+        found, self.is_by_token = self._on_rank_0(lambda: (found, self.is_by_token))
+        return LossVerdict(*found)
 
     def begin_epoch(self) -> None:
         self._next_step = 0
@@ -184,6 +188,11 @@ class LossChecks:
         chosen += islice(self._fillers, count - len(chosen))
         comparison.compare(Examples(self._trial.loader, chosen), sizes)
         self._labels.note_checked(comparison.last_batch)
+        self._note_kind_of_mean(comparison)
+
+    def _note_kind_of_mean(self, comparison: LossComparison) -> None:
+        if comparison.is_by_token is not None:
+            self.is_by_token = comparison.is_by_token
 
     @contextmanager
     def _timed(self) -> Iterator[None]:

@@ -9,6 +9,7 @@ from anabranch.errors import AnabranchError
 from anabranch.job import remedies
 from anabranch.job.admission import Admission
 from anabranch.job.host_client import Turn
+from anabranch.job.part_tokens import PartTokens
 from anabranch.job.rank_zero import RankZero
 from anabranch.workers.common.notes import rank_and_size, show
 from anabranch.workers.model.devices import is_out_of_memory
@@ -16,6 +17,10 @@ from anabranch.workers.sampling.sources import DatasetSource
 from anabranch.workers.sampling.streams import StreamSource
 
 WHOLE_BATCHES = "whole micro-batches"  # the fact by which a worker tells the others that the loss is not a mean
+UNEQUAL_LABELS = (
+    "its examples have unequal numbers of labels, and a mean over those would favor the short ones. If every example "
+    'counts the same in your loss, job.micro_batch = "divide" allows a finer split'
+)
 
 
 class MicroBatchLoader:
@@ -28,10 +33,13 @@ class MicroBatchLoader:
         suspects: What may explain an error in the current step.
     """
 
-    def __init__(self, admission: Admission, rank_zero: RankZero, discard_step_time: Callable[[], None]) -> None:
+    def __init__(
+        self, admission: Admission, rank_zero: RankZero, tokens: PartTokens, discard_step_time: Callable[[], None]
+    ) -> None:
         self._source = admission.source
         self._loss_checks = admission.loss_checks
         self._rank_zero = rank_zero
+        self._tokens = tokens
         self._discard_step_time = discard_step_time
         self._seen_sizes: set[int] = set()  # of the micro-batches that the script has been given
         self.suspects = remedies.watch()
@@ -42,6 +50,7 @@ class MicroBatchLoader:
 
     def expect(self, turn: Turn) -> None:
         """Let the data source begin to read the items that this turn has reserved."""
+        self._tokens.position = turn.position
         for items in turn.reserved:
             if isinstance(self._source, DatasetSource):
                 self._source.expect(items.indices, items.shape)
@@ -73,7 +82,7 @@ class MicroBatchLoader:
     def _reason_to_keep_whole(self, source: DatasetSource, step: int, batch: Any) -> str:
         """Check the loss again if that is due. Several ranks ask the run only then, since that takes a collective."""
         if self._loss_checks is None:
-            return ""
+            return UNEQUAL_LABELS if self._tokens.has_unknown_weight(batch) else ""
         ranks = rank_and_size()[1]
         size = source.shape // ranks
         is_due = self._loss_checks.is_due(step, size, batch if ranks == 1 else None)

@@ -17,6 +17,7 @@ from anabranch.job.host_client import RESULT_TIMEOUT_S, HostClient, Turn
 from anabranch.job.memory_guard import MemoryGuard
 from anabranch.job.micro_batches import MicroBatchLoader
 from anabranch.job.optimizer.step import WHOLE, BatchPart, OptimizerStep
+from anabranch.job.part_tokens import PartTokens
 from anabranch.job.progress import EpochPosition, JobProgress
 from anabranch.job.rank_zero import RankZero
 from anabranch.job.result import JobResult
@@ -60,6 +61,7 @@ class JobWorker:
         repeats: The optimizer steps that this worker has yet to make on its last generation.
         has_trained: Whether this worker has begun any step.
         optimizer_step: The current step of the script's optimizers, which `take` begins.
+        tokens: Gives the factor on the current step's loss, if that is a mean over tokens.
         stride_evidence: It exists if the job could give this worker long strides.
         evaluation: Coordinates the script's evaluations with the other workers.
         result: Loads the final and the best weights.
@@ -85,7 +87,8 @@ class JobWorker:
         self._measures_step = True
         self.repeats = 0
         self.has_trained = False
-        self._loader = MicroBatchLoader(admission, rank_zero, self.discard_step_time)
+        self.tokens = PartTokens(session, admission, has_standard_loss=script.has_standard_loss)
+        self._loader = MicroBatchLoader(admission, rank_zero, self.tokens, self.discard_step_time)
 
         is_complete = False
         if rank_zero.run(lambda: rank_zero.client is None):
@@ -180,6 +183,8 @@ class JobWorker:
     def _next_turn(self, client: HostClient) -> Turn:
         if self._admission.rates is not None:
             self._admission.rates.check()
+        if self.optimizer_step.whole_step_reason:
+            self.keep_steps_whole(self.optimizer_step.whole_step_reason)
         is_stream = isinstance(self._source, StreamSource)
         return client.next_turn(self._source.ahead, timed=self._measures_step, with_held=is_stream)
 
@@ -295,6 +300,12 @@ class JobWorker:
     def discard_step_time(self) -> None:
         """Keep the current step out of this worker's speed, because the script does more than train in it."""
         self._measures_step = False
+
+    def keep_steps_whole(self, reason: str) -> None:
+        """Train only whole steps of the script, after those that are reserved already."""
+        client = self._rank_zero.client
+        if client is not None and client.planner.sizes.keep_steps_whole():
+            show(f"this worker trains whole steps, because {reason}. Further workers then save less time")
 
     def mark_step(self) -> None:
         """The script may evaluate or save within the current step, without `paused`."""

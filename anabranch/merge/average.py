@@ -27,7 +27,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple, get_args
 
@@ -110,6 +110,11 @@ class MergeRules:
             if rule not in get_args(Rule):
                 allowed = ", ".join(map(repr, get_args(Rule)))
                 raise SpecError(f"merge.{key} = {rule!r}: allowed are {allowed}; choose one of them")
+
+    def for_job(self, *, averaged: bool, plain: bool) -> MergeRules:
+        """Return the rules of a job. A `plain` one does not `lift`, which would change the script's optimizer."""
+        matrix = "radial" if plain and self.matrix == "lift" else self.matrix
+        return replace(self, matrix=matrix, averaged=averaged)
 
     def rule(self, tensor: TensorSpec) -> Rule:
         if tensor.size < RADIAL_FROM or tensor.is_buffer:

@@ -294,6 +294,7 @@ class World:
             bounded=[offer.message.parcel > 0 for offer, _ in order.parts],
             last=order.last,
             averaged=order.averaged,
+            plain=order.plain,
             share=order.share,
         )
         self._merging_until.sort()

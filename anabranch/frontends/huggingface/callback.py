@@ -18,10 +18,10 @@ from anabranch.frontends.huggingface.problem_type import predicted_problem_type
 from anabranch.frontends.huggingface.step_counter import StepCounter
 from anabranch.frontends.trainers.callback_base import CallbackBase
 from anabranch.frontends.trainers.supported import refuse_deepspeed
-from anabranch.frontends.trainers.token_count import Count, is_countable_on_host, predictions
 from anabranch.workers import data_order
 from anabranch.workers.common.notes import show
 from anabranch.workers.common.patching import wrap
+from anabranch.workers.model.token_count import Count, is_countable_on_host, predictions
 from anabranch.workers.session.participation import Participation
 
 

@@ -3,7 +3,7 @@
 The Trainer asks for `gradient_accumulation_steps` micro-batches in every step. A step with fewer is padded with
 entries that cost nothing. Its losses are normalized as in a whole step, and its gradient is then scaled up for the
 missing micro-batches. With an accumulation of 4, a worker that has one micro-batch gets three entries of padding,
-and its gradient is multiplied by 4.
+and its gradient is multiplied by 4. The tokens of the missing ones are estimated (`job/token_weights.py`).
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import Any
 import torch
 
 from anabranch.job.worker import JobWorker
+from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.common.patching import wrap
 
 
@@ -93,8 +94,11 @@ class MicroSteps:
         # A trainer that collects or generates a step's batches itself may normalize its loss by them.
         collects_itself = getattr(self._get_batch_samples, "__module__", "") != "transformers.trainer"
         self._normalizes_itself = worker.groups is None and (worker.script.whole_steps or collects_itself)
+        counter = getattr(trainer, "_get_num_items_in_batch", self._get_batch_samples)
+        self._counts_itself = collects_itself or getattr(counter, "__module__", "") != "transformers.trainer"
 
         self.batches: list[Any] = []
+        self._token_weight = 1.0
         self.gradient_scale = 1.0
         self.is_in_padding = False
         self.loss = LoggedLoss(trainer.args.device)
@@ -113,7 +117,7 @@ class MicroSteps:
         self._count_alone = count_alone
 
     def begin(self, batches: list[Any]) -> Any:
-        """Begin an own step, and return the `num_items_in_batch` that a whole step of such micro-batches has.
+        """Begin an own step, and return the `num_items_in_batch` that a whole step with these micro-batches has.
 
         A loss may be divided by that number, by the accumulation, or not at all, as in a model that ignores its
         keyword arguments. With a whole step's divisors, one factor is right for all of them.
@@ -126,11 +130,37 @@ class MicroSteps:
             self.gradient_scale = 1.0
         else:
             self.gradient_scale = max(1.0, self._count_alone / len(batches))
+        items = self._weigh_tokens(batches, items)
         if items is None or self.gradient_scale == 1:
             return items
         if self.gradient_scale.is_integer():
             return items * int(self.gradient_scale)
         return items * self.gradient_scale
+
+    def _weigh_tokens(self, batches: list[Any], items: Any) -> Any:
+        """Return the divisor that gives the part's tokens their weight, or else set a factor on its gradient.
+
+        A divided micro-batch gets the factor, because its loss may ignore the divisor and take its own mean.
+        """
+        tokens = self._worker.tokens
+        weight = tokens.weight_if_divided(batches[0], in_step=items is not None)
+        self._token_weight = 1.0 if weight is None else weight
+        if weight == 0 and items is not None:
+            return items + 1
+        if weight is not None or items is None or not tokens.has_weights or len(batches) >= self._count_alone:
+            return items
+        is_number = items.numel() == 1 if isinstance(items, torch.Tensor) else isinstance(items, int | float)
+        if not is_number:
+            self._worker.keep_steps_whole("the trainer counts the items of a step in its own way")
+            return items
+        if self._counts_itself or rank_and_size()[1] > 1:
+            count = float(items)  # This waits for the device.
+        else:
+            count = sum(tokens.count_labels(batch) or 0 for batch in batches)
+        weight = tokens.weight_in_step(count, len(batches))
+        if weight == 1:
+            return items
+        return items / weight if weight else items + 1  # Without labels, the loss is 0 and must not become NaN.
 
     def _on_device(self, batches: list[Any]) -> Iterator[Any]:
         """Move a step's micro-batches as Accelerate's loader does when the script runs alone."""
@@ -194,10 +224,11 @@ class MicroSteps:
             return self.loss.add(self._early.next_loss())
         is_last = self._count_begun + 1 == len(self.batches)
         loss = self._train_or_recover(partial(original, model, **named), inputs, more)
-        if self.gradient_scale != 1:
-            loss = loss * self.gradient_scale
+        factor = self.gradient_scale * self._token_weight
+        if factor != 1:
+            loss = loss * factor
             if is_last:
-                self._worker.optimizer_step.scale_gradients(self.gradient_scale)
+                self._worker.optimizer_step.scale_gradients(factor)
         return self.loss.add(loss)
 
     def _train_or_recover(self, training_step: Callable[..., Any], inputs: Any, more: tuple[Any, ...]) -> Any:

@@ -32,11 +32,13 @@ def script_of(trainer: Any, own_data: bool) -> Script:
     shown = {name: text for name, text in options.items() if name not in usual and text != "None" and text[:1] != "#"}
     warmup = {"warmup": f"{max(args.warmup_steps or 0, getattr(args, 'warmup_ratio', None) or 0):g}"}
     seed = args.seed if args.data_seed is None else args.data_seed
+    divisible = trainer_independence(trainer, loader, partial(_loss, trainer))
     return Script(
         loader,
         trainer.state.max_steps,
         args.gradient_accumulation_steps,
-        divisible=trainer_independence(trainer, loader, partial(_loss, trainer)),
+        divisible=divisible,
+        has_standard_loss=divisible is True,
         whole_steps=shares_generations(args),
         groups=groups_of(trainer, loader),
         own_data=with_launch_options(own_data=own_data)["own_data"],

@@ -10,9 +10,9 @@ from typing import Any
 import torch
 
 from anabranch.errors import UsageError
-from anabranch.frontends.trainers.token_count import Count
 from anabranch.workers.common.arguments import whole
 from anabranch.workers.common.patching import UncopiedHook
+from anabranch.workers.model.token_count import Count
 
 log = logging.getLogger("anabranch.worker")
 

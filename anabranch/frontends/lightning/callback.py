@@ -14,7 +14,6 @@ from anabranch.frontends.lightning.checks import callbacks_of_kind
 from anabranch.frontends.lightning.script import script_of
 from anabranch.frontends.lightning.shared_training import SharedEpochLoop
 from anabranch.frontends.trainers.callback_base import CallbackBase
-from anabranch.frontends.trainers.token_count import Count, is_countable_on_host, predictions
 from anabranch.spec import is_running
 from anabranch.workers import data_order
 from anabranch.workers.common.arguments import whole
@@ -22,6 +21,7 @@ from anabranch.workers.common.library_types import is_a
 from anabranch.workers.common.patching import replace
 from anabranch.workers.model.selection import AlsoSync, declared_names, trained_child
 from anabranch.workers.model.tensors import plain_name
+from anabranch.workers.model.token_count import Count, is_countable_on_host, predictions
 from anabranch.workers.session.participation import Participation
 
 _SHARDED = ("fsdp", "deepspeed", "model_parallel", "modelparallel")

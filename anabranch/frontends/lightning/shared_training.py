@@ -227,6 +227,9 @@ class SharedEpochLoop:
             for saver in savers:
                 replace(stack, saver, "on_train_batch_end", lambda *_: None)
             self._callback.begin_batch(batch)
+            weight = self.worker.tokens.weight_if_divided(batch) if self.is_training else None
+            if weight is not None:  # A divided micro-batch is the only one of its step.
+                self._gradient_factor *= weight
             self._loop.advance(_Fetcher(batch, is_last=is_last))
         self._epoch_has_outputs = True
         if self._is_manual and not is_last:

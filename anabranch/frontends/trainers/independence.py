@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import copy
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-import torch
-
-from anabranch.frontends.trainers.token_count import predictions
 from anabranch.identity.trials.independence import LossTrial
 from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.common.patching import replace
+from anabranch.workers.model.token_count import label_counter
 
 #: Losses of TRL's `DPOTrainer` that compare only the two answers of one example. They are constant at the start.
 PAIRWISE = frozenset({"sigmoid", "hinge", "ipo", "robust", "exo_pair", "nca_pair", "apo_zero", "apo_down"})
@@ -40,7 +38,7 @@ def trainer_independence(trainer: Any, loader: Any, loss: Callable[[Any], Any]) 
         getattr(loader, "base_dataloader", loader),
         partial(_without_metrics, trainer, loss),
         {"the trainer": trainer},
-        _tokens(trainer.model),
+        label_counter(trainer.model),
         is_float32=trainer.accelerator.mixed_precision == "no",
         obstacle=obstacle,
         is_known_flat=_is_pairwise(trainer),
@@ -57,7 +55,7 @@ def lightning_independence(trainer: Any, loader: Any, loss: Callable[[Any], Any]
         obstacle = "Lightning's loss cannot be tried on several ranks"
     holds = {"the data module": trainer.datamodule, "a callback": trainer.callbacks}
     is_float32 = str(trainer.precision).startswith(("32", "64"))
-    return LossTrial(module, loader, loss, holds, _tokens(module), is_float32, obstacle)
+    return LossTrial(module, loader, loss, holds, label_counter(module), is_float32, obstacle)
 
 
 def _has_plain_loss(trainer: Any) -> bool:
@@ -83,11 +81,6 @@ def _without_metrics(trainer: Any, loss: Callable[[Any], Any], batch: Any) -> An
         if "_metrics" in vars(trainer):
             replace(stack, trainer, "_metrics", copy.deepcopy(trainer._metrics))
         return loss(batch)
-
-
-def _tokens(model: torch.nn.Module) -> Callable[[Any], int]:
-    count = predictions(next((module for module in model.modules() if hasattr(module, "save_pretrained")), model))
-    return lambda batch: int(count(batch)) if isinstance(batch, Mapping) and "labels" in batch else 1
 
 
 def _is_pairwise(trainer: Any) -> bool:

@@ -35,6 +35,7 @@ ROUGH_TOLERANCE = 1e-2  # relative, for 16 bits or a GPU's TF32
 ROUNDING = 0.1  # the share of that tolerance which rounding alone may take
 SPREAD_TOLERANCE = 0.1  # as a share of the difference between the parts' losses
 MIN_SPREAD = 1e-4  # relative; any way of combining equal losses looks like their mean
+CLEAR_LEAD = 4.0  # Two kinds of mean are told apart if they differ by so many times the better one's error.
 
 #: The quantile of the noise under each seed. A loss may mix its examples only after a rare draw.
 QUANTILES = (0.7, 0.01, 0.1, 0.2, 0.3, 0.4, 0.55, 0.6, 0.8, 0.9, 0.95, 0.99)
@@ -55,7 +56,7 @@ class LossTrial:
     loader: Any
     loss: Callable[[Any], Any]
     holds: dict[str, Any]
-    tokens: Callable[[Any], int]
+    tokens: Callable[[Any], int | None]
     is_float32: bool
     obstacle: str = ""
     is_known_flat: bool = False
@@ -89,6 +90,7 @@ class LossComparison:
         has_noise: Whether the loss has drawn random numbers.
         confirmed_loss: The largest loss of a batch that has confirmed the mean, or 0. Once there is one, a difference
             that rounding can explain refutes nothing.
+        is_by_token: Whether the loss is a mean over tokens and not over examples, or None if both would fit.
         last_batch: The latest whole batch, as the loader would have yielded it.
     """
 
@@ -105,6 +107,7 @@ class LossComparison:
             raise MustStayWhole("trying its loss could change the model or the script's state")
         self._own_state = None if self._is_undone else _own_state(trial.model)
         self.has_noise = has_noise
+        self.is_by_token = False if trial.is_known_flat else None
         self.last_batch: Any = None
 
     def compare(self, batch: Examples, sizes: Sequence[int], seed: int = 0) -> None:
@@ -135,6 +138,8 @@ class LossComparison:
         if not is_flat and not self._trial.is_known_flat:
             allowed = min(allowed, SPREAD_TOLERANCE * spread)
         if error <= allowed:
+            if abs(by_example - by_token) > max(CLEAR_LEAD * error, MIN_SPREAD * size):
+                self.is_by_token = abs(whole.loss - by_token) == error
             return self._trial.is_known_flat or not is_flat
         rounding = max(ROUNDING * tolerance * max(size, self.confirmed_loss), 2 * whole.resolution * size)
         if self.confirmed_loss and error <= rounding:
@@ -183,7 +188,7 @@ class LossComparison:
                     resolution = torch.finfo(loss.dtype).eps
                 else:
                     resolution = 0.0
-                measured = _Measured(count, tokens, float(loss), resolution)
+                measured = _Measured(count, count if tokens is None else tokens, float(loss), resolution)
                 self.has_noise |= _draws(self._captured) != draws
         except HasOutput:
             raise MustStayWhole("trying its loss would write to a file or a tracker") from None

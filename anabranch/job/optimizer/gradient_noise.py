@@ -81,10 +81,12 @@ class GradientNoise:
                 self._resumes_at = self._steps + self.rest_steps
 
     def _has_sampled_gradients(self) -> bool:
-        return bool(self._sampled) and all(_gradient(parameter) is not None for parameter, _ in self._sampled)
+        return bool(self._sampled) and all(local_gradient(parameter) is not None for parameter, _ in self._sampled)
 
     def _choose(self, parameters: Iterable[torch.Tensor]) -> None:
-        found = [(parameter, gradient) for parameter in parameters if (gradient := _gradient(parameter)) is not None]
+        found = [
+            (parameter, gradient) for parameter in parameters if (gradient := local_gradient(parameter)) is not None
+        ]
         found = [pair for pair in found if pair[1].device == found[0][1].device]
         random = np.random.default_rng(0)
         self._sampled = []
@@ -115,7 +117,7 @@ class GradientNoise:
         self.scale = float(self.mean_items * (1 / agreement - 1))
 
 
-def _gradient(parameter: torch.Tensor) -> torch.Tensor | None:
+def local_gradient(parameter: torch.Tensor) -> torch.Tensor | None:
     """Return this rank's part of a dense, real gradient."""
     gradient = getattr(parameter.grad, "_local_tensor", parameter.grad)
     if gradient is None or gradient.layout != torch.strided or not gradient.is_floating_point():
@@ -124,7 +126,7 @@ def _gradient(parameter: torch.Tensor) -> torch.Tensor | None:
 
 
 def _sample(parameter: torch.Tensor, positions: torch.Tensor) -> torch.Tensor:
-    gradient = _gradient(parameter)
+    gradient = local_gradient(parameter)
     if gradient is None or gradient.device != positions.device:
         return torch.zeros(SAMPLED_ELEMENTS, device=positions.device)
     return gradient.reshape(-1).index_select(0, positions)

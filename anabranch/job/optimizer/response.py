@@ -27,7 +27,10 @@ TRIAL_GRADIENT = 1e-3
 LONG_TRIAL_STEPS = 40  # An optimizer that tunes its own rate has begun to do so by then.
 COMPARED_STEPS = 12  # They include one of Lookahead's returns to its slow weights.
 TOLERANCE = 0.2
+RARE_INTERVAL = 32  # steps between two large gradients in `_neglects_rare_gradients`
+MAX_BIAS = 0.08  # In that trial, Adam reaches 0.01 to 0.04, and Adadelta, Adafactor, Muon and Lion at least 0.12.
 RESPONSE_SCHEMA = 14  # the first message schema with `JobRecipe.response`
+PLAIN_SCHEMA = 17  # the first with `JobRecipe.plain`
 
 
 @dataclass(frozen=True)
@@ -36,6 +39,7 @@ class OptimizerResponse:
     decays_with_rate: bool = False  # whether weight decay bypasses that normalization, as in AdamW
     memory: float = 0.0  # the decay per step of its average of squared gradients
     tuned: TunedRate | None = None  # for Prodigy
+    whole_step_reason: str = ""  # why no factor corrects its steps on parts of a batch
 
 
 def summarize(responses: Sequence[OptimizerResponse | None], schema: int) -> Response:
@@ -80,7 +84,25 @@ def _try(optimizer: Any, group: dict[str, Any]) -> OptimizerResponse | None:
     else:
         memory = group.get("alpha", 0.0)
     decays_with_rate = step_norm(0, decay=0.2) > 1.5 * step_norm(0, decay=0.1)
-    return OptimizerResponse(normalization, decays_with_rate, min(1.0, float(memory)))
+    reason = ""
+    if _neglects_rare_gradients(optimizer, group):
+        reason = f"{type(optimizer).__name__} would give rare examples less weight in a smaller batch"
+    return OptimizerResponse(normalization, decays_with_rate, min(1.0, float(memory)), whole_step_reason=reason)
+
+
+def _neglects_rare_gradients(optimizer: Any, group: dict[str, Any]) -> bool:
+    """Whether it follows many small gradients although a rare large one cancels them, as a rare class's does."""
+
+    def movement(rare: float) -> float:
+        weight, [direction], step = _new_trial(optimizer, group | {"lr": TRIAL_RATE / 10, "weight_decay": 0.0}, 1)
+        for number in range(3 * RARE_INTERVAL):
+            if number == RARE_INTERVAL:
+                before = weight.detach().clone()
+            size = rare if number % RARE_INTERVAL == RARE_INTERVAL // 2 else 1.0
+            step(TRIAL_GRADIENT * size * direction)
+        return float(((before - weight.detach()) * direction).sum())
+
+    return movement(1.0 - RARE_INTERVAL) > MAX_BIAS * movement(1.0)
 
 
 def _remembers_its_path(optimizer: Any, group: dict[str, Any]) -> bool:

@@ -28,6 +28,7 @@ class Factors:
     decay: float = 1.0
     stride: float = 1.0  # the script's steps that this one stands for, if that is more than one
     tuned_rate: float = 0.0  # the workers' median of Prodigy's own rate; 0 for any other optimizer
+    whole_step_reason: str = ""  # as in `OptimizerResponse`
 
 
 class Scaling:
@@ -67,7 +68,7 @@ class Scaling:
         rate = self._stride * self._normalizer
         if self.tuned is not None and self.job_step is not None:
             rate *= self.tuned.late_start_factor(self.job_step)
-        return Factors(rate, ratio, decay, max(1.0, self._stride), self.agreed_rate)
+        return Factors(rate, ratio, decay, max(1.0, self._stride), self.agreed_rate, response.whole_step_reason)
 
     def _norm_ratio(self, division: float) -> float:
         """Return the expected norm of the gradient of batch ÷ `division` items, relative to the whole batch's."""

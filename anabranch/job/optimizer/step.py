@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from anabranch.job.optimizer.clipping import ClippingLimit
+from anabranch.job.optimizer.clipping import PartClipping
 from anabranch.job.optimizer.fixed_scaling import fixed_factors
 from anabranch.job.optimizer.gradient_noise import GradientNoise
 from anabranch.job.optimizer.prodigy import raise_tuned_rate
@@ -55,7 +55,7 @@ class OptimizerStep:
         self._momentum = ShortenedMomentum()
         self._noises: dict[int, GradientNoise] = {}
         self._invariances: dict[int, ScaleInvariance] = {}
-        self._limits: list[ClippingLimit] = []
+        self._clippings: list[PartClipping] = []
         self._after_all: Callable[[], None] = lambda: None
         self._before_each: Callable[[Any], None] = lambda _: None
         self._after_each: Callable[[], None] = lambda: None
@@ -72,7 +72,7 @@ class OptimizerStep:
             stack.enter_context(optimizer.register_step_pre_hook(outside_graphs(self._before_step)))
             stack.enter_context(optimizer.register_step_post_hook(outside_graphs(self._after_step)))
         if scales_clipping:
-            self._limits = [ClippingLimit(optimizer, stack) for optimizer in self.optimizers]
+            self._clippings = [PartClipping(optimizer, stack) for optimizer in self.optimizers]
         stack.callback(self.end)
 
     def try_invariance(self) -> list[ScaleInvariance]:
@@ -121,8 +121,17 @@ class OptimizerStep:
         self._unobserved = dict(self._noises) if part.factors else {}
         factors = part.factors or [fixed_factors(optimizer, part.items, part.batch) for optimizer in self.optimizers]
         self._factors = dict(zip(map(id, self.optimizers), factors, strict=True))
-        for limit in self._limits:
-            limit.scale(self._factors[id(limit.optimizer)].limit)
+        share = part.items / part.batch if part.factors else 1.0
+        for clipping in self._clippings:
+            clipping.begin(self._factors[id(clipping.optimizer)].limit, share)
+
+    @property
+    def whole_step_reason(self) -> str:
+        """Why a part of a step would give its examples other weights than they have alone, or ""."""
+        if not self._part.factors:  # Fixed factors allow no stride, without which whole steps save no time.
+            return ""
+        sources: list[Factors | PartClipping] = [*self._part.factors, *self._clippings]
+        return next((source.whole_step_reason for source in sources if source.whole_step_reason), "")
 
     def set_factors(self, factors: Sequence[Factors]) -> None:
         """Replace the measured factors of the current part, once the gradients are clipped."""

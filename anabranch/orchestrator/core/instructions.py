@@ -108,10 +108,13 @@ class Merge(Instruction):
     last: bool = False  # The result may be final, and should need no further download (`merge/version_parts.py`).
     averaged: bool = False  # as in `JobRecipe`
     share: float = 1.0  # of an unchanged loop's batch that the senders train, by which the outer step is scaled
+    plain: bool = False  # as in `JobRecipe`
 
     @property
     def flags(self) -> list[bool | float]:
-        """`last`, `averaged` and `share` for journals and archives. Released ones have no trailing defaults."""
+        """The fields from `last` on, for journals and archives. Released ones have no trailing defaults."""
+        if self.plain:
+            return [self.last, self.averaged, self.share, True]
         if self.share != 1:
             return [self.last, self.averaged, self.share]
         if self.averaged:

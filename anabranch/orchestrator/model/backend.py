@@ -182,6 +182,7 @@ class LocalBackend(MergeBackend):
             last=order.last,
             map_blocks=self._block_threads.map if gains_from_threads(fragment) else map,
             averaged=order.averaged,
+            plain=order.plain,
             share=order.share,
         )
         result = await asyncio.get_running_loop().run_in_executor(self._merge_threads, advance)

@@ -251,6 +251,7 @@ def _merge_again(
         last=any(flags[:1]),
         averaged=any(flags[1:2]),
         share=flags[2] if len(flags) > 2 else 1.0,
+        plain=any(flags[3:4]),
     )
 
 

@@ -26,7 +26,7 @@ from anabranch.errors import MalformedMessage, OversizedMessage, SchemaMismatch
 from anabranch.queue.protocol.actions import Action
 from anabranch.spec import ID_PATTERN, PROMPT_LIMIT
 
-SCHEMA = 16
+SCHEMA = 17
 OLDEST_SCHEMA = 1
 ENVELOPE_LIMIT = 64 * 1024  # bytes per message from a member
 STATE_LIMIT = 64 * 1024 * 1024  # bytes per state record that members read
@@ -168,6 +168,7 @@ class JobRecipe(_Extended):
     averaged: Later[bool] = False  # from schema 8: the workers scale their steps for a plain mean of the updates
     sliced: Later[bool] = False  # from schema 11: the stored name of `is_unchanged_loop`
     response: Later[Response] = ""  # from schema 14; "" if the optimizers were not tried
+    plain: Later[bool] = False  # from schema 17: merges do not `lift`, and the workers weigh the tokens themselves
 
     @property
     def is_unchanged_loop(self) -> bool:

@@ -382,6 +382,9 @@ class Island(Participation):
         for fragment in self._share(error):
             self._spread(fragment)
 
+    def _sum_over_ranks(self, value: float) -> float:
+        return self._ranks.sum([value])[0]
+
     def _on_rank_0(self, work: Callable[[Controls], T]) -> T:
         result = self._ranks.from_rank_0(lambda: cast("Session", self._leader)._on_rank_0(work))
         for fragment in self._share():

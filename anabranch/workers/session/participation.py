@@ -201,6 +201,10 @@ class Participation(ABC):
         """Run `work` in the process that holds the connection, between two steps. Every rank calls this, and gets the
         result and the weights that were adopted meanwhile."""
 
+    def _sum_over_ranks(self, value: float) -> float:
+        """Return the sum of all ranks' values. Every rank calls this."""
+        return value
+
     @abstractmethod
     def __enter__(self) -> Self: ...
 

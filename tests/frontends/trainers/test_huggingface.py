@@ -20,9 +20,9 @@ from anabranch.errors import LayoutMismatch, UsageError
 from anabranch.frontends.huggingface.callback import AnabranchCallback
 from anabranch.frontends.huggingface.step_counter import StepCounter
 from anabranch.frontends.trainers import callback_base
-from anabranch.frontends.trainers.token_count import predictions
 from anabranch.spec import RunSpec
 from anabranch.workers.common.notice import ShutdownNotice
+from anabranch.workers.model.token_count import predictions
 from anabranch.workers.muon import Muon
 from tests.support.harness import Bench, bench, make_spec
 from tests.support.training.sessions import run_model

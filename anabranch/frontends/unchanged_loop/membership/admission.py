@@ -19,7 +19,7 @@ from anabranch.hook.options import note_unfinished, with_launch_options
 from anabranch.identity.script import Script
 from anabranch.job.departure import UNFINISHED
 from anabranch.job.facts import JobFacts
-from anabranch.job.optimizer.response import OptimizerResponse, response_of, summarize
+from anabranch.job.optimizer.response import PLAIN_SCHEMA, OptimizerResponse, response_of, summarize
 from anabranch.job.selection import JobChoice, choice_of, join_job
 from anabranch.job.verification import check_joined
 from anabranch.queue.protocol.messages import Capacity, JobRecipe, ScriptPace
@@ -138,7 +138,10 @@ def _enter(
     responses = [response_of(optimizer) for optimizer in trained.optimizers]
     is_averaged = settings.measures_rates and all(responses)
     summary = summarize(responses, incarnation.record.schema) if settings.measures_rates else ""
-    own = JobRecipe(steps=0, batch=batch, seed=script.seed, averaged=is_averaged, sliced=True, response=summary)
+    plain = settings.measures_rates and incarnation.record.schema >= PLAIN_SCHEMA
+    own = JobRecipe(
+        steps=0, batch=batch, seed=script.seed, averaged=is_averaged, sliced=True, response=summary, plain=plain
+    )
     link = RunLink(controls)
     if not link.can_take_turns:
         pace = ScriptPace(position=pace.position)

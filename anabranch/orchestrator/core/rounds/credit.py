@@ -158,7 +158,7 @@ def note_capping(state: State, member: Member, offer: Offer) -> Iterator[Instruc
 
 
 def averages(state: State) -> bool:
-    """Whether the workers expect the plain mean of their updates, in which every token counts the same."""
+    """Whether the workers expect the plain mean of their updates."""
     return state.job is not None and state.job.recipe.averaged
 
 
@@ -169,7 +169,8 @@ def weights(state: State, offers: Sequence[Offer]) -> list[float]:
         sizes = datasets.weights(state)
     else:
         sizes = {}
-    found = [_weight(state, offer, sizes) for offer in offers]
+    shares = job_share.of_senders(state, offers)
+    found = [_weight(state, offer, sizes, shares) for offer in offers]
     usual = _usual_weight(offers, found)
     found = [min(w, _weight_cap(state, offer) * usual) for w, offer in zip(found, offers, strict=True)]
     if not state.spec.merge.by_tokens:
@@ -194,12 +195,14 @@ def merged(state: State, fragment: FragmentState, parts: Sequence[tuple[Offer, f
             member.weight = average(member.weight, weight / usual)
 
 
-def _weight(state: State, offer: Offer, sizes: Mapping[int, float]) -> float:
+def _weight(state: State, offer: Offer, sizes: Mapping[int, float], shares: Mapping[int, float]) -> float:
     incarnation = offer.message.incarnation
     if state.members[incarnation].standing.aside:
         return 0.0
     match state.spec.merge.weighting:
         case "auto" | "tokens":
+            if shares:
+                return shares[incarnation]
             if averages(state):
                 return job_share.weight(state, offer)
             return token_weight(offer.tokens, offer.message.steps)

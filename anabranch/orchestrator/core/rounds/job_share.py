@@ -32,6 +32,25 @@ def weight(state: State, offer: Offer) -> float:
     return offer.tokens / max(1, offer.message.steps)  # An update with more steps is longer already.
 
 
+def of_senders(state: State, offers: Sequence[Offer]) -> dict[int, float]:
+    """Return the workers' shares of the job if those are this round's merge weights, and otherwise nothing.
+
+    The workers of a plain job have weighed the tokens already, and have scaled their steps for these shares. Only the
+    tokens tell how much each has trained while workers came or went.
+    """
+    job = state.job
+    if job is None or job.recipe.is_unchanged_loop or not (job.recipe.plain and job.recipe.averaged):
+        return {}
+    shares = _speed_shares(state, job)
+    for offer in offers:
+        message = offer.message
+        if message.parcel or message.incarnation not in shares:
+            return {}
+        if _has_new_workers(job, state.fragments[message.fragment]):
+            return {}
+    return shares
+
+
 def of_round(state: State, fragment: FragmentState, parts: Parts) -> float:
     """Return the factor on the weighted mean of these updates, which is 1 outside a job."""
     job = state.job
@@ -61,6 +80,11 @@ def _delivering(state: State, job: JobState) -> list[Member]:
     return [worker for worker in workers if not (worker.distant or worker.standing.aside)]
 
 
+def _speed_shares(state: State, job: JobState) -> dict[int, float]:
+    capacities = {worker.incarnation: worker.capacity for worker in _delivering(state, job) if worker.capacity}
+    return division.shares(capacities)
+
+
 def _part(state: State, job: JobState, incarnation: int) -> float:
     """Return a worker's slice or its turns. One without either hardly counts, since the others have taken over."""
     if state.slicing.turns:
@@ -85,8 +109,7 @@ def _of_slices(state: State, job: JobState, parts: Parts) -> float:
 
 def _of_parts(state: State, job: JobState, parts: Parts) -> float:
     """The workers of other jobs make different numbers of steps, so the progress is counted in items."""
-    capacities = {worker.incarnation: worker.capacity for worker in _delivering(state, job) if worker.capacity}
-    shares = division.shares(capacities)
+    shares = _speed_shares(state, job)
     if any(offer.message.parcel or offer.message.incarnation not in shares for offer, _ in parts):
         return 1.0
     trained = 0.0

@@ -43,7 +43,15 @@ class RemoteBackend(MergeBackend):
         parts = [(offer.sender, offer.entry, offer.message, weight) for offer, weight in order.parts]
         before = model.versions[order.fragment].claims
         request = protocol.MergeRequest(
-            order.round, order.fragment, order.base, parts, before, order.last, order.averaged, order.share
+            order.round,
+            order.fragment,
+            order.base,
+            parts,
+            before,
+            order.last,
+            order.averaged,
+            order.share,
+            order.plain,
         )
         try:
             result = await self._roster.ask(order.fragment, request)

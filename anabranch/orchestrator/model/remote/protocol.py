@@ -50,6 +50,7 @@ class MergeRequest(NamedTuple):
     last: bool = False
     averaged: bool = False
     share: float = 1.0
+    plain: bool = False
 
 
 class InstallRequest(NamedTuple):

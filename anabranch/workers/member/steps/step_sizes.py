@@ -94,6 +94,14 @@ class StepSizes:
         self.shapes = Shapes(self.micro, self.micro, self.micro)
         self._trial = None
 
+    def keep_steps_whole(self) -> bool:
+        """Divide no further step. Returns whether any could be divided until now."""
+        was_divisible = self._safe < self._most
+        if was_divisible:
+            self.micro = self._most
+            self.keep_whole()
+        return was_divisible
+
     def next(self, part: int, room: int | None = None) -> int:
         """Return the size of the next step, given the `part` that the run has assigned, and the items that are left
         of the script's current micro-batch."""

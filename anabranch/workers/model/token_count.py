@@ -46,6 +46,18 @@ def predictions(model: torch.nn.Module, *, may_fail: bool = True) -> Callable[[M
     return count
 
 
+def label_counter(model: torch.nn.Module) -> Callable[[Any], int | None]:
+    """Build a function that counts a loader's batch by its labels, and returns None if it has none."""
+    count = predictions(next((module for module in model.modules() if hasattr(module, "save_pretrained")), model))
+
+    def count_labels(batch: Any) -> int | None:
+        if isinstance(batch, Mapping) and isinstance(batch.get("labels"), torch.Tensor):
+            return int(count(batch))
+        return None
+
+    return count_labels
+
+
 def _counted(labels: torch.Tensor, *, skips_first: bool = False) -> Count:
     """On the host, numpy is quicker than torch, and never starts a pool of threads."""
     if type(labels) is torch.Tensor and labels.is_cpu and labels.dtype == torch.int64 and not labels.is_nested:
