@@ -240,6 +240,8 @@ class LoopWorker:
         source = self._batches.source
         if source is not None and source.is_exhausted and not source.unused and self._batches.takes_one_at_a_time:
             self.parts.draws.use_common()  # A loader that reads ahead has ended before this step.
+        if len(batches) > 1 and not batches[0].is_own and not self._batches.takes_one_at_a_time:
+            self.parts.draws.renew()  # The script may draw a whole step's data within its first batch.
         self._turns.begin_step(is_between_batches=is_between_batches)
         self.member.begin_step()
 

@@ -344,10 +344,11 @@ def test_a_state_dict_that_is_read_for_saving_is_a_pause_however_often_that_happ
         assert habits.counts(SyncTrigger.SAVE, step)
 
 
-def test_only_a_tested_tools_own_classes_need_no_declaration():
-    model = type("DetectionModel", (nn.Module,), {"__module__": "ultralytics.nn.tasks"})
-    dataset = type("YOLODataset", (), {"__module__": "ultralytics.data.dataset"})()
-    assert known_loss(model(), dataset) == "sum"
+def test_only_a_tested_tools_own_classes_need_no_declaration(monkeypatch):
+    monkeypatch.setattr("sys.argv", ["train.py"])
+    model = type("ResNet", (nn.Module,), {"__module__": "timm.models.resnet"})
+    dataset = type("ImageDataset", (), {"__module__": "timm.data.dataset"})()
+    assert known_loss(model(), dataset) == "mean"
     assert known_loss(type("WithMyLoss", (model,), {})(), dataset) == ""
     assert known_loss(model(), []) == ""
 

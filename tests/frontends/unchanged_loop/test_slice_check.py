@@ -7,12 +7,17 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence
 from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass
+from anabranch.frontends.unchanged_loop.slicing.choice import SliceChoice
 from anabranch.frontends.unchanged_loop.slicing.declaration import DeclarationVerdict
 from anabranch.frontends.unchanged_loop.slicing.loss_terms import LossTerm, terms_of
 from anabranch.frontends.unchanged_loop.slicing.saves import SaveHistory
 from anabranch.frontends.unchanged_loop.slicing.slice_check import SliceCheck
+from anabranch.frontends.unchanged_loop.slicing.slices import SliceLimits
 from anabranch.frontends.unchanged_loop.states import TrackedBatch
+from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
+from tests.support.generated_loops.script import FusedLoss
 
 MEAN, SUM, WEIGHTED, PENALTY = LossTerm.MEAN, LossTerm.SUM, LossTerm.WEIGHTED_MEAN, LossTerm.PENALTY
 EXAMPLES = 10
@@ -111,6 +116,38 @@ def test_one_workers_confirmation_outweighs_the_noise_of_another_but_no_contradi
         check.exchange()
     checks[0].exchange()
     assert [check.allows_slices for check in checks] == [allows_slices] * 2
+
+
+MEANS_OF_TOKENS = {
+    "ignored labels": lambda b, kept: functional.cross_entropy(b.outputs, b.classes.where(kept, -100)),
+    "count in a tensor": lambda b, kept: (b.each * kept).sum() / kept.sum() / 4,
+    "count in a number": lambda b, kept: (b.each * kept).sum() / kept.sum().item(),
+    "selected losses": lambda b, kept: b.each[kept].mean(),
+    "selected outputs": lambda b, kept: functional.mse_loss(b.outputs[kept], b.outputs[kept] * 2),
+}
+
+
+@pytest.mark.parametrize("name", MEANS_OF_TOKENS)
+def test_a_mean_over_tokens_is_sliced_only_while_their_number_is_constant(batch, name):
+    check = SliceCheck(LocalFacts(), batch.model, "mean", is_known_tool=False)
+    for tokens, allows_slices in ((7, True), (7, True), (4, False)):
+        train(check, MEANS_OF_TOKENS[name](batch, torch.arange(EXAMPLES) < tokens))
+        assert check.allows_slices == allows_slices
+
+
+def test_a_fused_loss_hides_its_terms():
+    loss = FusedLoss.apply(torch.zeros(EXAMPLES, 4, requires_grad=True), torch.zeros(EXAMPLES))
+    assert terms_of(loss, EXAMPLES) == {LossTerm.COMPILED}
+
+
+def test_a_reason_for_whole_steps_ends_the_slices_of_all_workers(batch):
+    facts = LocalFacts()
+    examination = SimpleNamespace(evidence=Evidence())
+    for reason, is_allowed in (("", True), ("the script clips", False), ("", False)):
+        check = SliceCheck(facts, batch.model, "mean", is_known_tool=True)
+        choice = SliceChoice(SliceLimits(EXAMPLES, 1, 1), check, BatchTracker(), examination)
+        choice.exchange(reason)
+        assert choice.is_allowed == is_allowed
 
 
 def test_class_weights_within_a_model_count_although_it_may_be_compiled(batch):

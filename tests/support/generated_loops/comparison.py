@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Obstacle
 from tests.support.generated_loops.fleet import OBSTACLE, Fleet, run_fleet
-from tests.support.generated_loops.script import RATE, USUAL_LOSS, Script, draw_features
+from tests.support.generated_loops.script import RATE, USUAL_LOSS, Script, draw_features, draw_weighing
 
 TOLERANCE = 0.05
 SPARE_STEPS = 3  # A correction may still be due at the end, and a change of the dealing costs a step or two.
@@ -29,7 +29,9 @@ class Outcome(NamedTuple):
 def draw_job(seed):
     draw = random.Random(seed)
     turns = draw.choice([(1, 1), (1, 1), (2, 1), (3, 2), (12, 7), (1, 1, 1), (3, 2, 1), (1, 1, 1, 1), (4, 3, 2, 2)])
-    return draw_features(draw), Fleet(turns, draw.choice([1.0, 1.0, 1.25]))
+    features = draw_features(draw)
+    fleet = Fleet(turns, draw.choice([1.0, 1.0, 1.25]))
+    return draw_weighing(features, draw), fleet
 
 
 def compare(features, fleet):

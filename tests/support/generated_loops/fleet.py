@@ -94,6 +94,17 @@ class Ending(Inert):
         raise Left(reason)
 
 
+_responses = {}
+
+
+def _response_of(optimizer):
+    """Try each kind of optimizer only once, since all scripts give it the same options."""
+    kind = type(optimizer).__name__
+    if kind not in _responses:
+        _responses[kind] = response_of(optimizer)
+    return _responses[kind]
+
+
 class Worker(Inert):
     """It is also the worker's link, session and facts. `facts` has the position and value of each."""
 
@@ -151,7 +162,7 @@ class Worker(Inert):
         parameters = list(trained.model.parameters())
         controls = Inert(store=SimpleNamespace(parameters=parameters, tensors=parameters, accelerators=[]))
         limits = limits_for(batch, trained.model, "auto", has_known_loss=False)
-        responses = [response_of(optimizer) for optimizer in trained.optimizers]
+        responses = [_response_of(optimizer) for optimizer in trained.optimizers]
         self.data_seed = self.incarnation
         return admission.Admitted(self, controls, self, self, limits, responses, True, 0, None, 0)
 

@@ -5,13 +5,15 @@ Its loss is linear in the parameters, so no gradient depends on the weights. Eac
 - `trunk` moves in every step, and each of the `heads` in the steps that have its task.
 - `mismatch` moves only if an input meets another example's target, or a state of another batch than the one before.
 - Under SGD, `seen` has an element for each example, which moves when that is trained.
+- `weighed` moves by up to one step, depending on the step's share of rare batches. Only its gradient is clipped or
+  divided by the step's tokens, so it shows whether those batches have the weight that they have alone.
 """
 
 import inspect
 import itertools
 import random
 from collections import deque
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 
 import torch
 from torch import nn
@@ -20,6 +22,8 @@ from torch.utils.data import DataLoader
 BATCH = 3
 RATE = 1e-4
 USUAL_LOSS = 10.0  # A batch whose rows all mismatch adds 1.
+TOKEN_COUNTS = ("tokens in a tensor", "tokens in a number", "tokens from the model", "tokens read ahead")
+CLIPPINGS = ("torch's norm", "torch's value", "own norm", "clamp", "hook")
 
 
 @dataclass(frozen=True)
@@ -40,6 +44,7 @@ class Features:
     carries_state: bool = False
     is_shuffled: bool = False
     evaluates: bool = False
+    weighing: str = ""
     epochs: int = 2
     epoch_batches: int = 36
 
@@ -83,6 +88,26 @@ def draw_features(draw: random.Random):
     )
 
 
+def draw_weighing(features, draw: random.Random):
+    """Add clipping or a count of tokens to some loops. Their result is known only under SGD, and in a fixed order."""
+    if features.accumulation == 1 or "memory" in features.skips or draw.random() < 0.5:
+        return features
+    return replace(
+        features,
+        weighing=draw.choice(TOKEN_COUNTS + CLIPPINGS),
+        optimizer="sgd",
+        is_shuffled=False,
+        epoch_batches=features.epoch_batches + 24 * features.accumulation // features.epochs,
+    )
+
+
+def tokens_of(numbers):
+    """Return the tokens of each example. A third of the batches, without a period, have far more than the others."""
+    batch = numbers.detach().long() // BATCH
+    is_rare = (batch + 7) ** 3 % 1009 % 3 == 0
+    return 1 + is_rare * (30 + batch % 11)
+
+
 class Scan(torch.Tensor):
     """Like the tensors of medical imaging, it overrides a method with a narrower one."""
 
@@ -91,7 +116,10 @@ class Scan(torch.Tensor):
 
 
 class Model(nn.Module):
-    """A row of its output has the progress, the weight of a mismatch, the example's number and its state's error."""
+    """A row of its output has the progress, the weight of a mismatch, the example's number and its state's error.
+
+    With a weighing, it also has the term of `weighed` and the example's tokens.
+    """
 
     def __init__(self, features, on_forward):
         super().__init__()
@@ -101,6 +129,7 @@ class Model(nn.Module):
         self.seen = None
         if features.optimizer == "sgd":
             self.seen = nn.Parameter(torch.zeros(features.epoch_batches * BATCH))
+        self.weighed = nn.Parameter(torch.zeros(1)) if features.weighing else None
         self.on_forward = on_forward
 
     def forward(self, inputs, task, state=None):
@@ -109,13 +138,17 @@ class Model(nn.Module):
         if self.seen is not None:
             progress = progress + self.seen[numbers.long()]
         state_error = torch.zeros_like(numbers) if state is None else numbers - state[:, 2] - BATCH
-        outputs = torch.stack([progress, self.mismatch.expand(len(inputs)), numbers, state_error], 1)
+        columns = [progress, self.mismatch.expand(len(inputs)), numbers, state_error]
+        if self.weighed is not None:
+            tokens = tokens_of(numbers).float()
+            columns += [self.weighed * (tokens - 0.99), tokens]
+        outputs = torch.stack(columns, 1)
         self.on_forward(outputs)
         return outputs
 
 
 def plain_loss(outputs, targets):
-    progress, weight, numbers, state_error = outputs.unbind(1)
+    progress, weight, numbers, state_error, *_ = outputs.unbind(1)
     is_wrong = (numbers != targets) | (state_error != 0)
     return (progress + (weight + 1) * is_wrong).mean() + USUAL_LOSS
 
@@ -171,6 +204,9 @@ class Script:
         self._endless = itertools.chain.from_iterable(itertools.repeat(self._second))
         self._cycle = itertools.cycle(self._first) if features.sources == "cycled" else None
         self._state = None
+        self._tokens = 0
+        if features.weighing == "hook":
+            self.model.weighed.register_hook(lambda gradient: gradient.clamp(max=1.0))
         parameters = list(self.model.parameters())
         groups = [parameters[:2], parameters[2:]] if features.has_two_optimizers else [parameters]
         kind = _new_class(torch.optim.SGD if features.optimizer == "sgd" else torch.optim.Adam)
@@ -226,6 +262,14 @@ class Script:
         batches = reading_ahead(itertools.chain.from_iterable(epochs), features.read_ahead)
         return (itertools.islice(batches, features.epoch_batches) for _ in range(features.epochs))
 
+    def _counted_ahead(self, batches):
+        if self.features.weighing != "tokens read ahead":
+            yield from batches
+            return
+        while step := list(itertools.islice(batches, self.features.accumulation)):
+            self._tokens = sum(tokens_of(inputs[:, 0]).sum() for _, inputs, _ in step)
+            yield from step
+
     def _is_skipped(self, epoch, number, inputs):
         skips = self.features.skips
         if skips == "by content":
@@ -242,7 +286,7 @@ class Script:
         features = self.features
         for epoch, batches in enumerate(self._epochs()):
             self._state = None
-            for number, (place, inputs, targets) in enumerate(batches):
+            for number, (place, inputs, targets) in enumerate(self._counted_ahead(batches)):
                 if self._is_skipped(epoch, number, inputs):
                     continue
                 try:
@@ -250,6 +294,7 @@ class Script:
                 except torch.cuda.OutOfMemoryError:
                     continue
                 if len(self.losses) % features.accumulation == 0:
+                    self._weigh()
                     for optimizer in self._optimizers:
                         optimizer.step()
                     self.model.zero_grad()
@@ -271,14 +316,43 @@ class Script:
             inputs = inputs + torch.stack([torch.zeros(len(inputs)), order], 1)
         outputs = self.model(inputs, task, self._state)
         loss = self._loss(outputs, targets)
+        weighed_term = self._weighed_term(inputs, outputs) if features.weighing else 0
         is_fourth = features.sources == "every fourth" and place % 4 == features.epoch_batches % 2
         if is_fourth or features.sources == "two in one loss":
             inputs, targets = next(self._endless)
             loss = (loss + self._loss(self.model(inputs, task), targets)) / 2
         if features.carries_state:
             self._state = outputs.detach()
-        (loss / features.accumulation).backward()
+        (loss / features.accumulation + weighed_term).backward()
         self.losses.append(loss.item())
+
+    def _weighed_term(self, inputs, outputs):
+        weighing = self.features.weighing
+        term = outputs[:, 4].sum()
+        if weighing == "tokens read ahead":
+            return term / self._tokens
+        if weighing == "tokens in a tensor":
+            self._tokens += tokens_of(inputs[:, 0]).sum()
+        elif weighing == "tokens in a number":
+            self._tokens += int(tokens_of(inputs[:, 0]).sum())
+        elif weighing == "tokens from the model":
+            self._tokens += outputs[:, 5].detach().sum()
+        return term
+
+    def _weigh(self):
+        weighing = self.features.weighing
+        weighed = self.model.weighed
+        if weighing == "torch's norm":
+            nn.utils.clip_grad_norm_(weighed, 1.0)
+        elif weighing == "torch's value":
+            nn.utils.clip_grad_value_(weighed, 1.0)
+        elif weighing == "own norm" and weighed.grad.norm() > 1:
+            weighed.grad = weighed.grad / weighed.grad.norm()
+        elif weighing == "clamp":
+            weighed.grad.data.clamp_(-1.0, 1.0)
+        elif weighing in TOKEN_COUNTS and weighing != "tokens read ahead":
+            weighed.grad /= self._tokens
+            self._tokens = 0
 
 
 def _new_class(optimizer):

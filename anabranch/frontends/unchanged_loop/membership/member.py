@@ -227,9 +227,11 @@ class LoopMember:
         self._host_move.weights.update(self._batches.position)
 
     def _exchange_findings(self) -> None:
-        self._parts.slices.exchange()
+        whole_step_reason = self._parts.optimizers.whole_step_reason
+        self._parts.slices.exchange(whole_step_reason)
         self._evidence.exchange(self._admitted.facts, can_slice=self._parts.slices.is_allowed)
-        self._parts.accounts.exchange(self._admitted.facts)
+        divides_steps = self._parts.turns.divides_steps and self._link.status.turns is not None
+        self._parts.accounts.exchange(self._admitted.facts, whole_step_reason if divides_steps else "")
         if problem := self._parts.turns.make_up_for_skipped():
             self._leave(problem)
         self._course.after_step()

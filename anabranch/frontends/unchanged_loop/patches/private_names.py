@@ -24,7 +24,7 @@ PRIVATE_NAMES = {
     "torch._dynamo.output_graph:OutputGraph": "call_user_compiler",
     "torch:ops.aten.relu.default": "_schema",
     "torch.autograd.function": "_SingleLevelFunction",
-    "torch:Tensor": "_post_accumulate_grad_hooks _version",
+    "torch:Tensor": "_backward_hooks _post_accumulate_grad_hooks _version",
     "torch.autograd.grad_mode": "_unsafe_preserve_version_counter",
     "torch.nn:Module": "_call_impl _compiled_call_impl",
     "torch.nn.modules.batchnorm": "_BatchNorm _NormBase",
@@ -43,7 +43,7 @@ INSTANCE_NAMES = {
     """,
     "node of a sum": "_saved_self_sym_sizes _sequence_nr",
     "node of a division": "_saved_other",
-    "node of a cross entropy": "_saved_reduction _saved_weight",
+    "node of a cross entropy": "_saved_reduction _saved_self _saved_total_weight _saved_weight",
 }
 
 

@@ -48,9 +48,11 @@ class SliceChoice:
         is_short = source.batch_size not in (None, batch.whole)
         return not is_short and (self._limits.splits_own_batches or not source.has_own_batches)
 
-    def exchange(self) -> None:
+    def exchange(self, whole_step_reason: str) -> None:
         source = self._batches.source
-        if self._evidence.stores_batches:
+        if whole_step_reason:
+            self.check.refuse(SliceObstacle.WHOLE_STEPS, whole_step_reason)
+        elif self._evidence.stores_batches:
             self.check.refuse(SliceObstacle.STORED_BATCHES)
         elif source is not None and source.thread != threading.get_ident():
             self.check.refuse(SliceObstacle.OTHER_THREAD)

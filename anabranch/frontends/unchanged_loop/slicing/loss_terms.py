@@ -29,29 +29,53 @@ class LossTerm(Enum):
     SUM = auto()
     DIVIDED_SUM = auto()  # It is a mean if its divisor counts the examples, and a sum if that is a constant.
     WEIGHTED_MEAN = auto()  # Its divisor depends on the batch's content, as with class weights or a Dice score.
-    COMPILED = auto()  # It may be any of these.
+    COMPILED = auto()  # It may be any of these, and so may a custom function.
     PENALTY = auto()  # It depends on one parameter alone.
 
 
 def terms_of(loss: torch.Tensor, examples: int) -> set[LossTerm]:
-    """Return the kinds of term in the loss of so many examples. A custom function hides its own."""
-    terms = set()
-    waiting = [(loss.grad_fn, False)]
+    """Return the kinds of term in the loss of so many examples."""
+    terms: set[LossTerm] = set()
+    for node, divisions in _term_nodes(loss):
+        terms.update(_term_at(node, examples, is_divided=bool(divisions)))
+    return terms
+
+
+def divisors_of(loss: torch.Tensor) -> list[float]:
+    """Return what each mean or sum in the loss is divided by, such as its tokens. This may wait for the device."""
+    divisors = []
+    for node, divisions in _term_nodes(loss):
+        if _reduction(node) == _SUM:
+            divisors.append(math.prod(float(torch.as_tensor(one._saved_other).sum()) for one in divisions))
+        elif _reduction(node) == _MEAN and _operation(node).startswith("NllLoss"):
+            divisors.append(float(node._saved_total_weight))
+        elif _operation(node) == "Mean":
+            divisors.append(math.prod(node._saved_self_sym_sizes))
+        elif _reduction(node) == _MEAN and hasattr(node, "_saved_self"):
+            divisors.append(node._saved_self.numel())
+    return divisors
+
+
+def _term_nodes(loss: torch.Tensor) -> Iterator[tuple[Any, tuple[Any, ...]]]:
+    """Yield the node of each term, and the divisions between it and the loss."""
+    waiting: list[tuple[Any, tuple[Any, ...]]] = [(loss.grad_fn, ())]
     seen = set()
     while waiting:
-        node, is_divided = waiting.pop()
-        if node is None or (node, is_divided) in seen:
+        node, divisions = waiting.pop()
+        if node is None or (node, bool(divisions)) in seen:
             continue
-        seen.add((node, is_divided))
+        seen.add((node, bool(divisions)))
         operation = _operation(node)
-        if operation == "Div" and _has_variable_divisor(node):
-            terms.add(LossTerm.WEIGHTED_MEAN)
-        elif operation == "Div" or operation in _ARITHMETIC or _reduces_scalars(node):
-            is_divided = is_divided or operation == "Div"
-            waiting += [(earlier, is_divided) for earlier in _inputs(node)]
+        if operation == "Div" and not _has_variable_divisor(node):
+            waiting += [(earlier, (*divisions, node)) for earlier in _inputs(node)]
+        elif operation in _ARITHMETIC or _reduces_scalars(node):
+            waiting += [(earlier, divisions) for earlier in _inputs(node)]
         else:
-            terms.update(_term_at(node, examples, is_divided=is_divided))
-    return terms
+            yield node, divisions
+
+
+def _reduction(node: Any) -> int | None:
+    return getattr(node, "_saved_reduction", {"Mean": _MEAN, "Sum": _SUM}.get(_operation(node)))
 
 
 def _operation(node: Any) -> str:
@@ -80,7 +104,7 @@ def _reduces_scalars(node: Any) -> bool:
 
 
 def _has_variable_divisor(node: Any) -> bool:
-    """Python's numbers arrive as float64 or int64. The latter may also count tokens, whose mean is harmless."""
+    """Python's numbers arrive as float64 or int64. The latter may also count tokens, which `divisors_of` shows."""
     if len(node.next_functions) < 2:
         return False
     return node.next_functions[1][0] is not None or node._saved_other.dtype not in (torch.float64, torch.int64)
@@ -88,8 +112,10 @@ def _has_variable_divisor(node: Any) -> bool:
 
 def _term_at(node: Any, examples: int, *, is_divided: bool) -> Iterator[LossTerm]:
     operation = _operation(node)
-    reduction = getattr(node, "_saved_reduction", {"Mean": _MEAN, "Sum": _SUM}.get(operation))
-    if operation == "CompiledFunction":
+    reduction = _reduction(node)
+    if operation == "Div":
+        yield LossTerm.WEIGHTED_MEAN
+    if isinstance(node, torch.autograd.function.BackwardCFunction):
         yield LossTerm.COMPILED
     if reduction not in (_MEAN, _SUM):
         return

@@ -9,7 +9,7 @@ from torch.nn.modules.loss import CrossEntropyLoss, NLLLoss
 
 from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass
 from anabranch.frontends.unchanged_loop.slicing.declaration import DeclarationVerdict, LossCheck
-from anabranch.frontends.unchanged_loop.slicing.loss_terms import LossTerm, terms_of
+from anabranch.frontends.unchanged_loop.slicing.loss_terms import LossTerm, divisors_of, terms_of
 from anabranch.frontends.unchanged_loop.states import TrackedBatch
 from anabranch.job.facts import JobFacts
 from anabranch.workers.common.notes import show
@@ -31,7 +31,9 @@ class SliceObstacle(Enum):
     PLATEAU_SCHEDULER = "its ReduceLROnPlateau may follow a training loss, which a slice would change"
     STORED_BATCHES = "it keeps its batches, as itertools.cycle does"
     OTHER_THREAD = "another thread reads its loader, and might keep the batches"
-    COMPILED_LOSS = "its loss is compiled, which hides how it combines the examples"
+    COMPILED_LOSS = "its loss is compiled or fused, which hides how it combines the examples"
+    UNEQUAL_TOKENS = "its loss is a mean over a number of tokens or elements that differs between the batches"
+    WHOLE_STEPS = "its treatment of the gradients needs those of a whole step"
 
 
 _OF_VERDICT = {
@@ -54,9 +56,12 @@ class SliceCheck:
         self._is_known_tool = is_known_tool
         self._loss_check = LossCheck(loss)
         self._obstacle: SliceObstacle | None = None
+        self._reason = ""  # It is more exact than the obstacle, and stays on this worker.
         self._is_shown = False
         self._is_confirmed = is_known_tool  # Noise on this worker does not undo another worker's evidence.
         self._trained_batches = 0
+        self._passes = 0  # of the current batch
+        self._divisors: dict[tuple[int, int, int], list[float]] = {}  # by the examples, the pass and the terms
         criteria = [module for module in model.modules() if isinstance(module, CrossEntropyLoss | NLLLoss)]
         if any(criterion.weight is not None and criterion.reduction == "mean" for criterion in criteria):
             self.refuse(SliceObstacle.WEIGHTED_MEAN)  # Compiling the model hides that from its graph.
@@ -65,9 +70,10 @@ class SliceCheck:
     def allows_slices(self) -> bool:
         return bool(self._loss) and self._obstacle is None
 
-    def refuse(self, obstacle: SliceObstacle) -> None:
+    def refuse(self, obstacle: SliceObstacle, reason: str = "") -> None:
         if self.allows_slices:
             self._obstacle = obstacle
+            self._reason = reason
 
     def wants_whole_batch(self) -> bool:
         """Call this for each batch that could be sliced. Any thread may do so."""
@@ -79,9 +85,13 @@ class SliceCheck:
         if not self.allows_slices or backward.loss is None:
             return
         self._trained_batches += is_first
+        self._passes = 1 if is_first else self._passes + 1
         is_due = self._trained_batches <= FIRST_READINGS or self._trained_batches % READING_INTERVAL == 0
         if is_due and not self._is_known_tool:
             self._read_terms(set().union(*(terms_of(root, batch.size) for root in backward.roots)))
+            divisors = [divisor for root in backward.roots for divisor in divisors_of(root)]
+            if divisors != self._divisors.setdefault((batch.size, self._passes, len(divisors)), divisors):
+                self.refuse(SliceObstacle.UNEQUAL_TOKENS)
         if is_first and self._loss_check.verdict is None:
             self._loss_check.observe(batch, backward.loss)
         verdict = self._loss_check.verdict
@@ -114,6 +124,5 @@ class SliceCheck:
         else:
             return
         self._is_shown = True
-        show(
-            f"the workers train the script's whole batches in turn instead of slices, because {self._obstacle.value}"
-        )
+        reason = self._reason or self._obstacle.value
+        show(f"the workers train the script's whole batches in turn instead of slices, because {reason}")

@@ -18,8 +18,8 @@ class KnownTool(NamedTuple):
     script: str = ""
 
 
+#: Each weighs all examples alike. A detector does not, because it divides by the objects of its batch.
 KNOWN_TOOLS = (
-    KnownTool("sum", model="ultralytics.nn.tasks.DetectionModel", dataset="ultralytics.data.dataset.YOLODataset"),
     KnownTool("mean", model="timm.models.", dataset="timm.data.dataset.ImageDataset", script="train.py"),
     KnownTool("mean", model="diffusers.models.unets.unet_2d.UNet2DModel", script="train_unconditional.py"),
 )

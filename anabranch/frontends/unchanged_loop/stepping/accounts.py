@@ -7,7 +7,7 @@ because Adam cancels it. With an accumulation, a worker can fall short in two wa
 - The batches of a step reach different parameters, as with a head for each task. No stride can correct that.
 
 In the second case, or if the debt keeps growing, the workers take whole steps in turn. Each step is then the script's
-own, and counts once in the merge.
+own, and counts once in the merge. They also do so if a part of a step would give its examples other weights.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ MAX_MISSED_BATCHES = 2.0  # and so many more.
 DECIDING_BATCHES = 16
 MEMORY = 0.98  # by which the counts of batches fade with each one
 _FACT = "whole steps in turn"
+_UNEVEN = "some parameters would get too few steps, as when each task has its own head"
 
 
 class StepAccounts:
@@ -102,14 +103,17 @@ class StepAccounts:
         self._is_uneven |= debt > MAX_DEBT
         return factor
 
-    def exchange(self, facts: JobFacts) -> None:
-        """All workers must deal alike, or some batches would have two workers and others none."""
-        if self.needs_whole_steps or not (self._is_uneven or facts.known(_FACT)):
+    def exchange(self, facts: JobFacts, reason: str) -> None:
+        """Change to whole steps if the accounts, the caller's `reason` or another worker ask for that.
+
+        All workers must deal alike, or some batches would have two workers and others none.
+        """
+        if self._is_uneven:
+            reason = reason or _UNEVEN
+        if self.needs_whole_steps or not (reason or facts.known(_FACT)):
             return
         facts.agree(_FACT, True)
         self.needs_whole_steps = True
         self._debts.clear()
-        show(
-            "the workers now take whole steps in turn. With single batches, some parameters would get too few steps, "
-            "as when each task has its own head"
-        )
+        reason = reason or "another worker has found that parts of a step would change the result"
+        show(f"the workers now take whole steps in turn, because {reason}")

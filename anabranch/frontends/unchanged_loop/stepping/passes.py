@@ -77,6 +77,8 @@ class BackwardPasses:
             if not batch.is_own and not has_stepped:
                 self.stand_ins.fill(self._vacancies, is_beside_real=self._steps.state is StepState.TRAINING)
         self._vacancies = []
+        if batch.is_own:
+            self._steps.edits.mark()
         if not has_stepped:
             self.slower_optimizers.after_backward(batch)
         self._examination.after_backward(backward)

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from anabranch.frontends.unchanged_loop.states import LoopEvent, StepState, TrackedBatch, after
+from anabranch.frontends.unchanged_loop.stepping.gradient_edits import GradientEdits
 from anabranch.frontends.unchanged_loop.stepping.strides import Strides
 from anabranch.frontends.unchanged_loop.tracking.registry import parameters_of
 from anabranch.job.optimizer.response import OptimizerResponse
@@ -22,6 +23,8 @@ class ScaledSteps:
         last_state: What they have done in the one before.
         skipped: The steps that a gradient scaler has skipped.
         strides: The source of the factors.
+        edits: Notices what the script itself does to its gradients.
+        whole_step_reason: Why a worker must not train a part of a step, or "".
     """
 
     def __init__(
@@ -40,6 +43,8 @@ class ScaledSteps:
         self.strides = Strides(responses)
         self._step = OptimizerStep(optimizers)
         self._step.install(stack, scales_clipping=scales_clipping, noises=self.strides.noises)
+        self.edits = GradientEdits(optimizers, stack)
+        self.whole_step_reason = ""
         self._stepping: set[int] = set()  # the optimizers that have ever stepped
         known = set(map(id, synchronized))
         self._local: dict[int, list[torch.Tensor]] = {}  # the parameters of each optimizer that stay on this worker
@@ -61,9 +66,12 @@ class ScaledSteps:
         """Begin a real step."""
         self.state = after(self.state, LoopEvent.TRAIN)
         self._step.begin(self.strides.begin(batch.share, batch.size, batch.whole))
+        if batch.size < batch.whole or (batch.share < 1 and self.strides.accumulation > 1):
+            self.edits.begin_step()
 
     def set_stride(self, optimizer: torch.optim.Optimizer, share: float, batches: int, repayment: float) -> None:
         """Call this before an optimizer's step, when the number of its batches is known."""
+        self.edits.before_step(optimizer, batches)
         if share != 1:
             self._step.set_factors(self.strides.before_step(optimizer, share, batches, repayment))
 
@@ -104,6 +112,8 @@ class ScaledSteps:
     def end(self, batches: int) -> None:
         self._stepping |= self._step.made
         self.strides.end(batches)
+        self.edits.end_step()
+        self.whole_step_reason = self.whole_step_reason or self._step.whole_step_reason or self.edits.reason
         self.last_state = self.state
         self.state = after(self.state, LoopEvent.END_STEP)
         self._step.made.clear()

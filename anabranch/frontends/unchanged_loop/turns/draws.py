@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from anabranch.workers.data_order import derive_seed
+from anabranch.workers.data_order import derive_seed, reseed_globals
 from anabranch.workers.sampling.generators import PrivateGenerators
 from anabranch.workers.session.generators import training_draws
 
@@ -62,6 +62,11 @@ class RandomStates:
         finally:
             if was_own:
                 self.use_own()
+
+    def renew(self) -> None:
+        """Move the own state on, which the draws of a repetition do not."""
+        if self._is_own and self._lent is None:
+            reseed_globals(0)
 
     def state(self) -> RandomState:
         """Reading an accelerator's state does not wait for it."""

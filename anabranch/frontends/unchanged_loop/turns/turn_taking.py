@@ -71,6 +71,7 @@ class TurnTaking:
         self._accounts = accounts
         self._skipped_turns = skipped_turns
         self._skips_batches = False  # other than its first ones
+        self._has_irregular_steps = False  # as when each one ends after enough tokens
         self._is_in_backward = False
         self._begun_batches = 0
         self._first_node = 0  # of autograd, in the current batch
@@ -101,6 +102,11 @@ class TurnTaking:
     def divides_steps(self) -> bool:
         """Whether the batches of one step go to different workers."""
         return max(self._step_lengths) > 1 and not self._accounts.needs_whole_steps
+
+    @property
+    def _deals_unforeseeable_steps(self) -> bool:
+        """Whether the workers take whole steps in turn, and only the true data can show where those end."""
+        return self._accounts.needs_whole_steps and (self._skips_batches or self._has_irregular_steps)
 
     def _deal(self, batch: TrackedBatch, index: int | None) -> bool:
         """Without an `index`, all workers but the spares train the batch. Return whether it is a further one."""
@@ -141,7 +147,7 @@ class TurnTaking:
             return False
         if self._evidence.stores_batches or self._sums_batches or source.stand_in.failure is not None:
             return False
-        return not (self._accounts.needs_whole_steps and self._skips_batches)  # Its steps cannot be foreseen.
+        return not self._deals_unforeseeable_steps
 
     def choose(self, source: LoaderPass, indices: Any, batch: TrackedBatch) -> Any:
         """Decide about a training batch that is about to be loaded, and return its indices."""
@@ -334,6 +340,7 @@ class TurnTaking:
         batches = self.batches_of_step()
         self.step_batches = []
         self._step_lengths.append(len(batches))
+        self._has_irregular_steps |= self._steps >= REMEMBERED_STEPS and len(set(self._step_lengths)) > 2
         self._examination.end_step()
         if self._accumulation and not self._follows_loader:
             self._accumulation = len(batches)
@@ -354,6 +361,8 @@ class TurnTaking:
             return
         source = self._tracker.source
         self._steps += 1
+        if self._deals_unforeseeable_steps and self._tracker.position.bit_length() > self._step_position.bit_length():
+            self._steps = 0  # Earlier copies may have given each worker another number of steps.
         self._step_position = self._tracker.position
         self._follows_loader = source is not None and self._tracker.takes_one_at_a_time and self._may_copy(source)
         if self._accounts.needs_whole_steps:
