@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import ExitStack
 
 import torch
@@ -12,7 +13,8 @@ from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass, wa
 class LossRecorder:
     """Call `begin` before each step, and `total` after it."""
 
-    def __init__(self, stack: ExitStack) -> None:
+    def __init__(self, after_pass: Callable[[], None], stack: ExitStack) -> None:
+        self._after_pass = after_pass
         self._losses: list[torch.Tensor] = []
         self._expected = 0
         self._factor = 1.0
@@ -24,7 +26,7 @@ class LossRecorder:
         return 1.0
 
     def after_backward(self, backward: BackwardPass) -> None:
-        """Do nothing, since the loss is known before its pass."""
+        self._after_pass()
 
     def begin(self, micro_batches: int, factor: float) -> None:
         """Further backward passes, such as the second one of SAM, are ignored."""

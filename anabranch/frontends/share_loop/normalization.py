@@ -3,11 +3,14 @@
 | the script | treatment |
 | --- | --- |
 | divides each loss by a constant | `scale`: the gradient is multiplied up |
-| divides by what the step really had, such as its tokens | `keep`: the gradient is right as it is |
+| divides by what the step really had, such as its tokens | `keep`: the gradient has the right size |
 | sets its rate or clears its gradients at a step's first index | `fill`: micro-batches are repeated |
 
 Two rehearsals tell these apart: one with a micro-batch, and one with that micro-batch twice. Their gradients are made
 so small that no clipping changes them. Until they have given an answer, `fill` is the safe treatment.
+
+Only `scale` is sure to give each example the weight that it has alone. Dividing a part by its own tokens favors
+short examples, also if it is repeated. The other treatments therefore last only until the worker gets whole steps.
 """
 
 from __future__ import annotations
@@ -20,15 +23,21 @@ import torch
 
 from anabranch.frontends.share_loop.step import LoopStep
 from anabranch.job.worker import JobWorker
-from anabranch.workers.common.notes import show
 
 FACT = "fewer micro-batches"
-FILLED_STEPS_BEFORE_NOTICE = 20  # filled steps before the user is told
+MAX_UNCLEAR_STEPS = 40  # After so many filled steps without an answer, the steps stay whole.
 FIRST_FACTOR = 2.0**-18
 FACTOR_RATIO = 4  # the second rehearsal's factor over the first's. A gradient that ignores it proves nothing.
 # The ratio of the norms is 1 or 2. Dropout that differs between the two copies lowers it by up to √2.
 CONSTANT_RATIOS = (0.65, 1.2)
 DOUBLED_RATIOS = (1.3, 2.3)
+_WHOLE_STEP_REASONS = {
+    "keep": "the script divides by a count of its whole step, such as its tokens",
+    "fill": (
+        "the script seems to need all of a step's micro-batches, as when it sets the rate or clears the gradients at "
+        "the first index instead of beside optimizer.step()"
+    ),
+}
 
 
 class _Measurement(NamedTuple):
@@ -46,7 +55,7 @@ class NormalizationProbe:
         self._measurements: dict[int, _Measurement] = {}  # by the number of micro-batches
         self._planted: tuple[torch.Tensor, torch.Tensor] | None = None  # a parameter, and the gradient that it got
         self._chances = 0
-        self._filled_steps = 0
+        self._unclear_steps = 0
 
     @property
     def treatment(self) -> str:
@@ -67,14 +76,10 @@ class NormalizationProbe:
             answer = self._worker.on_rank_0(self._conclude)
             if answer is not None:
                 self._answer = self._worker.agree(FACT, answer)
-        if self.treatment != "fill":
-            return
-        self._filled_steps += 1
-        if self._filled_steps == FILLED_STEPS_BEFORE_NOTICE:
-            show(
-                "this worker repeats its micro-batches, which costs time, because the script seems to need all of a "
-                "step's. Set the rate and clear the gradients beside optimizer.step(), not at the step's first index"
-            )
+        if self._answer is None and self._unclear_steps < MAX_UNCLEAR_STEPS:
+            self._unclear_steps += 1
+        elif self.treatment != "scale":
+            self._worker.keep_steps_whole(_WHOLE_STEP_REASONS[self.treatment])
 
     def _clear(self) -> None:
         self._planted = None

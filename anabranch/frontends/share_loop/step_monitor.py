@@ -20,6 +20,7 @@ from anabranch.frontends.share_loop.samples import preserved
 from anabranch.frontends.share_loop.schedules import Schedules
 from anabranch.frontends.share_loop.state.inventory import TensorInventory
 from anabranch.frontends.share_loop.step import LoopStep
+from anabranch.frontends.unchanged_loop.stepping.gradient_edits import GradientEdits
 from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.session.participation import Participation
@@ -68,7 +69,8 @@ class StepMonitor:
         self._optimizer_step = worker.optimizer_step
         self._optimizer_step.watch(stack, self._after_optimizers, self._before_optimizer, self._after_optimizer)
         self.weights = WeightsGuard(self._optimizer_step, stack)
-        self._losses = LossRecorder(stack)
+        self._edits = GradientEdits(self._optimizer_step.optimizers, stack)
+        self._losses = LossRecorder(self._edits.mark, stack)
         self.optimizers = OptimizerGuard(plan.model, worker, lambda: schedules.step, stack)
         self._normalization = NormalizationProbe(worker)
         self._step_hooks = stack.enter_context(ExitStack())
@@ -102,6 +104,7 @@ class StepMonitor:
             numbers[0] = indices[0]
         self._step = step
         self._batches = list(zip(numbers, batches, strict=True))
+        self._batch_count = len(batches)
         self._is_short = len(indices) < self._plan.accumulation
         self._ends_loader = ends_epoch or len(batches) < self._plan.accumulation
         self._is_running = True
@@ -116,6 +119,8 @@ class StepMonitor:
         if step.is_rehearsal:
             optimizer_step.begin()
             self.freeze()
+        elif self._worker.batch_share < 1:
+            self._edits.begin_step()
         if treatment == "scale" and not step.is_rehearsal:
             factor = len(indices) / len(batches)
         else:
@@ -148,6 +153,7 @@ class StepMonitor:
         if self._batches and not draws_itself:
             raise UsageError(f"the optimizer steps before the step's last micro-batch: {_BY_THE_INDEX}")
         self._settings.collect()
+        self._edits.before_step(optimizer, self._batch_count)
         if not self._optimizer_step.made and not self._worker.finished:
             self.weights.check_in_step(self._step.number)
         if self._step.probe_factor:
@@ -173,6 +179,9 @@ class StepMonitor:
 
     def end(self) -> None:
         self.close()
+        self._edits.end_step()
+        if self._edits.reason:
+            self._worker.keep_steps_whole(self._edits.reason)
         optimizer_step = self._optimizer_step
         step = self._step
         if optimizer_step.tried:

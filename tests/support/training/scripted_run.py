@@ -95,6 +95,7 @@ class ScriptedRun:
     # --- the share ---
 
     step_items = 1
+    whole_step_reason = ""
     complete = finished = has_trained = must_leave = is_signalled = handles_a_signal = False
 
     evaluation = result = property(lambda self: self)
@@ -126,6 +127,13 @@ class ScriptedRun:
         self.optimizer_step.begin()
         self.has_trained = True
         return [self.sample_batch() for _ in range(self._count)]
+
+    @property
+    def batch_share(self):
+        return self._count / self._script.accumulation
+
+    def keep_steps_whole(self, reason):
+        self.whole_step_reason = self.whole_step_reason or reason
 
     def sample_batch(self):
         return next(iter(self._script.loader))
