@@ -5,6 +5,7 @@ Several workers would each get only some of the batches, and so continue states 
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -19,14 +20,16 @@ from anabranch.identity.script import Script
 from anabranch.job.refusal import refuse
 from anabranch.workers.common.torch_versions import without_compilation
 from anabranch.workers.model.comparison import allowed
-from anabranch.workers.model.dataflow import Dataflow
+from anabranch.workers.model.dataflow import UNNAMED, Dataflow
 from anabranch.workers.model.kept_tensors import Kept, Versions, kept_tensors
 from anabranch.workers.sampling.examples import leaves
 
 T = TypeVar("T")
 
 FACT = "worker that carries the state"
+CONSECUTIVE_STEPS = range(1, 5)  # Their traces find a state wherever the script keeps it.
 MAX_TRACES = 3  # for each tensor, since a step may begin a sequence and so not read its memory
+_RECURRENT = (torch.nn.RNNBase, torch.nn.RNNCellBase)
 
 
 class GuardedWorker(Protocol):
@@ -43,7 +46,7 @@ class GuardedWorker(Protocol):
     def on_rank_0(self, work: Callable[[], T]) -> T: ...
 
 
-def may_carry_state(worker: GuardedWorker) -> bool:
+def _may_carry_state(worker: GuardedWorker) -> bool:
     """Shuffled batches have no order to keep, and a site trains all of its own."""
     script = worker.script
     if worker.complete or script.own_data or script.draws is not None or script.groups is not None:
@@ -57,7 +60,7 @@ def may_carry_state(worker: GuardedWorker) -> bool:
     return not isinstance(sampler, RandomSampler | SubsetRandomSampler | WeightedRandomSampler)
 
 
-def claim_job(worker: GuardedWorker, name: str, where: str = "") -> None:
+def _claim_job(worker: GuardedWorker, name: str, where: str = "") -> None:
     """Stop this worker, unless it is the first to call this or the only one. `where` names the state."""
     brief_run.note(
         obstacle=f"carries a recurrent state{where} from one batch to the next",
@@ -79,11 +82,11 @@ class MemoryGuard:
         self._name = name
         holds = worker.script.holds
         self._search = MemorySearch(holds.get("the module", model), holds.get("the trainer"), stack)
-        may_carry = may_carry_state(worker)
+        may_carry = _may_carry_state(worker)
         # The override also helps a script that cannot run without compilation.
         self._is_searching = may_carry and not worker.on_rank_0(lambda: allowed(False))
         if may_carry and worker.known(FACT) is not None:
-            claim_job(worker, name)
+            _claim_job(worker, name)
 
     def begin_step(self, batches: list[Any]) -> None:
         if self._is_searching and self._search.begin_step(batches):
@@ -96,17 +99,18 @@ class MemoryGuard:
             memories = self._worker.on_rank_0(lambda: self._search.memories)
             if memories:
                 self._is_searching = False
-                claim_job(self._worker, self._name, f" in `{memories[0]}`")
+                where = "" if memories == [UNNAMED] else f" in `{memories[0]}`"
+                _claim_job(self._worker, self._name, where)
 
     def stop_tracing(self) -> None:
         self._search.stop_tracing()
 
 
 class MemorySearch:
-    """Looks for a recurrent state among the attributes of a model and its trainer.
+    """Looks for a recurrent state.
 
-    It compares them before and after a few steps, which become rarer. Only if some have changed does it trace the
-    next step.
+    It traces the `CONSECUTIVE_STEPS`, unless that would suspend a compilation without cause. It also compares the
+    attributes of the model and its trainer around ever fewer steps, and traces the next step if some have changed.
 
     Attributes:
         memories: The names of the states that the last trace has found.
@@ -120,6 +124,7 @@ class MemorySearch:
         self._versions: Versions | None = None
         self._traces: Counter[str] = Counter()
         self._dataflow: Dataflow | None = None
+        self._last_dataflow: Dataflow | None = None  # of the step before
         self._eager = stack.enter_context(ExitStack())
         stack.callback(self.stop_tracing)
 
@@ -132,14 +137,21 @@ class MemorySearch:
         """Return whether the step is traced, which makes it slower."""
         step = self._steps
         self._steps += 1
-        if not (_is_traced(step) or _is_traced(step + 1)):
+        last = self._last_dataflow
+        self._last_dataflow = None
+        if not (_is_traced(step) or _is_traced(step + 1)) or not step:  # What only the first step changes is a cache.
             return False
         kept = self._kept()
-        is_traced = False
-        if self._versions is not None and _is_traced(step):
-            is_traced = self._trace(kept, self._versions.changed(kept), batches)
+        changed = set() if self._versions is None else self._versions.changed(kept)
         self._versions = Versions(kept) if _is_traced(step + 1) else None
-        return is_traced
+        if self._dataflow is not None or not self._is_due(step, changed):
+            return False
+        self._traces.update(changed)
+        tensors = [leaf for leaf in leaves(batches) if isinstance(leaf, torch.Tensor)]
+        self._dataflow = Dataflow(kept, changed, tensors, last).__enter__()  # type: ignore[no-untyped-call]
+        # A compiled graph would hide its operations, and would be compiled again for the mode.
+        self._eager.enter_context(without_compilation())
+        return True
 
     def stop_tracing(self) -> None:
         # A mode that the script has entered since must end first, so a later call completes this one.
@@ -147,25 +159,27 @@ class MemorySearch:
             self._eager.close()
             self._dataflow.__exit__(None, None, None)  # type: ignore[no-untyped-call]
             self.memories = self._dataflow.memories(self._kept())
+            self._last_dataflow = self._dataflow
             self._dataflow = None
 
     def _kept(self) -> Kept:
         return kept_tensors(self._model, self._trainer)
 
-    def _trace(self, kept: Kept, changed: set[str], batches: list[Any]) -> bool:
-        if self._dataflow is not None or all(self._traces[name] >= MAX_TRACES for name in changed):
+    def _is_due(self, step: int, changed: set[str]) -> bool:
+        if any(self._traces[name] < MAX_TRACES for name in changed):
+            return True
+        if step not in CONSECUTIVE_STEPS:
             return False
-        self._traces.update(changed)
-        tensors = [leaf for leaf in leaves(batches) if isinstance(leaf, torch.Tensor)]
-        self._dataflow = Dataflow(kept, changed, tensors).__enter__()  # type: ignore[no-untyped-call]
-        # A compiled graph would hide its operations, and would be compiled again for the mode.
-        self._eager.enter_context(without_compilation())
-        return True
+        # A step may not fit into the device's memory without its compilation.
+        return not _has_compiled() or any(isinstance(module, _RECURRENT) for module in self._model.modules())
+
+
+def _has_compiled() -> bool:
+    """Whether `torch.compile` has made a graph in this process."""
+    dynamo = sys.modules.get("torch._dynamo.utils")
+    return dynamo is not None and dynamo.counters["stats"]["unique_graphs"] > 0
 
 
 def _is_traced(step: int) -> bool:
-    """Steps 2, 3, 5, 7, 15, 31 and so on, counted from 0.
-
-    What only the first step changes is a cache. The later steps are odd, so that they seldom begin an epoch.
-    """
-    return step in (2, 5) or (step > 2 and (step + 1).bit_count() == 1)
+    """Steps 1 to 4, 7, 15, 31 and so on, counted from 0. The later ones are odd, so they seldom begin an epoch."""
+    return step in CONSECUTIVE_STEPS or (step > 2 and (step + 1).bit_count() == 1)

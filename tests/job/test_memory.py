@@ -1,12 +1,13 @@
 """A model with a recurrent memory stays on one worker, and one that only keeps other tensors does not."""
 
-from collections import deque
+from collections import Counter, deque
 from contextlib import ExitStack
 from types import SimpleNamespace
 
 import pytest
 import torch
 from torch import nn
+from torch._dynamo.utils import counters as counters_of_dynamo
 from torch.overrides import _get_current_function_mode
 from torch.utils.data import DataLoader
 
@@ -19,6 +20,20 @@ from tests.support.training.loss_checks import first_refusal
 from tests.support.training.scripted_run import Facts, ScriptedRun
 
 SIZE = 4  # of the batch and of the features, so that no shape tells a memory from a statistic
+
+
+@pytest.fixture(autouse=True)
+def _nothing_compiled(monkeypatch):
+    monkeypatch.setitem(counters_of_dynamo, "stats", Counter())
+
+
+class Holder:
+    def __init__(self, value):
+        self.value = value
+
+
+class SlottedHolder(Holder):
+    __slots__ = ("value",)
 
 
 class Model(nn.Module):
@@ -36,6 +51,9 @@ class Model(nn.Module):
         self.hidden = None
         self.past = deque([torch.zeros(SIZE, SIZE)] * 3, maxlen=3)
         self.first.cache = SimpleNamespace(layers={0: [torch.zeros(SIZE, SIZE)]})
+        self.holder = Holder(SlottedHolder(torch.zeros(SIZE, SIZE)))
+        self.register_buffer("vector", torch.zeros(SIZE))
+        self.frozen = nn.Parameter(torch.zeros(SIZE, SIZE), requires_grad=False)
         self.calls = 0
 
     def forward(self, batch):
@@ -96,7 +114,21 @@ def after_a_warm_up(model, batch, now):
     return now if model.calls < 10 else attribute(model, batch, now)
 
 
+def within_plain_objects(model, batch, now):
+    output = now + model.holder.value.value
+    model.holder.value.value = now.detach()
+    return output
+
+
+def vector_buffer(model, batch, now):
+    output = now + model.vector
+    model.vector = now[:, 0].detach()
+    return output
+
+
 MEMORIES = {
+    within_plain_objects: "holder.value.value",
+    vector_buffer: "vector",
     attribute: "kept",
     lstm_state: "hidden",
     detached_when_read: "kept",
@@ -220,8 +252,31 @@ def test_a_second_worker_stops_and_names_the_memory(body):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("body", OTHERS)
-def test_other_tensors_are_no_memory_and_cost_three_traced_steps_at_most(body):
-    assert train(Model(body)) == ([] if body in (unchanged, lazy_cache) else [2, 3, 5])
+def test_other_tensors_are_no_memory_and_cost_four_traced_steps(body):
+    assert train(Model(body)) == [1, 2, 3, 4]
+
+
+def outside_the_model(body):
+    """Let `body` keep its tensors in a closure."""
+    other = Model(body)
+    return lambda _, batch, now: body(other, batch, now)
+
+
+def through_data(model, batch, now):
+    output = now + model.frozen
+    model.frozen.data.copy_(now.detach())
+    return output
+
+
+@pytest.mark.parametrize("body", [attribute, buffer_in_place, pooled, through_data])
+def test_a_memory_is_found_wherever_the_script_keeps_it(body):
+    with pytest.raises(UsageError, match="recurrent state from one batch"):
+        train(Model(outside_the_model(body)), steps=6)
+
+
+@pytest.mark.parametrize("body", OTHERS)
+def test_other_tensors_outside_the_model_are_no_memory(body):
+    assert train(Model(outside_the_model(body)), steps=6) == [1, 2, 3, 4]
 
 
 @pytest.mark.filterwarnings("ignore::FutureWarning")
@@ -229,7 +284,7 @@ def test_other_tensors_are_no_memory_and_cost_three_traced_steps_at_most(body):
 def test_a_recomputed_weight_is_no_memory(normalize):
     model = Model(unchanged)
     normalize(model.last)
-    assert train(model) == [2, 3, 5]
+    assert train(model) == [1, 2, 3, 4]
 
 
 @pytest.mark.parametrize("options", [{"is_second": False}, {"company": False}, {"shuffle": True}], ids=str)
@@ -308,8 +363,8 @@ def test_a_memory_is_found_if_the_examples_do_not_come_from_the_loader():
         train(Model(lambda model, batch, now: attribute(model, batch, model.first(table[:SIZE] * 2))))
 
 
-@pytest.mark.parametrize("body", [attribute, moving_average])
-def test_a_compiled_model_is_traced_without_another_compilation(body):
+@pytest.mark.parametrize(("body", "traced"), [(attribute, [2]), (moving_average, [2, 3, 4]), (unchanged, [])])
+def test_a_compiled_model_is_traced_only_with_cause_and_without_another_compilation(body, traced):
     graphs = []
 
     def backend(graph, _):
@@ -318,8 +373,9 @@ def test_a_compiled_model_is_traced_without_another_compilation(body):
 
     torch.compiler.reset()
     model = Model(body)
+    del model.rnn
     model.forward = torch.compile(lambda batch: body(model, batch, model.first(batch)).sum(), backend=backend)
-    assert train(model, is_second=False) == ([2] if body is attribute else [2, 3, 5])
+    assert train(model, is_second=False) == traced
     assert len(graphs) == 1
 
 
@@ -327,4 +383,19 @@ def test_the_model_is_searched_in_ever_fewer_steps(monkeypatch):
     searches = []
     monkeypatch.setattr(memory_guard, "kept_tensors", lambda *_: searches.append(1) or {})
     train(Model(unchanged), steps=130)
-    assert len(searches) == 15
+    assert len(searches) == 18
+
+
+@pytest.mark.parametrize("has_compiled", [False, True])
+def test_the_state_of_an_rnn_is_found_in_a_variable_of_the_loop(has_compiled):
+    counters_of_dynamo["stats"]["unique_graphs"] = int(has_compiled)
+    state = None
+
+    def body(model, batch, now):
+        nonlocal state
+        output, state = model.rnn(now[None], state)
+        state = tuple(one.detach().clone() for one in state)
+        return output[0]
+
+    with pytest.raises(UsageError, match="recurrent state from one batch"):
+        train(Model(body), steps=6)

@@ -15,7 +15,6 @@ from anabranch.frontends.share_loop.accumulation import accelerate_steps, check_
 from anabranch.frontends.share_loop.data import LoopData
 from anabranch.frontends.share_loop.decisions import SharedDecisions
 from anabranch.frontends.share_loop.exits import ForStatement, consumer, fatal_errors
-from anabranch.frontends.share_loop.guards.carried_state import CarriedStateGuard
 from anabranch.frontends.share_loop.guards.settings import SettingsGuard
 from anabranch.frontends.share_loop.guards.zipped import make_endless, partners
 from anabranch.frontends.share_loop.held_iterator import HeldIterator
@@ -128,7 +127,6 @@ class LaunchedLoop(Loop):
         references = References(script_key(), lambda: variables.names.literals, variables.dictionary_keys)
         files = SavedFiles(worker, references, lambda: self.step, self._is_in_skippable_step, stack)
         self._records = StepRecords(plan, worker, schedules, settings, variables, inventory, references, files)
-        self._carried_state = CarriedStateGuard(plan.model, worker, session.name, stack)
         self._handover = self._records.handover
         self._averages = WeightAverages(worker, inventory, references, self._handover.gap)
         self._selector = StepSelector(plan, worker, schedules, settings, self._records)
@@ -297,6 +295,8 @@ class LaunchedLoop(Loop):
                 finally:  # After `break`, the script's end of the epoch follows at once.
                     self._monitor.close()
                 self._end_step(step)
+        if not worker.complete:  # A stateful dataset is read to its end before the script can rewind it.
+            worker.epoch_position(epoch.stop - 1)
         self._records.note_changes_of_steps(self.step)
         self._move_to(f"the end of epoch {epoch.start // self._plan.epoch_steps}", self._selector.passed)
         self._schedules.end_epoch()
@@ -410,8 +410,6 @@ class LaunchedLoop(Loop):
 
     def _end_step(self, step: LoopStep) -> None:
         self._monitor.end()
-        if not step.is_probe:
-            self._carried_state.end_step()
         self._averages.end(step)
         self._selector.pass_step(step)
         self.step = self._selector.passed

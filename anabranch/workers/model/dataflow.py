@@ -3,6 +3,8 @@
 A kept tensor is a memory if the training reads its value from before the step, and its next value comes from this
 step's batch without being a running statistic. A log fails the first test. A cache, a counter and a moving average
 fail the second. No value is read, so nothing waits for a device.
+
+The traces of consecutive steps also find a memory that has no known name, such as a variable of the loop.
 """
 
 from __future__ import annotations
@@ -26,6 +28,9 @@ _REDUCTIONS = frozenset(
 _PRODUCTS = frozenset({"matmul", "__matmul__", "mm", "addmm", "einsum"})
 OVERWRITES = frozenset({"copy_", "zero_", "fill_", "normal_", "uniform_", "__setitem__"})
 SHAPED_BY_ANOTHER = frozenset({"to", "type_as", "expand_as", "view_as", "reshape_as"})
+UNNAMED = "an unnamed memory"
+_LEFTOVER = "another tensor of the last step"
+_NUMBER_BYTES = 8  # A single number is a counter or a statistic.
 
 
 @dataclass(frozen=True)
@@ -57,8 +62,12 @@ _OUTSIDE = _Origin(has_outside=True)
 
 
 class Dataflow(TorchFunctionMode):
-    def __init__(self, kept: Kept, suspects: Iterable[str], batches: Iterable[torch.Tensor]) -> None:
-        """`suspects` names the kept tensors that change from step to step."""
+    """The trace of one step."""
+
+    def __init__(
+        self, kept: Kept, suspects: Iterable[str], batches: Iterable[torch.Tensor], last: Dataflow | None = None
+    ) -> None:
+        """`suspects` names the kept tensors that change from step to step. `last` has traced the step before."""
         super().__init__()
         self._origins = WeakIdKeyDictionary()
         self._at_start: dict[str, _Origin] = {}
@@ -69,20 +78,37 @@ class Dataflow(TorchFunctionMode):
             self._at_start[name] = _Origin(has_history=True, reads=frozenset([name]))
             for tensor in kept[name]:  # Several names may share a tensor.
                 self._origins[memory_of(tensor)] = self._origin(tensor) | self._at_start[name]
+        self._has_last = last is not None
+        if last is not None:
+            self._inherit(last)
         with torch._C.DisableTorchFunctionSubclass():
             for tensor in batches:
                 self._origins[memory_of(tensor)] = _Origin(has_examples=True)
+
+    def _inherit(self, last: Dataflow) -> None:
+        """Follow the tensors that have outlived the last step, wherever the script keeps them."""
+        for name in (UNNAMED, _LEFTOVER):
+            self._at_start[name] = _Origin(has_history=True, reads=frozenset([name]))
+        for memory, origin in list(last._origins.items()):  # type: ignore[no-untyped-call]
+            is_suspect = memory in self._origins and self._origins[memory].reads
+            if is_suspect or not (origin.has_examples or origin.has_statistic or origin.has_history):
+                continue
+            is_vector = isinstance(memory, torch.UntypedStorage) and memory.nbytes() > _NUMBER_BYTES
+            # The first trace knows no earlier values, and so cannot recognize a running statistic.
+            is_memory = is_vector and last._has_last and origin.recalls_the_batch
+            self._origins[memory] = self._at_start[UNNAMED if is_memory else _LEFTOVER]
 
     def note_loss(self, loss: Any) -> None:
         self._read |= self._combined(tensors_among([loss])).reads
 
     def memories(self, kept: Kept) -> list[str]:
         """Name the memories among the tensors that are kept after the step."""
-        return [
+        named = [
             name
             for name in sorted(self._read)
             if any(self._origin(tensor).recalls_the_batch for tensor in kept.get(name, ()))
         ]
+        return named or sorted(self._read & {UNNAMED})
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
@@ -147,9 +173,11 @@ class Dataflow(TorchFunctionMode):
         self._set(target, source if is_whole or is_scratch else before | source)
 
     def _origin(self, tensor: torch.Tensor) -> _Origin:
-        if isinstance(tensor, torch.nn.Parameter):
+        is_parameter = isinstance(tensor, torch.nn.Parameter)
+        if is_parameter and (tensor.requires_grad or type(tensor) is not torch.nn.Parameter):
             return _CONSTANT
-        origin: _Origin = self._origins.get(memory_of(tensor), _OUTSIDE)  # type: ignore[no-untyped-call]
+        unknown = _CONSTANT if is_parameter else _OUTSIDE
+        origin: _Origin = self._origins.get(memory_of(tensor), unknown)  # type: ignore[no-untyped-call]
         return origin
 
     def _combined(self, tensors: Iterable[torch.Tensor]) -> _Origin:

@@ -2,57 +2,71 @@
 
 from __future__ import annotations
 
-import dataclasses
+import logging
 import weakref
-from collections import deque
 from collections.abc import Iterator, Mapping
-from itertools import islice
-from types import SimpleNamespace
+from types import ModuleType
 from typing import Any
 
 import torch
+from torch.nn.modules.batchnorm import _NormBase
+from torch.nn.utils.parametrizations import _SpectralNorm
+from torch.utils.data import DataLoader, Dataset
 
-DEPTH = 4  # of nested containers
-MAX_ITEMS = 256  # of one container
+from anabranch.workers.common.held_values import held_values
 
-_OF_EVERY_MODULE = frozenset(vars(torch.nn.Module()))
+_OF_EVERY_MODULE = frozenset(vars(torch.nn.Module())) | {"_compiled_call_impl"}
+_UNSEARCHED = (torch.Tensor, torch.nn.Module, torch.optim.Optimizer, Dataset, DataLoader, logging.Logger, ModuleType)
+_TRAINING_LIBRARIES = ("anabranch.", "torch.", "accelerate.", "lightning.", "pytorch_lightning.", "datasets.")
 
 #: The tensors under each name. The items of a sequence share its name, because a memory may move through them.
 Kept = dict[str, list[torch.Tensor]]
 
 
+def module_attributes(model: torch.nn.Module, prefix: str = "") -> Iterator[tuple[str, torch.nn.Module, str, Any]]:
+    """Yield the attributes, buffers and frozen parameters that may hold a state, for all front ends.
+
+    Each comes as its module's path, that module, its name and its value. Normalizations, whose statistics follow the
+    weights, are left out, and so is the wrapper of a compiled module.
+    """
+    is_model = next(model.parameters(), None) is not None and not _is_metric(model)
+    for path, module in model.named_modules(prefix=prefix):
+        if isinstance(module, _NormBase | _SpectralNorm) or type(module).__module__.startswith("torch._dynamo."):
+            continue
+        if is_model and _is_metric(module):
+            continue
+        # Torch's weight norm, spectral norm and pruning compute a weight anew before each call.
+        hooks = module._forward_pre_hooks.values()
+        derives_weights = any(type(hook).__module__.startswith("torch.nn.utils.") for hook in hooks)
+        frozen = {name: one for name, one in module.named_parameters(recurse=False) if not one.requires_grad}
+        for name, value in (vars(module) | dict(module.named_buffers(recurse=False)) | frozen).items():
+            if name not in _OF_EVERY_MODULE and not (derives_weights and isinstance(value, torch.Tensor)):
+                yield path, module, name, value
+
+
+def _is_metric(module: torch.nn.Module) -> bool:
+    """By the contract of torchmetrics, the result of a call depends only on its own batch."""
+    return any(kind.__module__.startswith("torchmetrics.") for kind in type(module).__mro__)
+
+
 def kept_tensors(model: torch.nn.Module, trainer: object = None) -> Kept:
-    owners = [("trainer", getattr(trainer, "__dict__", {}))]
-    for path, module in model.named_modules():
-        if not type(module).__module__.startswith("torchmetrics."):
-            attributes = {name: value for name, value in vars(module).items() if name not in _OF_EVERY_MODULE}
-            # A vector among the buffers is a statistic, as in BatchNorm or in the router of a mixture of experts.
-            buffers = {name: buffer for name, buffer in module.named_buffers(recurse=False) if buffer.ndim > 1}
-            owners.append((path, attributes | buffers))
+    roots = {f"{path}.{name}".lstrip("."): value for path, _, name, value in module_attributes(model)}
+    roots |= {f"trainer.{name}": value for name, value in getattr(trainer, "__dict__", {}).items()}
+    entered = set()  # Most layers of a model may share one configuration.
+
+    def enters(value: Any) -> bool:
+        if id(value) in entered or issubclass(type(value), (type, *_UNSEARCHED)):
+            return False
+        entered.add(id(value))
+        return not str(type(value).__module__).startswith(_TRAINING_LIBRARIES)
+
     kept: Kept = {}
-    for path, attributes in owners:
-        for attribute, value in attributes.items():
-            for name, tensor in _tensors_in(f"{path}.{attribute}".lstrip("."), value, DEPTH):
-                kept.setdefault(name, []).append(tensor)
+    for root_name, root in roots.items():
+        for name, value, *_ in held_values(root_name, root, enters):
+            # A single number is a counter or a statistic, and an inference tensor cannot take part in training.
+            if type(value) is torch.Tensor and value.numel() > 1 and not value.is_inference():
+                kept.setdefault(name, []).append(value)
     return kept
-
-
-def _tensors_in(name: str, value: Any, depth: int) -> Iterator[tuple[str, torch.Tensor]]:
-    if isinstance(value, torch.Tensor):
-        # A single number is a counter or a statistic, and an inference tensor cannot take part in training.
-        if type(value) is torch.Tensor and value.numel() > 1 and not value.is_inference():
-            yield name, value
-    elif not depth:
-        return
-    elif isinstance(value, list | tuple | deque):
-        for item in islice(reversed(value), MAX_ITEMS):
-            yield from _tensors_in(name, item, depth - 1)
-    elif isinstance(value, dict):
-        for key, item in islice(value.items(), MAX_ITEMS):
-            yield from _tensors_in(f"{name}[{key!r}]", item, depth - 1)
-    elif isinstance(value, SimpleNamespace) or dataclasses.is_dataclass(type(value)):
-        for field, item in getattr(value, "__dict__", {}).items():
-            yield from _tensors_in(f"{name}.{field}", item, depth - 1)
 
 
 def memory_of(tensor: torch.Tensor) -> object:

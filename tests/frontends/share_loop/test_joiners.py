@@ -264,34 +264,3 @@ def test_one_worker_is_the_writer_at_each_point(scripted):
 def test_two_loops_that_collide_in_a_folder_are_told_about_the_writer():
     assert "job.is_writer" in Suspects(shares_folder=True).remedy(FileNotFoundError(Path("partial.pt")))
     assert not Suspects().remedy(FileNotFoundError())
-
-
-class Cell(torch.nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.layer = torch.nn.Linear(3, 3)
-
-    def forward(self, x, state):
-        return x, self.layer(x if state is None else x + state).tanh()
-
-
-@pytest.mark.parametrize("cell", [lambda: torch.nn.GRU(3, 3), Cell], ids=["torch", "own"])
-def test_a_second_worker_stops_if_the_loop_carries_a_state_between_batches(scripted, cell):
-    def script(name, facts=None, carries=True, company=True):
-        run = scripted(range(8), facts, company=company)
-        run.name, model = name, torch.nn.ModuleDict({"cell": cell()})
-        optimizer, state = torch.optim.SGD(model.parameters(), 0.1), None
-        job = anabranch.share(model, optimizer, DataLoader(torch.randn(8, 3)), epochs=1)
-        for _ in job.epochs():
-            for batch in job.batches():
-                _, state = model["cell"](batch, state)
-                state.sum().backward()
-                optimizer.step()
-                state = state.detach().clone() if carries else None
-        assert not model["cell"]._forward_hooks
-        return run.facts
-
-    script("b", script("a", carries=False), carries=False)
-    script("b", script("a"), company=False)
-    with pytest.raises(UsageError, match=r"carries a recurrent state.*one machine only"):
-        script("b", script("a"))

@@ -12,18 +12,16 @@ from types import ModuleType
 from typing import Any
 
 import torch
-from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parameter import is_lazy
-from torch.nn.utils.parametrizations import _SpectralNorm
 
 from anabranch.frontends.unchanged_loop.tracking.structures import PLAIN, is_dense, tensors_in, version_of
+from anabranch.workers.model.kept_tensors import module_attributes
 
 MAX_ITEMS = 16  # of one container
 MAX_COMPARED_ELEMENTS = 1024  # A larger tensor has changed as soon as it was written or replaced.
 MAX_SUMMED_TENSORS = 256
 MAX_SUMMED_INTEGERS = 1 << 16  # Larger tensors of integers are quantized weights.
 _WITHOUT_FIELDS = (*PLAIN, torch.Tensor, torch.nn.Module, type, ModuleType, dict, list, tuple, deque)
-_OF_EVERY_MODULE = frozenset(vars(torch.nn.Module())) | {"_compiled_call_impl"}
 
 
 @dataclass(frozen=True, eq=False)
@@ -85,32 +83,14 @@ class ModuleState:
 
 
 def _attributes(module: torch.nn.Module) -> Iterator[tuple[ModuleAttribute, Any]]:
-    """Leave out normalizations, whose statistics follow the weights, and the wrapper of a compiled module."""
-    is_model = next(module.parameters(), None) is not None and not _is_metric(module)
     expanded: set[int] = set()  # Most layers of a model may share one configuration.
-    for path, inner in module.named_modules(prefix=type(module).__name__):
-        if isinstance(inner, _NormBase | _SpectralNorm) or type(inner).__module__.startswith("torch._dynamo."):
-            continue
-        if is_model and _is_metric(inner):
-            continue
-        # Torch's weight norm, spectral norm and pruning compute a weight anew before each call.
-        hooks = inner._forward_pre_hooks.values()
-        derives_weights = any(type(hook).__module__.startswith("torch.nn.utils.") for hook in hooks)
-        frozen = {name: one for name, one in inner.named_parameters(recurse=False) if not one.requires_grad}
-        for name, value in (vars(inner) | dict(inner.named_buffers(recurse=False)) | frozen).items():
-            if name in _OF_EVERY_MODULE or (derives_weights and isinstance(value, torch.Tensor)):
-                continue
-            if isinstance(value, _WITHOUT_FIELDS) or not hasattr(value, "__dict__"):
-                yield ModuleAttribute(f"{path}.{name}", weakref.ref(inner), (name,)), value
-            elif id(value) not in expanded:
-                expanded.add(id(value))
-                for field, held in list(vars(value).items())[: 4 * MAX_ITEMS]:
-                    yield ModuleAttribute(f"{path}.{name}.{field}", weakref.ref(inner), (name, field)), held
-
-
-def _is_metric(module: torch.nn.Module) -> bool:
-    """By the contract of torchmetrics, the result of a call depends only on its own batch."""
-    return any(kind.__module__.startswith("torchmetrics.") for kind in type(module).__mro__)
+    for path, inner, name, value in module_attributes(module, type(module).__name__):
+        if isinstance(value, _WITHOUT_FIELDS) or not hasattr(value, "__dict__"):
+            yield ModuleAttribute(f"{path}.{name}", weakref.ref(inner), (name,)), value
+        elif id(value) not in expanded:
+            expanded.add(id(value))
+            for field, held in list(vars(value).items())[: 4 * MAX_ITEMS]:
+                yield ModuleAttribute(f"{path}.{name}.{field}", weakref.ref(inner), (name, field)), held
 
 
 def plain_part(value: Any) -> Any:
