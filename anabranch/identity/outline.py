@@ -29,7 +29,9 @@ from anabranch.identity.inputs import inputs_of
 from anabranch.identity.machine import short_digest
 from anabranch.identity.script import Script
 from anabranch.identity.source_code import PARSED_BYTES, QUICKLY_PARSED_BYTES, SourceCode
+from anabranch.identity.trials.dataset_reads import IrreversibleRead, is_stateful, reads_undone
 from anabranch.identity.trials.probe import probed_loss
+from anabranch.identity.trials.state_restore import has_other_threads
 from anabranch.queue.protocol.host import OUTLINE_REVISION, Input, Outline
 from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.model.description import described
@@ -176,9 +178,7 @@ def _behavior(
             summary.add(probed, Content(batches[:1]))
         unchecked.append("the whole stream")
     else:
-        was_sent = bool(launch.own_folder) and not launch.first_folder  # by one launcher, to all workers
-        is_quick = script.is_unchanged_loop and was_sent
-        summary = summary_of(dataset, of_data, captured.arrays, is_drawn=script.draws is not None, is_quick=is_quick)
+        summary = _summary(script, dataset, of_data, captured.arrays)
         order = BatchOrder(loader, 1)
         count = min(PROBED_EXAMPLES, order.micro)
         probed = f"{count} examples"
@@ -197,7 +197,7 @@ def _behavior(
 
     loss = None
     # The probe takes seconds, and tells nothing if the workers are alike. A loss may need all ranks.
-    if script.loss is not None and rank_and_size()[1] == 1 and not launch.are_alike:
+    if script.loss is not None and rank_and_size()[1] == 1 and not launch.are_alike and not is_stateful(dataset):
         loss = probed_loss(model, script.loss, batch, captured.including(of_data))
     return {
         "examples": None if is_stream(loader) else len(dataset),
@@ -208,6 +208,19 @@ def _behavior(
         "losses": {} if loss is None else {probed: loss},
         "unchecked": unchecked,
     }
+
+
+def _summary(script: Script, dataset: Any, of_data: CapturedValues, arrays: Mapping[str, Any]) -> DatasetSummary:
+    if script.draws is None and is_stateful(dataset):
+        if has_other_threads():  # One of them may be reading the dataset.
+            return DatasetSummary()
+        with suppress(IrreversibleRead), reads_undone(dataset):
+            return summary_of(dataset, of_data, arrays, is_drawn=True)
+        return DatasetSummary()
+    launch = launched() or LaunchOptions("")
+    was_sent = bool(launch.own_folder) and not launch.first_folder  # by one launcher, to all workers
+    is_quick = script.is_unchanged_loop and was_sent
+    return summary_of(dataset, of_data, arrays, is_drawn=script.draws is not None, is_quick=is_quick)
 
 
 def _samples(tensors: Mapping[str, torch.Tensor]) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from typing import Any
 from anabranch.errors import DatasetMismatch, UsageError
 from anabranch.hook.options import launched
 from anabranch.identity.script import Script
+from anabranch.identity.trials.dataset_reads import is_stateful
 from anabranch.identity.trials.independence import LossTrial
 from anabranch.job.facts import JobFacts
 from anabranch.job.host_client import HostClient
@@ -22,6 +23,7 @@ from anabranch.job.optimizer.scaling import Scaling
 from anabranch.job.remedies import how_to_set
 from anabranch.job.selection import choice_of
 from anabranch.job.splitting import Splitting, choose_splitting, split_by_groups
+from anabranch.job.stateful_source import StatefulSource
 from anabranch.job.verification import check_joined, check_order
 from anabranch.queue.protocol.messages import JobRecipe, JobStatus
 from anabranch.spec import RunSpec
@@ -166,6 +168,9 @@ class Admission:
         if is_stream(plain):
             examples = (plain.batch_size or 1) * ranks
             return StreamSource(script.loader, examples, own_seed=own_seed, limit=script.epoch_batches or None)
+        if script.draws is None and is_stateful(plain.dataset):
+            examples = (_batch_size(plain) or 1) * ranks
+            return StatefulSource(script.loader, examples, own_seed=own_seed, limit=script.epoch_batches)
         # Release 0.5 counted the batches of every subclass of BatchSampler as single items.
         in_batches = existing is not None and existing.recipe.batch == ranks * script.accumulation
         order = BatchOrder(plain, ranks, script.limit, subclasses=not in_batches or _batch_size(plain) == 1)

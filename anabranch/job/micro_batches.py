@@ -11,6 +11,7 @@ from anabranch.job.admission import Admission
 from anabranch.job.host_client import Turn
 from anabranch.job.part_tokens import PartTokens
 from anabranch.job.rank_zero import RankZero
+from anabranch.job.stateful_source import refuse_if_stateful
 from anabranch.workers.common.notes import rank_and_size, show
 from anabranch.workers.model.devices import is_out_of_memory
 from anabranch.workers.sampling.sources import DatasetSource
@@ -61,6 +62,8 @@ class MicroBatchLoader:
 
     def begin_epoch(self) -> None:
         self._source.begin_epoch()
+        if isinstance(self._source, DatasetSource):
+            refuse_if_stateful(self._source.order.dataset)
         if self._loss_checks is not None:
             self._loss_checks.begin_epoch()
 

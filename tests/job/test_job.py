@@ -14,6 +14,7 @@ from anabranch.hook.options import VARIABLE, LaunchOptions
 from anabranch.workers.member.log_lines import Waiting
 from tests.support.harness import bench
 from tests.support.training.sessions import equal, parameters, run_model, spec_of, tiny
+from tests.support.training.stateful_datasets import Numbers, next_place
 from tests.support.wait import wait_until
 
 
@@ -107,6 +108,18 @@ async def test_workers_take_disjoint_batches_of_a_stream(run_url, run_name):
     assert first
     assert second
     assert equal(parameters(one), parameters(other))
+
+
+async def test_two_workers_train_each_example_of_a_stateful_dataset_once(run_url, run_name):
+    def options():
+        loader = DataLoader(Numbers(next_place, 200, place=0), 2, shuffle=True)
+        return {"loader": loader, "model": tiny(), "epochs": 2, "accumulation": 2}
+
+    async with bench(run_url, spec_of(run_name, job={"exact_epochs": True})) as run:
+        (_, _, first), (_, _, second) = await both(run, options(), options())
+    assert first
+    assert second
+    assert sorted(number for step in first + second for number in step) == list(range(400))
 
 
 class Remembering(torch.nn.Sequential):

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from anabranch.identity.trials.dataset_reads import is_stateful
 from anabranch.workers.data_order import restored_globals
 from anabranch.workers.model.tensors import unwrapped
 
@@ -36,6 +37,9 @@ def predicted_problem_type(model: Any, loader: Any) -> Iterator[None]:
 def _problem_type(classes: int, loader: Any) -> str | None:
     if classes == 1:
         return "regression"
+    if is_stateful(getattr(loader, "dataset", None)):
+        log.info("reading the labels would advance the dataset: set problem_type for a multi-label export")
+        return None
     try:
         with restored_globals():  # Augmentation draws random numbers.
             labels = loader.collate_fn([loader.dataset[0]])["labels"]

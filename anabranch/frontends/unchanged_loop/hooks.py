@@ -152,7 +152,9 @@ class _UnchangedLoop:
             with self._handling():
                 worker.begin_pass(source)
             may_train = worker.mode.may_train_now()
-        if may_train and not source.is_stream:  # A stream's seed may decide its order too.
+        if may_train:
+            source.try_dataset()
+        if may_train and not source.is_read_by_all:  # A stream's seed may decide its order too.
             return secrets.randbits(62)
         return seed
 
@@ -311,7 +313,10 @@ class _UnchangedLoop:
         batch_size = 1
         if source is not None:
             batch_size = source.batch_size or 1
-        if source is not None and source.has_indices:
+            source.try_dataset()
+        if source is not None and source.is_stateful:
+            show("each worker reads all batches, because the dataset's examples depend on its earlier reads")
+        elif source is not None and source.has_indices:
             loss = self._declared_loss or known_loss(trained.model, source.dataset)
         if source is not None and loss:
             batch_size = source.batch_size or batches.step_batches[-1].whole

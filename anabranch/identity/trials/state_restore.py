@@ -38,7 +38,7 @@ def has_other_threads() -> bool:
 def undone(captured: CapturedValues) -> Iterator[None]:
     """Restore the script's variables, attributes and containers after the block."""
     distinct = {id(value): value for value in captured.mutable}
-    restorers = [_restorer(value) for value in distinct.values()]
+    restorers = [restorer_of(value) for value in distinct.values()]
     try:
         yield
     finally:
@@ -46,7 +46,7 @@ def undone(captured: CapturedValues) -> Iterator[None]:
             restore()
 
 
-def _restorer(value: Any) -> Callable[[], object] | None:
+def restorer_of(value: Any) -> Callable[[], object] | None:
     if isinstance(value, dict):
         return partial(restore_table, value, dict(dict.items(value)))
     if isinstance(value, list | deque | set):

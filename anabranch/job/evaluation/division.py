@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from anabranch.hook.brief import brief_run
+from anabranch.identity.trials.dataset_reads import is_stateful
 from anabranch.job.evaluation import meeting
 from anabranch.job.evaluation.costs import DatasetCost, is_long
 from anabranch.job.evaluation.dataset import BatchEvaluator, JointEvaluation, weights_of
@@ -158,6 +159,8 @@ class EvaluationDivider:
         is_new = len(self._costs) < joint.datasets
         if is_new:
             obstacle = "" if has_numbered_batches(loader) else "its loader has no sampler of batches"
+            if not obstacle and is_stateful(loader.dataset):
+                obstacle = "its dataset's examples depend on earlier reads"
             self._costs.append(DatasetCost(self._controls, obstacle=obstacle))
         cost = self._costs[joint.datasets - 1]
         if cost.obstacle or (not is_new and cost.reason_not_to_divide()):

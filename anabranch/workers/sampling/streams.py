@@ -81,6 +81,7 @@ class StreamSource:
         attributes = getattr(getattr(self._loader, "dataset", None), "__dict__", {}).values()
         if self._opened != (seed, step_size) or list(map(id, attributes)) != list(map(id, self._attributes)):
             self._start_over(seed, step_size)
+            self._read_to(1)
             self._opened = (seed, step_size)
             self._attributes = list(attributes)
         if self._next is _END:
@@ -95,8 +96,7 @@ class StreamSource:
         self._position = 0
         self._step_size = step_size
         self._generators = generators_of(self._loader, seed)
-        self._read_to(1)
-        self._first: Any = copy.deepcopy(self._kept[0])
+        self._first: Any = _END
 
     def fingerprint(self) -> str:
         return hashlib.sha256(f"a stream in micro-batches of {self.examples}".encode()).hexdigest()
@@ -121,12 +121,15 @@ class StreamSource:
     def _positions(self) -> list[int]:
         if self._own_seed is not None:
             return self._steps[0]
-        self._read_to(max(self._steps[0]) + 1)
+        self._find_epochs(max(self._steps[0]) + 1)
         return [
             position
             for position in self._steps[0]
             if not self._is_padding(position) and not any(position in r for r in self._skipped)
         ]
+
+    def _find_epochs(self, stop: int) -> None:
+        self._read_to(stop)
 
     def _is_padding(self, position: int) -> bool:
         epoch = self._epoch_of(position)
@@ -134,6 +137,8 @@ class StreamSource:
 
     def load(self) -> list[Any]:
         positions = self._positions()
+        if self._own_seed is None and positions:
+            self._read_to(max(positions) + 1)
         self._steps.popleft()
         if self._own_seed is not None:
             return [self._kept.pop(0) if self._kept else self._read() for _ in positions]
@@ -155,6 +160,8 @@ class StreamSource:
         pass
 
     def sample(self) -> Any:
+        if self._first is _END:
+            self._read_to(1)
         return copy.deepcopy(self._first)
 
     # --- reading ------------------------------------------------------------------------------------------
@@ -206,6 +213,8 @@ class StreamSource:
                 number = len(self._ended) + 1
                 raise UsageError(f"the training stream is empty in epoch {number}: the job needs more examples")
             self._next = next(self._batches, _END)
+        if self._first is _END:
+            self._first = copy.deepcopy(batch)
         self._position += 1
         if self._next is _END:
             self._end_pass()

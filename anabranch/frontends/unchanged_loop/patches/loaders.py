@@ -34,6 +34,7 @@ class LoaderPass:
     Attributes:
         batch_size: That of a full batch, or None if the loader does not name it.
         is_stream: Whether the dataset has no indices.
+        is_stateful: Whether the dataset's examples depend on its earlier reads, or None before `try_dataset`.
         has_indices: Whether the loader forms its batches from lists of indices.
         is_lasting: Whether its processes may serve further passes, and keep their seeds for them.
         is_in_order: Whether the batches arrive in the order of their draws.
@@ -60,6 +61,7 @@ class LoaderPass:
         self.processes = loader.num_workers
         self.batch_size: int | None = own_size or getattr(batch_sampler, "batch_size", None)
         self.is_stream = isinstance(loader.dataset, IterableDataset) or bool(iterator._dataset_kind)
+        self.is_stateful: bool | None = None
         self.has_indices = batch_sampler is not None and not self.is_stream
         self.is_lasting = loader.persistent_workers or type(loader) is not DataLoader
         self.is_in_order = getattr(loader, "in_order", True)
@@ -77,6 +79,24 @@ class LoaderPass:
         self.is_rest_counted = False
         self.thread = 0
         self.is_exhausted = False
+
+    def try_dataset(self) -> None:
+        """Make every worker load all batches of a stateful dataset. Call this before a batch may be divided."""
+        if self.is_stateful is not None:
+            return
+        # This module is imported while the script's libraries still are.
+        from anabranch.identity.trials.dataset_reads import is_stateful
+
+        with unobserved():
+            self.is_stateful = not self.is_stream and is_stateful(self.dataset)
+        if self.is_stateful:
+            self.can_skip = False
+            self.is_shuffled = False
+
+    @property
+    def is_read_by_all(self) -> bool:
+        """Whether all workers must read the same batches, of which each trains others."""
+        return self.is_stream or bool(self.is_stateful)
 
     @property
     def expected_batches(self) -> int:
@@ -195,8 +215,7 @@ def _watch_batches(observer: LoaderObserver, stack: ExitStack) -> None:
         source.thread = threading.get_ident()
         observer.before_batch(source)
         try:
-            # All workers read the same stream, of which each trains other batches.
-            with observer.ordering() if source.is_stream and not source.processes else nullcontext():
+            with observer.ordering() if source.is_read_by_all and not source.processes else nullcontext():
                 data = next_batch(iterator)
         except _NotLoaded:
             data = None
