@@ -13,6 +13,7 @@ from torch.utils.data import ConcatDataset, DataLoader, Subset, get_worker_info
 
 from anabranch.identity.outline import outline_of
 from anabranch.identity.script import Script
+from anabranch.identity.trials import dataset_reads
 from anabranch.identity.trials.dataset_reads import is_stateful
 from tests.support.training.stateful_datasets import Numbers, next_place, popped
 
@@ -96,6 +97,13 @@ def test_the_outline_leaves_it_unchanged(name):
 def test_a_dataset_that_works_only_in_a_loaders_process_is_tried_too():
     assert is_stateful(Numbers(lambda data, _: get_worker_info().id + next_place(data, 0), place=0))
     assert get_worker_info() is None
+
+
+def test_a_new_attribute_is_removed_although_the_script_has_other_threads(monkeypatch):
+    monkeypatch.setattr(dataset_reads, "has_other_threads", lambda: True)
+    dataset = Numbers(lazily_seeded)
+    assert is_stateful(dataset)
+    assert not hasattr(dataset, "draws")
 
 
 def counted(data, index):

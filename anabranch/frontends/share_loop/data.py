@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, Dataset
 from anabranch.errors import UsageError
 from anabranch.frontends.share_loop.accumulation import accelerate_steps
 from anabranch.frontends.share_loop.plan import LoopPlan
+from anabranch.identity.trials.dataset_reads import is_stateful
 from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.sampling.examples import leaves
 from anabranch.workers.sampling.generators import seeded
@@ -40,10 +41,11 @@ class LoopData:
             data = data.loader
         self.loader = data
         self.is_stream = is_stream(plain_loader(data))
-        if self.is_stream and accelerate_steps(plan.optimizers) > 1 and hasattr(data, "base_dataloader"):
+        is_accumulated = hasattr(data, "base_dataloader") and accelerate_steps(plan.optimizers) > 1
+        if is_accumulated and (self.is_stream or is_stateful(data.dataset)):
             raise UsageError(
-                "a prepared stream would end Accelerate's accumulation in other workers' steps: pass a DataLoader "
-                "that is not prepared, and move its batches to the device in the loop"
+                "a prepared stream or stateful dataset would end Accelerate's accumulation in other workers' steps: "
+                "pass a DataLoader that is not prepared, and move its batches to the device in the loop"
             )
 
     def begin(self) -> None:

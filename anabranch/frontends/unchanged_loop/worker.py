@@ -70,8 +70,9 @@ class LoopWorker:
         """Return the indices to load, and note in `batch` what this worker does with it."""
         if not self.mode.is_training_batch(source):
             return indices
+        source.try_dataset()
         status = self._link.status
-        if not status.part or status.turns is not None:
+        if not status.part or status.turns is not None or source.is_stateful:
             return self._turns.choose(source, indices, batch)
         return self.parts.slices.choose(source, indices, batch, status)
 

@@ -28,7 +28,8 @@ class DatasetState:
 
     def __init__(self, dataset: Any) -> None:
         self.values = _values_in(dataset)
-        self._restorers = [_restorer(held.value) for held in self.values]
+        holders = {id(held.holder) for held in self.values}
+        self._restorers = [_restorer(held.value, is_searched=id(held.value) in holders) for held in self.values]
 
     def restore(self, names: Container[str] | None = None) -> None:
         """Restore the values with these names, or else all."""
@@ -82,7 +83,7 @@ def _values_in(dataset: Any) -> list[HeldValue]:
     return held_values("dataset", dataset, enters)
 
 
-def _restorer(value: Any) -> Callable[[], object] | None:
+def _restorer(value: Any, *, is_searched: bool) -> Callable[[], object] | None:
     if is_generator(value):
         return partial(set_state, value, state_of(value))
     if isinstance(value, Synchronized):
@@ -94,7 +95,7 @@ def _restorer(value: Any) -> Callable[[], object] | None:
         return partial(_restore_tensor, value, value.clone())
     if isinstance(value, dict | list | deque | set | np.ndarray):
         return restorer_of(value)
-    return None
+    return restorer_of(attributes(value)) if is_searched else None  # A read may add attributes.
 
 
 def _restore_tensor(tensor: torch.Tensor, before: torch.Tensor) -> None:
