@@ -44,7 +44,8 @@ EDITS = {
     "divides by a count": (lambda weight, step: weight.grad.div_(step), True),
     "clamps through data": (lambda weight, _: weight.grad.data.clamp_(max=3), True),
     "replaces it": (lambda weight, _: setattr(weight, "grad", weight.grad.sign()), True),
-    "adds a hook": (lambda weight, _: weight.register_hook(torch.sign), True),
+    "logs in a hook": (lambda weight, _: weight.register_hook([].append), False),
+    "normalizes in a hook": (lambda weight, _: weight.register_hook(torch.sign), True),
 }
 
 

@@ -31,7 +31,7 @@ def watch_rescaling(before: Callable[[], None], after: Callable[[], None], stack
         if hasattr(owner, name):
             replace(stack, owner, name, watched(getattr(owner, name)))
     # A script may have imported this function by name, so it is wrapped inside torch's decorator.
-    cells = getattr(torch.nn.utils.clip_grad.clip_grad_norm_, "__closure__", None) or ()
+    cells: Any = getattr(torch.nn.utils.clip_grad.clip_grad_norm_, "__closure__", None) or ()
     if len(cells) == 1:
         stack.callback(setattr, cells[0], "cell_contents", cells[0].cell_contents)
         cells[0].cell_contents = watched(cells[0].cell_contents)

@@ -2,15 +2,18 @@
 
 It may clip them, or divide them by its step's tokens. Applied to a part of a step, either gives the examples other
 weights than they have alone. So some gradients' norms are compared between the last backward pass and the step.
-Unlike a tensor's version, they also show a write through `.data` or by a custom kernel.
+Unlike a tensor's version, they also show a write through `.data` or by a custom kernel. A parameter's
+gradient hooks are judged likewise, because many of them only log.
 """
 
 from __future__ import annotations
 
 import math
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from functools import partial
+from typing import Any
 
 import torch
 
@@ -43,7 +46,8 @@ class GradientEdits:
         self._marked: list[torch.Tensor] = []  # those of them that have a gradient
         self._norms: list[torch.Tensor] = []  # before and after each stretch of the script's own code
         self._unread: list[tuple[list[tuple[int, int]], torch.Tensor]] = []  # keys of `_factors`, and norms
-        self._factors: dict[tuple[int, int], float] = {}  # by the parameter's id and the step's number of batches
+        self._factors: dict[tuple[int, int], float] = {}  # by the parameter or hook, and the step's batches
+        self._watched_hooks = stack.enter_context(ExitStack())
         watch_rescaling(self._measure, self._measure, stack)
 
     def begin_step(self) -> None:
@@ -52,10 +56,21 @@ class GradientEdits:
             return
         self._optimizer = self._random.choice(self._optimizers)
         self._sampled = [parameter for parameter in parameters_of(self._optimizer) if parameter.requires_grad]
-        if any(parameter._backward_hooks for parameter in self._sampled):
-            self.reason = "the script has hooks that may change its gradients"
         if self._steps > FIRST_STEPS and len(self._sampled) > SAMPLED_TENSORS:
             self._sampled = self._random.sample(self._sampled, SAMPLED_TENSORS)
+        for hooks in filter(None, (parameter._backward_hooks for parameter in self._sampled)):
+            for number, hook in hooks.items():
+                hooks[number] = partial(self._run_hook, number, hook)
+                self._watched_hooks.callback(_restore_hook, hooks, number, hook)
+
+    def _run_hook(self, number: int, hook: Callable[[Any], Any], gradient: Any) -> Any:
+        if type(gradient) is not torch.Tensor or gradient.is_sparse:
+            return hook(gradient)
+        before = gradient.detach().norm()
+        result = hook(gradient)
+        after = (gradient if result is None else result).detach().norm()
+        self._unread.append(([(number, 0)], torch.stack([before, after])[:, None]))
+        return result
 
     def mark(self) -> None:
         """Take the present gradients as unchanged."""
@@ -85,6 +100,7 @@ class GradientEdits:
         self._marked = []
 
     def end_step(self) -> None:
+        self._watched_hooks.close()
         self._sampled = []
         self._marked = []
         if self._steps > FIRST_STEPS and self._steps % READING_INTERVAL:
@@ -95,3 +111,8 @@ class GradientEdits:
                 if 0 < factor < math.inf and abs(factor / self._factors.setdefault(key, factor) - 1) > TOLERANCE:
                     self.reason = "the script changes its gradients itself, as by clipping or a count of tokens"
         self._unread.clear()
+
+
+def _restore_hook(hooks: dict[int, Any], number: int, hook: Callable[[Any], Any]) -> None:
+    if number in hooks:  # The script may have removed it.
+        hooks[number] = hook
