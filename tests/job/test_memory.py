@@ -203,6 +203,14 @@ def prior_of_a_distribution(model, batch, now):
     return output
 
 
+def view_of_a_weight(model, batch, now):
+    return now @ model.last.weight.T
+
+
+def output_buffer(model, batch, now):
+    return now + torch.mul(batch, 2, out=model.buffer)
+
+
 def lazy_cache(model, batch, now):
     if model.hidden is None:
         model.hidden = torch.ones_like(now).tril()
@@ -215,7 +223,7 @@ def unchanged(model, batch, now):
 
 OTHERS = [
     moving_average, codebook, class_centers, counters, growing_cache, average_of_weights, logs, reset_first,
-    scratch_buffer, prior_of_a_distribution, lazy_cache, unchanged,
+    scratch_buffer, prior_of_a_distribution, view_of_a_weight, output_buffer, lazy_cache, unchanged,
 ]  # fmt: skip
 
 
@@ -223,7 +231,7 @@ def train(model, *, is_second=True, company=True, steps=20, shuffle=False, holds
     """Train as a worker whose colleague claims the job after the start. Returns the steps that were traced."""
     worker = ScriptedRun([], company=company)
     worker.script = Script(DataLoader(torch.randn(SIZE * steps, SIZE), SIZE, shuffle), steps, holds=holds or {})
-    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.5)
     traced = []
     with ExitStack() as stack:
         memory = MemoryGuard(worker, model, "b", stack)

@@ -120,11 +120,20 @@ class Dataflow(TorchFunctionMode):
         return result
 
     def _follow(self, name: str, args: Sequence[Any], kwargs: dict[str, Any], result: Any) -> None:
+        for tensor in tensors_among(args):
+            if isinstance(tensor, torch.nn.Parameter) and tensor.requires_grad:
+                self._set(tensor, _CONSTANT)  # Its views are weights too, whatever an optimizer has written.
+            elif memory_of(tensor) not in self._origins:  # The result may be a view of it.
+                self._set(tensor, self._origin(tensor))
         if name == "backward":
             self.note_loss(args)
         elif name in OVERWRITES and args and isinstance(args[0], torch.Tensor):
             is_whole = name != "__setitem__" or selects_all(args[1])
             self._overwrite(args[0], self._combined(tensors_among(args[1:][-1:])), is_whole=is_whole)
+        elif isinstance(kwargs.get("out"), torch.Tensor):
+            target = kwargs["out"]
+            inputs = self._inputs(name, args, kwargs | {"out": None})
+            self._overwrite(target, self._of_result(name, inputs, [target]), is_whole=True)
         elif outputs := list(tensors_among([result])):
             origin = self._of_result(name, self._inputs(name, args, kwargs), outputs)
             is_in_place = name.endswith("_") or "out" in kwargs
@@ -147,7 +156,7 @@ class Dataflow(TorchFunctionMode):
 
     def _of_result(self, name: str, inputs: list[torch.Tensor], outputs: list[torch.Tensor]) -> _Origin:
         origin = self._combined(inputs)
-        is_trained = any(output.requires_grad for output in outputs)
+        is_trained = torch.is_grad_enabled() and any(output.requires_grad for output in outputs)
         if is_trained and any(isinstance(tensor, torch.nn.Parameter) for tensor in inputs):
             self._read |= origin.reads  # A fused loss may hide the rest of the way to `backward`.
             # A loop may take its examples from tensors that its loader has not yielded.
