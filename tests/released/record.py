@@ -12,6 +12,7 @@ import tempfile
 from pathlib import Path
 
 from anabranch._version import VERSION
+from anabranch.queue.protocol.messages import SCHEMA
 from scripts.reference import API
 from tests.support import offers
 from tests.support.up import up
@@ -59,7 +60,7 @@ def main(argument):
         sys.exit(f"FORMAT={argument}: expected this release's run format, which is at least {newest}")
     number = int(argument)
     write_offers(number)
-    release = {"version": VERSION, "format": number, "loss": write_run_folder(number)}
+    release = {"version": VERSION, "format": number, "schema": SCHEMA, "loss": write_run_folder(number)}
     releases = [earlier for earlier in releases if earlier["format"] != number]
     INDEX.write_text(json.dumps([*releases, release], indent=1) + "\n")
 

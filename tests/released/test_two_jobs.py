@@ -2,7 +2,8 @@
 
 `format_7.tar.xz` was written by commit 82296c0 with `programs/half_loop.py`. The archives of formats 8, 11 and 12
 were written by 706191b, 183aa5a and 5c1c81e with `programs/half_loop_8.py`. A job is known by its script's code, so
-each folder needs its script unchanged. `record.py` has written the later archives.
+each folder needs its script unchanged. `record.py` has written the later archives. Format 17 has one of release
+0.20.0, and one of 44f309fb.
 """
 
 import json
@@ -31,6 +32,7 @@ HERE = Path(__file__).parent
         ("format_8.tar.xz", "half_loop_8.py", 0.2248, True),
         ("format_11.tar.xz", "half_loop_8.py", 0.2279, False),
         ("format_12.tar.xz", "half_loop_8.py", 0.2273, False),
+        pytest.param("format_17_first.tar.xz", "half_loop_8.py", 0.2259, False, marks=pytest.mark.release),
         *((f"format_{one['format']}.tar.xz", record.SCRIPT.name, one["loss"], False) for one in record.recorded()),
     ],
     ids=lambda value: str(value).partition(".")[0],

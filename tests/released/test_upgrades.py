@@ -17,6 +17,7 @@ from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.records import read_run
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
+from tests.released.record import recorded
 from tests.support.faults.lives import at_work, check_versions, stored_run
 from tests.support.harness import bench, shipped_spec
 from tests.support.releases import extract_release
@@ -49,6 +50,8 @@ RELEASES = [
     Release("005c5bc5", "0.17.0", 13),
     Release("f7ab30ee", "0.18.0", 14),
     Release("cfc9c146", "0.19.0", 15),
+    Release("6927313e", "0.20.2", 15),
+    Release("44f309fb", "0.20.2", 16),
 ]
 OLDEST, *BETWEEN, ADJACENT = RELEASES
 
@@ -59,6 +62,13 @@ def test_the_list_ends_with_the_adjacent_release():
     its_major, its_minor, _ = map(int, ADJACENT.version.split("."))
     adjacent_or_same = [(its_major, its_minor), (its_major, its_minor + 1), (its_major + 1, 0)]
     assert (major, minor) in adjacent_or_same, "add the last release to RELEASES, and run `make test-release`"
+
+
+def test_the_schema_has_not_risen_without_the_version():
+    """An older worker would be told to install the release that it has."""
+    newest = recorded()[-1]
+    assert newest["schema"] == messages.SCHEMA, "raise the version, and run `make record-release FORMAT=N`"
+    assert all(one.schema == messages.SCHEMA for one in RELEASES if one.version == VERSION)
 
 
 @pytest.fixture(

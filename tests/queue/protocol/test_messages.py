@@ -107,9 +107,9 @@ def test_a_message_of_another_run_is_refused() -> None:
         decode(data, RUN)
 
 
-@pytest.mark.parametrize("schema", [0, 17, 99, "1", True, 1.0, None])
+@pytest.mark.parametrize("schema", [0, 18, 99, "1", True, 1.0, None])
 def test_another_schema_names_what_to_install(schema: object) -> None:
-    with pytest.raises(SchemaMismatch, match=r"reads 1 to 16: install the same release everywhere"):
+    with pytest.raises(SchemaMismatch, match=r"reads 1 to 17: install the same release everywhere"):
         decode(envelope(s=schema), RUN)
 
 
