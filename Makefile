@@ -138,10 +138,11 @@ bench-full-size: $(STAMP)  ## jobs with real models' bytes under `launch --on`, 
 bench-planning: $(STAMP)  ## the planner on 200 simulated fleets (6 minutes); writes docs/design/speed.md
 	$(BIN)/python -m benchmarks.planning
 
-bench-quality: $(STAMP)  ## model quality compared with one machine and FedAvg (DATA=folder; hours, resumable); writes docs/design/quality.md
+bench-quality: $(STAMP)  ## model quality compared with one machine and FedAvg (DATA=folder; hours); writes docs/design/quality.md
 	$(BIN)/python -m benchmarks.quality $(if $(DATA),--data '$(DATA)') $(if $(FASHION_MNIST),--fashion-mnist '$(FASHION_MNIST)')
 	$(BIN)/python -m benchmarks.quality.loops
 	$(BIN)/python -m benchmarks.quality.loops.long_runs
+	$(BIN)/python -m benchmarks.quality.same_model $(if $(DATA),--data '$(DATA)')
 
 chaos: $(STAMP)  ## a real fleet under kill -9 and SIGSTOP, compared with barriers (15 minutes); writes docs/design/speed.md
 	$(BIN)/python -m benchmarks.resilience.chaos

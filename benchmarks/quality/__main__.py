@@ -1,4 +1,4 @@
-"""Run the trials that docs/results/quality.jsonl lacks, and write the tables of docs/design/quality.md and README.md.
+"""Run the trials that docs/results/quality.jsonl lacks, and write the tables of README.md.
 
     python -m benchmarks.quality --data FOLDER
     python -m benchmarks.quality --only skew poisoning
@@ -24,15 +24,8 @@ from benchmarks.quality.studies import PUBLISHED, STUDIES
 from benchmarks.quality.trials import METHODS, measure
 from benchmarks.quality.workloads import WORKLOADS, Folders
 
-PAGE = Path(__file__).parents[2] / "docs/design/quality.md"
-RESULTS = PAGE.parents[1] / "results" / "quality.jsonl"
+RESULTS = Path(__file__).parents[2] / "docs/results/quality.jsonl"
 NOTES = Path(__file__).with_name("README.md")
-IN_NOTES = ("rates", "drift", "skew", "networks", "staleness")
-
-
-def page_of(study: str) -> Path:
-    """Return the page that shows a published study."""
-    return NOTES if study in IN_NOTES else PAGE
 
 
 def parse_trial(text: str) -> Trial:
@@ -69,7 +62,7 @@ def main() -> None:
     for name in options.only:
         table = STUDIES[name].table(records)
         if name in PUBLISHED:
-            rewrite(page_of(name), table, name)
+            rewrite(NOTES, table, name)
         sys.stdout.write(f"\n{name}\n{table}\n")
 
 

@@ -22,12 +22,14 @@ from anabranch.job.optimizer.response import RESPONSE_SCHEMA, response_of, summa
 from anabranch.job.optimizer.scaling import Scaling, noise_of
 from anabranch.job.optimizer.step import BatchPart, OptimizerStep
 from anabranch.job.splitting import choose_splitting
+from anabranch.job.token_weights import TokenWeights
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.model import merger_for
 from anabranch.queue.protocol.messages import JobRecipe
 from anabranch.simulate.merge_time import merge_seconds, typical_fragment
 from anabranch.workers.member.steps.planner import StepPlanner
 from anabranch.workers.model.description import described
+from anabranch.workers.model.exact_parameters import choose_exact
 from anabranch.workers.model.tensors import buffers_of, layout_of
 from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.sampling.order import BatchOrder
@@ -35,11 +37,10 @@ from anabranch.workers.sampling.sources import DatasetSource
 from anabranch.workers.session.participation import REWARM_STEPS
 from benchmarks.quality.definition import Trained, Trial
 from benchmarks.quality.job_world import JobWorld
-from benchmarks.quality.workloads import Workload
+from benchmarks.quality.workloads import WARMUP, Workload
 
 STEP_S, PARAMETERS = 14.0, 20_000_000
 LATENCY_S = 0.02  # of a message
-WARMUP = 0.05  # of the job; the rate then falls linearly to zero, as in the Trainer
 
 
 class Script:
@@ -55,16 +56,19 @@ class Script:
         self._rate, self._steps, self.cold = trial.rate or workload.learning_rate, 0, False
         response = response_of(self._optimizer)
         self._scaling = Scaling(response, workload.batch)
+        self._tokens = TokenWeights()
         self._step, spec = OptimizerStep([self._optimizer]), trial.spec
         self._step.install(stack, scales_clipping=spec.job.scale_clipping, noises=[self._scaling.noise])
-        loader = DataLoader(range(len(examples)), workload.batch, shuffle=True)
+        micro_batch = workload.batch // workload.accumulation
+        loader = DataLoader(range(len(examples)), micro_batch, sampler=workload.sampler(examples))
         self.source = DatasetSource(loader, BatchOrder(loader, 1), 0, 1, None)
         self.recipe = JobRecipe(
             steps=steps,
             batch=workload.batch,
-            epoch_steps=len(loader),
+            epoch_steps=math.ceil(len(loader) / workload.accumulation),
             seed=trial.seed,
             averaged=spec.measures_rates,
+            plain=spec.measures_rates,
             response=summarize([response], RESPONSE_SCHEMA) if spec.measures_rates else "",
         )
 
@@ -84,13 +88,18 @@ class Script:
         for group in self._optimizer.param_groups:
             group["lr"] = self._rate * max(0.0, min(done / WARMUP, (1 - done) / (1 - WARMUP)))
         loss, tokens = self._workload.loss(self.model, chosen)
-        loss.backward()
+        weight = 1.0
+        if self.recipe.plain:
+            weight = self._tokens.weigh(tokens, positions.size, int(positions[0]), self.recipe.batch)
+        (weight * loss).backward()
         if self._workload.max_norm:
             torch.nn.utils.clip_grad_norm_(self.model.parameters(), self._workload.max_norm)
         self._optimizer.step()
         self._optimizer.zero_grad()
         if self.planner is not None:
             self.planner.sizes.noise = noise_of([self._scaling])
+            if self._step.whole_step_reason:
+                self.planner.sizes.keep_steps_whole()
         return tokens, float(loss.detach())
 
 
@@ -111,7 +120,7 @@ def job(workload: Workload, trial: Trial, steps: int) -> Trained:
 
 def _share(scripts: list[Script], trial: Trial) -> Trained:
     spec, model, recipe = trial.spec, scripts[0].model, scripts[0].recipe
-    layout, description = layout_of(spec, model, buffers_of(model, spec.merge)), described(model)
+    layout, description = layout_of(spec, model, buffers_of(model, spec.merge), choose_exact(model)), described(model)
     for script in scripts:
         script.store = TorchStore(script.model, layout, buffers_of(script.model, spec.merge))
     theta = [scripts[0].store.initial(fragment.index) for fragment in layout.fragments]
@@ -156,13 +165,3 @@ def presence(trial: Trial) -> list[tuple[float, float, float]]:
     count = len(trial.speeds)
     kills = [time or math.inf for time in trial.kills or [0] * count]
     return list(zip(trial.speeds, trial.joins or [0.0] * count, kills, strict=True))
-
-
-def ideal(trial: Trial) -> float:
-    """Return how much sooner the fleet would finish if none of its time were lost."""
-    low, high = 0.0, 100.0
-    for _ in range(40):
-        middle = (low + high) / 2
-        work = sum(speed * max(0.0, min(middle, leaves) - joins) for speed, joins, leaves in presence(trial))
-        low, high = (middle, high) if work < 1 else (low, middle)
-    return 1 / high

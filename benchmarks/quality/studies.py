@@ -1,4 +1,4 @@
-"""The trials behind the tables of docs/design/quality.md, and behind the conclusions in README.md."""
+"""The trials behind the tables and the conclusions in README.md."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from anabranch.spec import RunSpec
 from benchmarks.quality.definition import Trial
 from benchmarks.quality.drift import Drift
 from benchmarks.quality.recipes import RECIPES
-from benchmarks.quality.tables import Comparison, Jobs, Rates, Row, Staleness
+from benchmarks.quality.tables import Comparison, Rates, Row, Staleness
 from benchmarks.quality.workloads import Folders
 
 TUNING = (10,)  # the seed of the tables that choose defaults
@@ -25,27 +25,6 @@ JOBS = {
     "LoRA": "job-lora",
     "classifier": "job-classifier",
 }
-UNTUNED_JOBS = {"BatchNorm CNN": "job-batchnorm", "short fine-tuning": "job-short", "diffusion": "job-diffusion"}
-SLOW_LINKS = {"job-cnn": 10, "job-classifier": 10}  # Mbit/s, so that the table also covers H above 1
-JOB_SEEDS = (600, 601, 602)  # No rule was tuned on these.
-
-
-def jobs() -> Jobs:
-    fleets = {f"{count} workers": Trial(method="job", speeds=(1,) * count) for count in (2, 4, 8)}
-    return Jobs(JOBS | UNTUNED_JOBS, fleets, JOB_SEEDS, SLOW_LINKS)
-
-
-def unequal_fleet() -> Jobs:
-    fleet = Trial(method="job", speeds=UNEQUAL, joins=(0, 0.1, 0, 0), kills=(0, 0, 0, 0.3))
-    return Jobs(UNTUNED_JOBS, {"4 unequal workers": fleet}, JOB_SEEDS)
-
-
-def slow_links() -> Jobs:
-    fleets = {
-        f"{count} workers, {mbit:g} Mbit/s": Trial(method="job", speeds=(1,) * count, link_mbit=mbit)
-        for count, mbit in ((8, 10), (3, 2.5), (8, 2.5))
-    }
-    return Jobs({"classifier, 400 steps": "job-short-classifier"} | UNTUNED_JOBS, fleets, JOB_SEEDS)
 
 
 def drift() -> Drift:
@@ -198,12 +177,12 @@ def networks() -> Comparison:
     return Comparison(rows)
 
 
-STUDIES: dict[str, Comparison | Drift | Jobs | Rates | Staleness] = {
+STUDIES: dict[str, Comparison | Drift | Rates | Staleness] = {
     study.__name__: study()
     for study in (
-        jobs, unequal_fleet, slow_links, drift, rates, skew, poisoning, rules, truncation, momentum, settings,
+        drift, rates, skew, poisoning, rules, truncation, momentum, settings,
         fleets, networks, staleness,
     )
 }  # fmt: skip
 #: The others are only printed.
-PUBLISHED = ("unequal_fleet", "drift", "rates", "skew", "networks", "staleness")
+PUBLISHED = ("drift", "rates", "skew", "networks", "staleness")

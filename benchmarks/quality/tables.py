@@ -1,20 +1,16 @@
-"""The kinds of table in docs/design/quality.md. Each knows which trials it needs."""
+"""The kinds of table in README.md. Each knows which trials it needs."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from statistics import fmean, median_low
 from typing import NamedTuple
 
 from benchmarks.common.tables import markdown, spread
 from benchmarks.quality.definition import Record, Trial
-from benchmarks.quality.jobs import ideal
-from benchmarks.quality.trials import workload_of
-from benchmarks.quality.workloads import Folders
 
 SEEDS = (100, 101, 102)  # never used to choose a default
-SHORTER = 0.75  # share of the steps in the run that converts a loss into time
 Records = Mapping[str, Record]
 
 
@@ -53,47 +49,6 @@ class Comparison:
 
     def _minus(self, own: Record, other: Record) -> float:
         return own["accuracy"] - other["accuracy"] if self.by_accuracy else _above(own, other)
-
-
-@dataclass(frozen=True)
-class Jobs:
-    """Whole jobs on several fleets with default settings, each compared seed by seed with one machine."""
-
-    workloads: Mapping[str, str]  # by label
-    fleets: Mapping[str, Trial]
-    seeds: Sequence[int] = SEEDS
-    links: Mapping[str, float] = field(default_factory=dict)  # Mbit/s by workload, where it is not the usual
-
-    def trials(self) -> list[Trial]:
-        names = self.workloads.values()
-        seeded = [replace(way, seed=seed) for seed in self.seeds for name in names for way in self._ways(name)]
-        return [*seeded, *map(self._shorter, names)]
-
-    def _ways(self, name: str) -> list[Trial]:
-        fleets = [replace(one, link_mbit=self.links.get(name, one.link_mbit)) for one in self.fleets.values()]
-        return [Trial(name, "alone"), *(replace(one, workload=name) for one in fleets)]
-
-    def _shorter(self, name: str) -> Trial:
-        return Trial(name, "alone", seed=self.seeds[0], steps=round(SHORTER * workload_of(name, Folders()).steps))
-
-    def table(self, records: Records) -> str:
-        """A row leaves out the seeds that an interrupted benchmark has not finished."""
-        lines = [["job", "loss alone", "spread, %", "with ¾ of the steps, %", *self.fleets]]
-        for label, name in self.workloads.items():
-            ways = self._ways(name)
-            seeds = [seed for seed in self.seeds if all(replace(way, seed=seed).key in records for way in ways)]
-            alone, *fleets = (_seeded(way, seeds, records) for way in ways)
-            losses, shorter = [one["loss"] for one in alone], _above(records[self._shorter(name).key], alone[0])
-            cells = [f"{fmean(losses):.3f}", f"{100 * (max(losses) / min(losses) - 1):.1f}", f"{shorter:+.1f}"]
-            lines.append([label, *cells, *(self._cell(fleet, alone, shorter) for fleet in fleets)])
-        lines.append(["ideal", "", "", "", *(f"{ideal(fleet):.1f}×" for fleet in self.fleets.values())])
-        return markdown(lines)
-
-    def _cell(self, fleet: Sequence[Record], alone: Sequence[Record], shorter: float) -> str:
-        """Give the speed-up at equal loss, and each seed's loss above one machine. A lower loss earns nothing."""
-        differences = list(map(_above, fleet, alone))
-        share = max(0.0, 1 - (1 - SHORTER) * max(0.0, fmean(differences)) / max(shorter, 1e-9))
-        return f"{share * _mean(fleet, 'sooner'):.1f}× ({', '.join(f'{one:+.1f}' for one in differences)})"
 
 
 @dataclass(frozen=True)

@@ -21,6 +21,8 @@ from torch.nn import functional
 from anabranch.workers.tasks.base import CosineSchedule
 from anabranch.workers.tasks.gpt import GPTTask
 
+WARMUP = 0.05  # of a whole job; the rate then falls linearly to zero, as in the Trainer
+
 
 @dataclass(frozen=True)
 class Folders:
@@ -46,6 +48,7 @@ class Workload(ABC):
     scored_at_once = 128
     train_size = 2**31  # examples in one epoch
     max_norm: float | None = 1.0  # at which a whole job clips its gradients; this is the Trainer's
+    accumulation = 1  # micro-batches in a whole job's batch, whose loss is the mean over all of their tokens
 
     def __init__(self, folders: Folders) -> None:
         self.folders = folders
@@ -66,6 +69,10 @@ class Workload(ABC):
     def dataset(self, steps: int) -> Sequence[Any]:
         """Return the training set of a whole job with so many steps."""
         return list(islice(self.examples(0, 0), min(steps * self.batch, self.train_size)))
+
+    def sampler(self, examples: Sequence[Any]) -> torch.utils.data.Sampler[int]:
+        """Return the order of a whole job."""
+        return torch.utils.data.RandomSampler(range(len(examples)))
 
     @abstractmethod
     def heldout(self) -> Sequence[Any]:

@@ -11,10 +11,10 @@ import pytest
 from benchmarks.common import provenance
 from benchmarks.common.tables import rewrite
 from benchmarks.quality import results, workloads
-from benchmarks.quality.__main__ import RESULTS, page_of, parse_trial
+from benchmarks.quality.__main__ import NOTES, RESULTS, parse_trial
 from benchmarks.quality.definition import Trial
 from benchmarks.quality.studies import PUBLISHED, STUDIES, UNEQUAL
-from benchmarks.quality.tables import Comparison, Jobs, Row, Staleness
+from benchmarks.quality.tables import Comparison, Row, Staleness
 from benchmarks.quality.trials import measure
 from benchmarks.quality.workloads import WORKLOADS, Folders
 
@@ -119,17 +119,6 @@ def last_row(study, losses):
     return study.table(records).splitlines()[-1]
 
 
-@pytest.mark.parametrize(("factor", "cell"), [(1.1, "1.2× (+10.0, +10.0)"), (0.9, "1.6× (-10.0, -10.0)")])
-def test_jobs_are_compared_with_one_machine_at_equal_loss(factor, cell):
-    study = Jobs({"x": "cnn"}, {"f": Trial(method="job", speeds=(1, 1), joins=(0, 0.5))}, [1, 2])
-    losses = zip(study.trials(), [2, 2 * factor, 4, 4 * factor, 2.2], strict=True)
-    records = {trial.key: {"loss": loss, "sooner": 1.6} for trial, loss in losses}
-    assert study.table(records).splitlines()[-2:] == [
-        f"| x | 3.000 | 100.0 | +10.0 | {cell} |",
-        "| ideal |  |  |  | 1.3× |",
-    ]
-
-
 @pytest.mark.slow
 def test_one_worker_of_a_job_without_rounding_or_spectral_rule_equals_the_recipe_alone():
     exact = {
@@ -163,5 +152,5 @@ def test_a_table_replaces_only_its_own_block(tmp_path):
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_the_manual_shows_the_recorded_results(name):
     study, records = STUDIES[name], results.read(RESULTS)
-    block = page_of(name).read_text().partition(f"<!-- {name}: begin -->\n")[2]
+    block = NOTES.read_text().partition(f"<!-- {name}: begin -->\n")[2]
     assert block.startswith(f"{study.table(records)}\n")

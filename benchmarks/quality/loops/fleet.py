@@ -114,7 +114,7 @@ class Fleet:
         self._stability = Stability()
         self._job = JobState(recipe, 1, stability=self._stability)
         merger = merger_for(RunSpec(), described(first.model))
-        self._merger = replace(merger, rules=replace(merger.rules, averaged=True))
+        self._merger = replace(merger, rules=merger.rules.for_job(averaged=True, plain=True))
         self._fragments = layout_of(RunSpec(), first.model, {}).fragments
         self._theta = [first.read(fragment) for fragment in self._fragments]
         self._rounds = 0

@@ -111,14 +111,18 @@ class _Adapted(nn.Module):
         return self.base(inputs) + self.up(self.down(inputs))
 
 
-def _noised(count: int, style: int) -> Batch:
-    """Return noisy pictures with their levels of noise, and that noise. All styles have a part in common."""
+def pictures(count: int, style: int) -> torch.Tensor:
+    """Draw pictures of 6 × 6 pixels. All styles have a part in common."""
     patterns = (_patterns(0, 6) + 0.5 * _patterns(style, 6)).flatten(1)
-    pictures = patterns[torch.randint(10, (count,))] + 0.3 * torch.randn(count, 36)
-    angles = math.pi / 2 * torch.rand(count, 1)
-    noise = torch.randn_like(pictures)
+    return patterns[torch.randint(10, (count,))] + 0.3 * torch.randn(count, 36)
+
+
+def noised(clean: torch.Tensor) -> Batch:
+    """Return noisy pictures with their levels of noise, and that noise."""
+    angles = math.pi / 2 * torch.rand(len(clean), 1)
+    noise = torch.randn_like(clean)
     levels = torch.cos(2 * angles * torch.arange(8))
-    return torch.cat([angles.cos() * pictures + angles.sin() * noise, levels], 1), noise
+    return torch.cat([angles.cos() * clean + angles.sin() * noise, levels], 1), noise
 
 
 @cache
@@ -128,7 +132,7 @@ def _pretrained_denoiser() -> nn.Sequential:
         model = nn.Sequential(nn.Linear(44, 128), nn.SiLU(), nn.Linear(128, 128), nn.SiLU(), nn.Linear(128, 36))
         optimizer = torch.optim.Adam(model.parameters(), 3e-3, fused=True)
         for _ in range(1000):
-            inputs, noise = _noised(64, style=1)
+            inputs, noise = noised(pictures(64, style=1))
             functional.mse_loss(model(inputs), noise).backward()
             optimizer.step()
             optimizer.zero_grad()
@@ -147,7 +151,7 @@ class DiffusionLoRA(Script):
         return nn.Sequential(*layers)
 
     def examples(self, count: int, *, held_out: bool = False) -> Batch:
-        return _noised(count, style=2)
+        return noised(pictures(count, style=2))
 
     def loss(self, model: nn.Module, batch: Batch) -> torch.Tensor:
         inputs, noise = batch
