@@ -83,6 +83,9 @@ grows until 16, where the average's norm has shrunk evenly, too (to within 15 %)
 LONGEST = 4.0
 """Norm limit in an average, as a multiple of the median. Honest norms are near the median or scale with weight."""
 
+LONGEST_IN_A_JOB = 100.0
+"""The same in a script's job, where an update may have so few examples that a rare one makes it far longer."""
+
 _DELICATE = 1 / 32  # below this ratio the direction is computed in float64, lest float32's rounding shows
 _EVEN = 1e-9  # halves that differ by less weigh the same: sums are rounded
 # The float32 path may meet coefficients and norms between these.
@@ -104,6 +107,7 @@ class MergeRules:
     averaged: bool = False  # the plain average replaces the radial one, also as the input of spectral rules
     masked: bool = True  # spectral rules keep the zeros of the average; not in archives from before 0.18.0
     float32: bool = True  # `lift` decomposes in float32; archives up to 0.20.2 have the rounding of float64
+    longest: float = LONGEST
 
     def __post_init__(self) -> None:
         for key, rule in (("matrix", self.matrix), ("embedding", self.embedding)):
@@ -114,7 +118,8 @@ class MergeRules:
     def for_job(self, *, averaged: bool, plain: bool) -> MergeRules:
         """Return the rules of a job. A `plain` one does not `lift`, which would change the script's optimizer."""
         matrix = "radial" if plain and self.matrix == "lift" else self.matrix
-        return replace(self, matrix=matrix, averaged=averaged)
+        longest = LONGEST_IN_A_JOB if plain and averaged else LONGEST
+        return replace(self, matrix=matrix, averaged=averaged, longest=longest)
 
     def rule(self, tensor: TensorSpec) -> Rule:
         if tensor.size < RADIAL_FROM or tensor.is_buffer:
@@ -289,6 +294,7 @@ class _Merge:
         self.rules = [rules.rule(tensor) for tensor in fragment.tensors]
         self.is_radial = [rule != "average" and not rules.averaged for rule in self.rules]
         self.norms_are_means = rules.means
+        self.longest = rules.longest
         combined = [(at, tensor) for at, tensor in enumerate(fragment.tensors) if not tensor.is_copied]
         self.counters = [at for at, tensor in combined if tensor.kind == "counter"]
         self.means = [at for at, tensor in combined if tensor.kind != "counter"]
@@ -372,7 +378,7 @@ class _Merge:
         if self.norms_are_means:
             most = math.inf
         else:
-            most = LONGEST * median(lengths, self.shares)
+            most = self.longest * median(lengths, self.shares)
         factors = [min(length, most) / norm if norm else 1.0 for length, norm in zip(lengths, norms, strict=True)]
         return _Plan(tuple(share * factor for share, factor in zip(self.shares, factors, strict=True)))
 

@@ -92,7 +92,7 @@ def _wrap_torch() -> None:
 
 def _inside_decorator(name: str) -> Any:
     """Return the cell in which torch's decorator keeps the function of this name."""
-    cells = getattr(getattr(clip_grad, name, None), "__closure__", None) or ()
+    cells: Any = getattr(getattr(clip_grad, name, None), "__closure__", None) or ()
     if len(cells) != 1:
         raise UsageError(
             f"torch {torch.__version__} clips gradients in an unknown way: install torch 2.13, or "
@@ -124,7 +124,7 @@ def _wrap_clipping_by_norm() -> None:
         if not _clippings_of(listed):
             return original(listed, max_norm, *args, **named)
         if has_torch_2_6:
-            norm = torch.nn.utils.get_total_norm(_gradients(listed), *args, **named)
+            norm = torch.nn.utils.get_total_norm(_gradients(listed), *args, **named)  # noqa: TID251
         else:
             norm = original(listed, math.inf, *args, **named)
         norm, divisor = _norm_and_divisor(listed, norm)

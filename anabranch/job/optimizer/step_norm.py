@@ -20,6 +20,7 @@ SAMPLED_ELEMENTS = 512  # of each of those tensors
 #: An estimate is at least this share of what the parts' norms alone suggest. Successive gradients also cancel each
 #: other when the weights oscillate, and must then still be clipped.
 LEAST_SHARE = 0.5
+NEGLIGIBLE = 1e-15  # It gives a direction to a gradient whose sampled elements are all zero.
 
 
 class StepNorm:
@@ -59,7 +60,7 @@ class StepNorm:
 
     def _sample(self, device: torch.device) -> torch.Tensor:
         """Return some elements of the gradient, each scaled for those that it stands for."""
-        pieces = [torch.zeros(1, dtype=torch.float32, device=device)]
+        pieces = [torch.full((1,), NEGLIGIBLE, dtype=torch.float32, device=device)]
         for parameter, stride in self._sampled:
             gradient = local_gradient(parameter)
             if gradient is None:

@@ -26,6 +26,7 @@ from tests.support.harness import bench
 from tests.support.training.sessions import give_every_worker, spec_of
 
 ADAMW = OptimizerResponse(1, True, 0.999)
+NEGLECTS = "would give rare examples less weight in a smaller batch"
 
 
 class Signs(torch.optim.Optimizer):
@@ -58,17 +59,18 @@ def weights(count=8):
             marks=pytest.mark.skipif(not has_torch((2, 7)), reason="Adam has no such option"),
         ),
         (torch.optim.Adam, OptimizerResponse(1, False, 0.999)),
+        (partial(torch.optim.Adam, betas=(0.9, 0.95)), OptimizerResponse(1, False, 0.95)),
         (torch.optim.RAdam, OptimizerResponse(1, False, 0.999)),
         (torch.optim.RMSprop, OptimizerResponse(1, False, 0.99)),
         (partial(torch.optim.RMSprop, eps=1.0), OptimizerResponse(0, True, 0.99)),
         pytest.param(
             getattr(torch.optim, "Muon", None),
-            OptimizerResponse(1, True),
+            OptimizerResponse(1, True, whole_step_reason=f"Muon {NEGLECTS}"),
             marks=pytest.mark.skipif(not has_torch((2, 9)), reason="torch has no Muon"),
         ),
         (partial(torch.optim.SGD, momentum=0.9, nesterov=True), OptimizerResponse(0, True)),
         (Adam, OptimizerResponse(0, True)),
-        (Signs, OptimizerResponse(1)),
+        (Signs, OptimizerResponse(1, whole_step_reason=f"Signs {NEGLECTS}")),
         (torch.optim.LBFGS, None),
     ],
 )
@@ -212,6 +214,7 @@ async def test_a_real_worker_scales_its_steps_and_the_merges_replay(run_url, run
         return lengths
 
     give_every_worker(monkeypatch, part=1)
+    monkeypatch.setattr("anabranch.job.optimizer.response.MAX_BIAS", 2)  # Only signs show the rate so plainly.
     spec = spec_of(run_name, merge={"matrix": "auto"})
     async with bench(run_url, spec, directory=tmp_path, archive_mb=10) as run:
         lengths = await asyncio.to_thread(train, run.url)

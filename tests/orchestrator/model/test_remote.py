@@ -291,11 +291,11 @@ async def test_a_merger_is_told_to_drop_only_contributions_that_it_still_buffers
 def test_messages_keep_their_wire_format():
     message, claims = an_offer().message, {"theta": CLAIMS[0]["theta"].model_dump()}
     part, plain = ("a", b"1-0", message), ["a", b"1-0", message.model_dump()]
-    merge = [7, 1, 3, [[*plain, 2.0]], claims, True, False, 0.5]
+    merge = [7, 1, 3, [[*plain, 2.0]], claims, True, False, 0.5, True]
     for request, *wire in [
         (protocol.FetchRequest(*part), "fetch", plain),
         (protocol.DropRequest("a", b"1-0"), "drop", ["a", b"1-0"]),
-        (protocol.MergeRequest(7, 1, 3, [(*part, 2.0)], CLAIMS[0], True, share=0.5), "merge", merge),
+        (protocol.MergeRequest(7, 1, 3, [(*part, 2.0)], CLAIMS[0], True, share=0.5, plain=True), "merge", merge),
         (protocol.InstallRequest(1, 7, 3), "install", [1, 7, 3]),
         (protocol.UploadRequest(CLAIMS[0], None), "upload", [claims, None]),
         (protocol.ReleaseRequest(1), "leave", [1]),

@@ -135,7 +135,7 @@ def _close(state: State, round_: Round, how: Closed, now: float) -> Iterator[Ins
         last=progress.ends_on_a_slow_link(state),
         averaged=credit.averages(state),
         share=job_share.of_round(state, fragment, round_.parts),
-        plain=state.job is not None and state.job.recipe.plain,
+        plain=credit.is_plain(state),
     )
 
 

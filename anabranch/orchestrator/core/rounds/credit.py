@@ -48,7 +48,7 @@ def excessive_norm(state: State, member: Member, offer: Offer, now: float) -> st
     if offer.length <= MAX_NORM_RATIO * fragment.length or stride <= MAX_NORM_RATIO * fragment.stride:
         return None
     found = _median_norms(state, fragment)
-    if found is None:
+    if found is None or offer.length <= _familiar_norm(state, fragment):
         return None
     median_norm, median_stride = found
     usual = max(median_norm, fragment.length)
@@ -56,6 +56,17 @@ def excessive_norm(state: State, member: Member, offer: Offer, now: float) -> st
     if offer.length <= MAX_NORM_RATIO * usual or stride <= MAX_NORM_RATIO * usual_stride:
         return None
     return f"update norm is {brief(offer.length / usual)} times the median for fragment {fragment.index}"
+
+
+def _familiar_norm(state: State, fragment: FragmentState) -> float:
+    """Return the largest norm that a plain job has merged, or 0 in any other run.
+
+    Once a model has learned most examples, only the updates with the difficult ones are still that long.
+    """
+    job = state.job
+    if job is None or not job.recipe.plain or job.stability is None or fragment.index not in job.stability.norms:
+        return 0.0
+    return job.stability.norms[fragment.index].total
 
 
 def _has_common_schedule(state: State) -> bool:
@@ -162,6 +173,11 @@ def averages(state: State) -> bool:
     return state.job is not None and state.job.recipe.averaged
 
 
+def is_plain(state: State) -> bool:
+    """Whether the run has a job whose merges must not change what the script's optimizer has done."""
+    return state.job is not None and state.job.recipe.plain
+
+
 def weights(state: State, offers: Sequence[Offer]) -> list[float]:
     """The weights by `merge.weighting`; zero for a quarantined worker. A pushed update may hold the tokens of many
     versions, so its token weight is capped at that of the heaviest answer."""
@@ -225,6 +241,8 @@ def _weight_cap(state: State, offer: Offer) -> float:
     factor = state.spec.limits.speed_factor
     if offer.length is None or factor is None:
         return math.inf
+    if averages(state) and is_plain(state):  # An update with a rare example opposes the others, and must still count.
+        return factor
     member = state.members[offer.message.incarnation]
     if offer.agreement is not None and offer.agreement <= 0 and datasets.must_agree(state, member):
         return 1.0

@@ -20,6 +20,7 @@ UNCONFIRMED = 3  # such lags of the other workers' work count without an announc
 BOOST_POWER = 0.25  # measured on up to eight workers, as is the limit below
 MAX_BOOST = 2.0
 UNEVEN = 1.3  # by which rounded parts may lengthen a worker's stride
+MAX_TRIAL_STRIDE = 2.0  # of a larger step in a trial of sizes, if the optimizer's steps are bounded
 MAX_OWED = 8  # steps of the recipe that later strides make up for
 
 
@@ -118,9 +119,13 @@ class StepPlanner:
         is_long = self.takes_long_strides and fastest_work > UNEVEN * discount * batch
         if is_long:
             longest = UNEVEN * max(batch, fastest_work)
+        # If the parts add up to the batch, no further examples would make up for a stride that the noise has cut.
+        is_exact = self._seen.recipe.response == "normalized" and oversize <= UNEVEN
+        if is_exact and self.sizes.is_comparing:
+            longest = max(longest, min(work, MAX_TRIAL_STRIDE * batch))
         covered = min(work + self._owed, longest)
         self._owed = min(self._owed + work - covered, MAX_OWED * batch)
-        if is_long:
+        if is_long or is_exact:
             return covered / batch, None
         return covered / batch, max(work, covered) / discount
 
