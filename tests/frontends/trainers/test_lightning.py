@@ -16,7 +16,7 @@ from anabranch.frontends.trainers import callback_base
 from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notice import ShutdownNotice
 from tests.support.harness import bench, make_spec
-from tests.support.training.sessions import give_every_worker, measure_pure_noise, run_model
+from tests.support.training.sessions import estimate_usual_norms, give_every_worker, measure_pure_noise, run_model
 from tests.support.wait import wait_until
 
 ROWS = 4
@@ -268,6 +268,7 @@ async def test_the_clipping_limit_rises_for_half_of_the_batch(
     norms, data = [], torch.utils.data.DataLoader([torch.full((2,), 100.0)] * 32)
     give_every_worker(monkeypatch, part=1)
     measure_pure_noise(monkeypatch)
+    estimate_usual_norms(monkeypatch)
     async with bench(run_url, spec_of(run_name, job={"measured_rates": measured})) as run:
         with AnabranchCallback(run.url, share_job=True) as callback:
             trainer = trainer_of(tmp_path, callback, 1, accumulate_grad_batches=2, gradient_clip_val=0.001)

@@ -10,7 +10,7 @@ import transformers
 from anabranch.frontends.huggingface.callback import AnabranchCallback
 from tests.support.harness import bench
 from tests.support.training.job_scripts import Net, dataset
-from tests.support.training.sessions import give_every_worker, measure_pure_noise, spec_of
+from tests.support.training.sessions import estimate_usual_norms, give_every_worker, measure_pure_noise, spec_of
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # of the Trainer
 
@@ -101,6 +101,7 @@ async def test_the_trainers_clipping_limit_rises_for_half_of_the_batch(
     norms = []
     give_every_worker(monkeypatch, part=2)
     measure_pure_noise(monkeypatch)
+    estimate_usual_norms(monkeypatch)
     async with bench(run_url, spec_of(run_name, job={"measured_rates": measured})) as run:
         await asyncio.to_thread(train, run.url, tmp_path, dataset(), callbacks=[Watching()], max_grad_norm=0.001)
     assert max(norms) == limit
