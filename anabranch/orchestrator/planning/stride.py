@@ -15,7 +15,7 @@ from anabranch.queue.protocol.messages import Response
 STRIDE_RISK = 20.0  # A gain halfway between √k and k needs a noise of this many times H · (k − 1).
 NORMALIZED_STRIDE_RISK = 0.7  # The same for an optimizer such as Adam, whose steps are bounded.
 SCALE_INVARIANT_MAX_H = 10  # SGD in such a model gets Adam's risk up to this H. At 16, that harmed a job.
-DAMPED_MAX_DRIFT = 30  # If its other tensors are damped, H · (workers − 1) may reach this. 48 harmed that job.
+DAMPED_MAX_DRIFT = 12  # If its other tensors are damped, H · √(workers − 1) may reach this. 14 harmed that job.
 MAX_RATE_HEADROOM = 2.0  # A falling learning rate lengthens the stride by at most this factor.
 FRAGILE_GAIN = 2.0  # SGD and Prodigy gain more only if their gradients are nearly all noise.
 MAX_TRAINER_STRIDE = 4  # No trainer was measured with a longer one.
@@ -45,7 +45,7 @@ def of_turns(response: Response, gradients: GradientFacts, oversize: float, coun
     In a scale-invariant model, the weights limit the steps of SGD as Adam limits its own. Once the script has halved
     its rate, twice the stride makes no longer a step than before. That has harmed SGD, unless it is damped.
     """
-    is_damped = gradients.is_damped and inner_steps * (count - 1) <= DAMPED_MAX_DRIFT
+    is_damped = gradients.is_damped and inner_steps * max(0, count - 1) ** 0.5 <= DAMPED_MAX_DRIFT
     is_protected = gradients.is_scale_invariant and (is_damped or inner_steps <= SCALE_INVARIANT_MAX_H)
     if response == "normalized" or (response == "linear" and is_protected):
         worth = discount(oversize, gradients.noise, NORMALIZED_STRIDE_RISK * max(inner_steps, USUAL_INNER_STEPS))

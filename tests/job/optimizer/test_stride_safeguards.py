@@ -61,9 +61,9 @@ def test_the_headroom_is_the_fall_of_the_rates(rates, headroom):
     ("response", "damping", "inner_steps", "passes"),
     [
         pytest.param("normalized", [False, False], 48, 1, id="Adam"),
-        pytest.param("linear", [True, True], 24, 1, id="damped SGD"),
-        pytest.param("linear", [True, True], 48, 1.41, id="rare merges"),
-        pytest.param("linear", [True, False], 24, 1.41, id="one worker does not damp"),
+        pytest.param("linear", [True, True], 12, 1, id="damped SGD"),
+        pytest.param("linear", [True, True], 16, 1.41, id="rare merges"),
+        pytest.param("linear", [True, False], 12, 1.41, id="one worker does not damp"),
         pytest.param("normalized", [False] * 16, 48, 2, id="many workers"),
     ],
 )
@@ -81,6 +81,6 @@ def test_a_fallen_rate_saves_further_batches_only_where_that_is_safe(response, d
 def test_a_normalized_model_learns_as_alone_from_half_of_the_batches(rate):
     script = scripts.NormalizedRegression()
     script.rate = rate
-    outcome = fleet.in_turn(script, 700, [1, 1], inner_steps=16)
+    outcome = fleet.in_turn(script, 700, [1, 1], inner_steps=12)
     assert outcome.share < 0.56
     assert outcome.loss < max(fleet.alone(script, seed).loss for seed in range(700, 705))
