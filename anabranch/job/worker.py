@@ -16,6 +16,7 @@ from anabranch.job.facts import JobFacts
 from anabranch.job.host_client import RESULT_TIMEOUT_S, HostClient, Turn
 from anabranch.job.memory_guard import MemoryGuard
 from anabranch.job.micro_batches import MicroBatchLoader
+from anabranch.job.optimizer.scaling import shortened_warmup
 from anabranch.job.optimizer.step import WHOLE, BatchPart, OptimizerStep
 from anabranch.job.part_tokens import PartTokens
 from anabranch.job.progress import EpochPosition, JobProgress
@@ -98,6 +99,7 @@ class JobWorker:
         self.result = JobResult(session._model, script.steps, rank_zero)
         self.evaluation = EvaluationCoordinator(self, session._model, rank_zero)
         self._progress.refresh()
+        self._joined_at = self.step
         own_first_step = max(self.to_job_step(self.step), self._progress.start_job_step)
         self.first_step = self._progress.to_script_step(self.agree("first step", own_first_step))
 
@@ -275,12 +277,17 @@ class JobWorker:
             self._stage = _Stage.UNRESERVED
         self.has_trained = True
         turn = self._turn
-        rate = self._session.warmup_factor * turn.boost
+        rate = self._warmup_factor() * turn.boost
         self.optimizer_step.begin(BatchPart(turn.size, self._admission.recipe.batch, rate, turn.factors))
         batches = self._peeked or self._loader.load(self.step)
         self._peeked = []
         self._memory_guard.begin_step(batches)
         return batches
+
+    def _warmup_factor(self) -> float:
+        if not self._admission.recipe.plain:
+            return self._session.warmup_factor
+        return shortened_warmup(self._session.warmup_factor, self._joined_at)
 
     @property
     def step_items(self) -> int:

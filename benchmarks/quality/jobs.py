@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader
 from anabranch._util.shuffle import Indices
 from anabranch.job.optimizer.fixed_scaling import can_boost
 from anabranch.job.optimizer.response import RESPONSE_SCHEMA, response_of, summarize
-from anabranch.job.optimizer.scaling import Scaling, noise_of
+from anabranch.job.optimizer.scaling import Scaling, noise_of, shortened_warmup
 from anabranch.job.optimizer.step import BatchPart, OptimizerStep
 from anabranch.job.splitting import choose_splitting
 from anabranch.job.token_weights import TokenWeights
@@ -48,6 +48,7 @@ class Script:
 
     store: TorchStore
     planner: StepPlanner | None = None
+    joined_at = 0
 
     def __init__(self, workload: Workload, trial: Trial, steps: int, examples: Any, stack: ExitStack) -> None:
         torch.manual_seed(trial.seed)
@@ -83,6 +84,8 @@ class Script:
         self._steps += 1
         if self.planner is not None:
             size, warmup = positions.size, min(1.0, self._steps / REWARM_STEPS) if self.cold else 1.0
+            if self.recipe.plain:
+                warmup = shortened_warmup(warmup, self.joined_at)
             factors = [self._scaling.next(size, *self.planner.stride)] if self.recipe.averaged else []
             self._step.begin(BatchPart(size, self.recipe.batch, boost * warmup, factors))
         for group in self._optimizer.param_groups:
@@ -140,6 +143,7 @@ def _share(scripts: list[Script], trial: Trial) -> Trained:
     def join(index: int, speed: float, leaves: float) -> None:
         script, batch = scripts[index], recipe.batch
         script.cold = world.state.tokens > 0
+        script.joined_at = int(world.status.done / batch) if world.status else 0
         sizes = choose_splitting(script.source, batch, model, spec.job.micro_batch, True, whole_steps=False).sizes()
         worker = world.join(f"w{index}", script, script.recipe, sizes, lambda items: STEP_S * items / batch / speed)
         worker.up_s = worker.down_s = worker.learner.upload_s = transfer_s

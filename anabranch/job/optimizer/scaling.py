@@ -17,6 +17,7 @@ from anabranch.queue.protocol.messages import MAX_TUNED_RATES, Capacity, JobStat
 
 MAX_NORM_RATIO = 4.0  # A worker with noisier gradients takes shorter steps, or its own copy might diverge.
 MIN_CHANGE = 1.05  # A factor changes only by more than this, because a compiled optimizer may compile each new rate.
+FULL_WARMUP_FROM = 200  # A worker that joins before this step warms up faster, in proportion.
 
 
 @dataclass(frozen=True)
@@ -74,6 +75,14 @@ class Scaling:
         """Return the expected norm of the gradient of batch ÷ `division` items, relative to the whole batch's."""
         noise = self.noise.scale / self.batch
         return math.sqrt((1 + noise * division) / (1 + noise))
+
+
+def shortened_warmup(factor: float, joined_at: int) -> float:
+    """Return the factor on the rate of a late worker, given that of its session.
+
+    Nobody makes up for the progress that a warm-up loses, which would be much of a short job.
+    """
+    return min(1.0, factor * max(1.0, FULL_WARMUP_FROM / max(1, joined_at)))
 
 
 def noise_of(scalings: Iterable[Scaling]) -> float:

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 import anabranch
 from anabranch.job.optimizer.gradient_noise import GradientNoise
 from anabranch.job.optimizer.response import OptimizerResponse, response_of
-from anabranch.job.optimizer.scaling import Factors, Scaling
+from anabranch.job.optimizer.scaling import Factors, Scaling, shortened_warmup
 from anabranch.job.optimizer.step import BatchPart, OptimizerStep
 from anabranch.merge.next_version import VersionData, next_version
 from anabranch.model import layout_for, merger_for
@@ -161,6 +161,11 @@ def test_the_rate_rises_only_as_adam_forgets_the_steps_before_the_others_joined(
 @pytest.mark.parametrize(("noise", "rate"), [(0, 1), (64, 1.6), (1e12, 2)])
 def test_whole_batches_take_longer_steps_only_as_far_as_they_remove_noise(noise, rate):
     assert scaling_of(OptimizerResponse(), noise).next(64, 2, 256).rate == pytest.approx(rate)
+
+
+@pytest.mark.parametrize(("joined_at", "lost_steps"), [(6, 0), (40, 1.5), (200, 9.5), (5000, 9.5)])
+def test_a_late_workers_warm_up_loses_little_of_a_short_job(joined_at, lost_steps):
+    assert sum(1 - shortened_warmup(step / 20, joined_at) for step in range(1, 21)) == pytest.approx(lost_steps)
 
 
 def test_a_tiny_part_takes_shorter_steps():
