@@ -31,7 +31,7 @@ _OUTSIDE = "outside"
 _NETWORK = "UNC"
 _CACHE_NAMES = (".cache", ".locks", "__pycache__", "site-packages")
 _HUB_PREFIXES = ("models--", "datasets--")
-CACHE_VARIABLES = (
+_CACHE_VARIABLES = (
     "HF_HOME",
     "HF_HUB_CACHE",
     "HF_DATASETS_CACHE",
@@ -101,7 +101,7 @@ class PrivateFiles:
         self._deleted = _PathLog(own_folder)
         shared = [tempfile.gettempdir(), sys.prefix, sys.base_prefix, os.path.dirname(own_folder)]
         shared += [os.path.expanduser(name) for name in ("~/.triton", "~/.matplotlib")]
-        shared += filter(None, map(os.environ.get, CACHE_VARIABLES))
+        shared += filter(None, map(os.environ.get, _CACHE_VARIABLES))
         self._shared = {os.path.normcase(os.path.realpath(folder)) for folder in shared}
 
     def private_path(self, path: str) -> str:
@@ -181,7 +181,12 @@ class PrivateFiles:
         """Like `for_writing`, with a copy of the user's file. A folder's copy is empty."""
         private = self.for_writing(path)
         if not os.path.lexists(private) and self._is_visible(path):
-            shutil.copy2(path, private)
+            partial = f"{private}.{os.getpid()}.part"  # A loader's processes may all open a database at once.
+            shutil.copy2(path, partial)
+            if os.path.lexists(private):
+                os.unlink(partial)
+            else:
+                os.replace(partial, private)
         return private
 
     def for_moving(self, path: str) -> str:

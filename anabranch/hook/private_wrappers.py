@@ -37,7 +37,7 @@ LIBRARIES: dict[str, list[tuple[str, int, str, str]]] = {
     "safetensors": [("serialize_file", 1, "filename", WRITES)],
     "safetensors.torch": [("load_file", 0, "filename", READS)],
     "cv2": [("imwrite", 0, "filename", WRITES), ("imread", 0, "filename", READS)],
-    "pyarrow": [("memory_map", 0, "path", READS)],
+    "pyarrow": [("memory_map", 0, "path", READS), ("input_stream", 0, "source", READS)],
     "pyarrow.parquet": [("write_table", 1, "where", WRITES), ("read_table", 0, "source", READS)],
     "sqlite3.dbapi2": [("connect", 0, "database", CHANGES)],
     "_winapi": [("CopyFile2", 0, "existing_file_name", READS), ("CopyFile2", 1, "new_file_name", WRITES)],
@@ -111,6 +111,7 @@ class PrivateWrappers:
         if not self._files.is_first:
             reading = partial(self._call, 0, "path", READS)
             calls |= dict.fromkeys(("stat", "lstat", "access", "readlink", "chdir", "listxattr"), reading)
+            calls["statvfs"] = reading
             calls |= dict.fromkeys(("chmod", "utime", "truncate", "chflags"), partial(self._call, 0, "path", CHANGES))
             calls |= dict.fromkeys(("remove", "unlink", "rmdir"), self._remove)
             calls |= {"listdir": self._list, "scandir": self._scan}

@@ -11,8 +11,9 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from stat import S_ISREG
 
 from anabranch._util.system import memory
 from anabranch._util.system.signals import calling_in_loop
@@ -25,6 +26,7 @@ from anabranch.hook import marks
 from anabranch.hook.brief import files
 from anabranch.hook.brief.brief_run import BriefRun
 from anabranch.hook.file_layout import FileLayout
+from anabranch.hook.file_stamps import files_in
 from anabranch.host.up import Led, lead, run_stored
 from anabranch.launch.ssh.release import module_arguments
 from anabranch.launch.ssh.remote import folder as worker_folder
@@ -49,21 +51,24 @@ class BriefMeasurement:
         self._observer = BriefObserver()
         self._signal = ""
         self._host_bytes = 0
+        self._started_at = 0.0
 
     async def run(self) -> ScriptProfile | int:
         """Return the profile, or the exit status after an interruption. Raises `UsageError`."""
         spec = load_spec(overrides=[f"name={_RUN}"])
         temporary = tempfile.TemporaryDirectory(prefix="anabranch-", ignore_cleanup_errors=True)
-        with calling_in_loop(self._interrupt), temporary:
+        with calling_in_loop(self._interrupt), temporary, ExitStack() as stack:
             folder = Path(temporary.name).resolve()  # noqa: ASYNC240
             options = ServerOptions(folder / "server", password=secrets.token_hex(16), appendfsync="off")
+            surroundings = stack.enter_context(protection.surroundings(folder, self._arguments, self._own_folder))
+            self._started_at = time.time()
             async with EmbeddedServer(options) as server:
                 url = RunUrl.parse(f"{server.url}?run={_RUN}")
-                writable = protection.writable(folder, self._own_folder)
-                run = BriefRun(str(folder), str(url), os.getpid(), writable, "" if self._own_folder else os.getcwd())
+                project = "" if self._own_folder else os.getcwd()
+                run = BriefRun(str(folder), str(url), os.getpid(), surroundings.writable, project)
                 async with lead(url, spec, None, LeadOptions(page=None)) as host:
                     await run_stored(host, asyncio.Event())
-                    with self._launched(run) as launcher:
+                    with self._launched(run, surroundings) as launcher:
                         await self._watch(run, host, server, launcher)
                         status = None if run.is_over else launcher.poll()
             return self._result(run, status)
@@ -72,12 +77,12 @@ class BriefMeasurement:
         self._signal = signal_name
 
     @contextmanager
-    def _launched(self, run: BriefRun) -> Iterator[subprocess.Popen[bytes]]:
+    def _launched(self, run: BriefRun, surroundings: protection.Surroundings) -> Iterator[subprocess.Popen[bytes]]:
         """In a session of its own, the script does not get the user's Ctrl-C."""
-        variables = os.environ | protection.variables(Path(run.folder)) | run.as_variables()
+        variables = os.environ | surroundings.variables | run.as_variables()
         variables |= {URL_VARIABLE: run.url, "PYTHONUNBUFFERED": "1"}
-        command = [sys.executable, *module_arguments("anabranch"), "launch", *self._arguments]
-        with subprocess.Popen(command, env=variables, start_new_session=True) as launcher:
+        command = [sys.executable, *module_arguments("anabranch"), "launch", *surroundings.arguments]
+        with subprocess.Popen(command, cwd=surroundings.start, env=variables, start_new_session=True) as launcher:
             try:
                 yield launcher
             finally:
@@ -122,7 +127,7 @@ class BriefMeasurement:
             when = f"after about {count_text(steps, 'step')}" if steps else "before any step was measured"
             return (
                 f"the command has ended {when}. Its error is above. If it trains alone, see what a brief run "
-                "changes (docs/guides/estimate.md). For `Permission denied`, `--on local` gives it a copy to write in"
+                "changes (docs/guides/estimate.md). For `Permission denied`, `--on local` gives it a full copy"
             )
         if steps and not self._observer.has_job:
             return "the script joins as an independent worker. `anabranch simulate` describes those"
@@ -142,6 +147,9 @@ class BriefMeasurement:
             changed = worker_folder.changed_files(FileLayout.read(self._own_folder), state)
             downloads = marks.stamps_at_first_join(self._own_folder) or {}
             sizes += [status.st_size for name, status in changed.items() if name not in downloads]
+        else:
+            in_copy = [status for _, status in files_in(Path(run.folder, protection.COPY)) if S_ISREG(status.st_mode)]
+            sizes += [status.st_size for status in in_copy if status.st_mtime > self._started_at]
         return sum(sizes)
 
 

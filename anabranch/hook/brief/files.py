@@ -1,7 +1,7 @@
-"""Lets the script of a brief run read the user's files, and diverts its changes into the temporary folder.
+"""Diverts a brief run's changes outside its copy of the project into the temporary folder.
 
-It gets the view that `private_files.py` gives a further worker. `launch/local/write_limits.py` stops the writes that
-bypass these wrappers.
+The script gets the view that `private_files.py` gives a further worker. `launch/local/write_limits.py` stops the
+writes that bypass these wrappers.
 """
 
 from __future__ import annotations
@@ -108,4 +108,12 @@ class DivertingWrappers(PrivateWrappers):
                 self._files.hide(meant)
         else:
             super()._remove(remove, path, **named)
+        self._real_folders.clear()
+
+    def _remove_tree(self, remove: Any, path: Any, *args: Any, **named: Any) -> None:
+        """The copy of the project has links in place of large folders."""
+        if named.get("dir_fd") is None and os.path.islink(path) and os.path.isdir(path):
+            os.unlink(path)
+        else:
+            super()._remove_tree(remove, path, *args, **named)
         self._real_folders.clear()

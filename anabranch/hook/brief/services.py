@@ -33,13 +33,13 @@ def _disable_wandb(wandb: ModuleType) -> None:
         wrap_function(wandb, "init", init)
 
 
-def _divert_mlflow(registry: ModuleType) -> None:
-    """Every client gets its store here, whichever server the script has named."""
+def _divert_mlflow(kind: str, registry: ModuleType) -> None:
+    """Every client gets its store of runs or of models here, whichever server the script has named."""
     uri = Path(tempfile.gettempdir(), "mlruns").as_uri()
     os.environ["MLFLOW_ALLOW_FILE_STORE"] = "true"
     for name in ("MLFLOW_RUN_ID", "MLFLOW_EXPERIMENT_ID"):
         os.environ.pop(name, None)
-    wrap_function(registry.TrackingStoreRegistry, "get_store", lambda get, self, *_, **__: get(self, uri, uri))
+    wrap_function(getattr(registry, kind), "get_store", lambda get, self, *_, **__: get(self, uri, uri))
 
 
 def _disable_pushes(hub: ModuleType) -> None:
@@ -64,6 +64,7 @@ def _pretend(hub: ModuleType, method: Any, api: Any, /, *args: Any, **named: Any
 #: What to do with each module once it is imported.
 AFTER_IMPORT: dict[str, Callable[[ModuleType], None]] = {
     "wandb": _disable_wandb,
-    "mlflow.tracking._tracking_service.registry": _divert_mlflow,
+    "mlflow.tracking._tracking_service.registry": partial(_divert_mlflow, "TrackingStoreRegistry"),
+    "mlflow.tracking._model_registry.registry": partial(_divert_mlflow, "ModelRegistryStoreRegistry"),
     "huggingface_hub.hf_api": _disable_pushes,
 }

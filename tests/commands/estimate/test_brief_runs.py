@@ -197,8 +197,9 @@ def test_a_script_that_never_trains_is_told_so(capfd):
 
 @pytest.mark.skipif(not write_limits.is_available(), reason="the kernel lacks Landlock")
 def test_other_programs_cannot_change_the_project():
+    real = f"{Path.cwd().parent}/'project'"  # Without the quotes, this path would be replaced by that of the copy.
     with pytest.raises(UsageError, match="--on local"):
-        measure("", "echo > best.pt; mv best.pt old.pt; rm best.pt; mkdir out")
+        measure("", f"rm best.pt; cd {real}; echo > best.pt; mv best.pt old.pt; rm best.pt; mkdir out")
 
 
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGKILL, -9)])

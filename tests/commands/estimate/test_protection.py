@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from anabranch.commands.estimate import protection
+from anabranch.commands.estimate import caches, linked_copy, protection
 from anabranch.errors import UsageError
 from anabranch.hook.brief.brief_run import BriefRun
 from anabranch.hook.options import STARTUP
@@ -55,6 +55,7 @@ mlflow.set_tracking_uri(os.environ["HF_ENDPOINT"])
 mlflow.set_experiment("mine")
 with mlflow.start_run():
     mlflow.log_metric("loss", 1)
+mlflow.MlflowClient().create_registered_model("mine")
 name = huggingface_hub.create_repo("model", exist_ok=True).repo_id
 assert huggingface_hub.upload_folder(repo_id=name, folder_path=".", run_as_future=True).done()
 huggingface_hub.HfApi().upload_file(repo_id=name, path_or_fileobj=b"", path_in_repo="a")
@@ -71,19 +72,26 @@ def project(tmp_path, monkeypatch):
     write(tmp_path / "user/outside", "old.pt", *(f"{name}.pt" for name in "abcde"))
     monkeypatch.chdir(tmp_path / "user/project")
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    for variable in ("HF_HOME", "TORCH_HOME", "XDG_CACHE_HOME", *caches.by_variable()):
+        monkeypatch.delenv(variable, raising=False)
     return Path.cwd()
 
 
 def run_without_landlock(code, folder, variables=()):
     folder.mkdir()
-    run = BriefRun(str(folder), "", os.getpid(), protection.writable(folder, ""), os.getcwd())
-    paths = {"PYTHONPATH": os.pathsep.join([str(STARTUP), *sys.path])}
-    environment = os.environ | dict(variables) | protection.variables(folder) | run.as_variables() | paths
-    subprocess.run([sys.executable, "-c", code], env=environment, check=True, timeout=4 * PATIENCE_S)
+    with protection.surroundings(folder, []) as found:
+        run = BriefRun(str(folder), "", os.getpid(), found.writable, os.getcwd())
+        paths = {"PYTHONPATH": os.pathsep.join([str(STARTUP), *sys.path])}
+        environment = os.environ | dict(variables) | found.variables | run.as_variables() | paths
+        command = [sys.executable, "-c", code]
+        subprocess.run(command, cwd=found.start, env=environment, check=True, timeout=4 * PATIENCE_S)
 
 
 @pytest.mark.processes
-def test_a_script_sees_its_own_changes_and_the_user_none(project, tmp_path):
+@pytest.mark.parametrize("limit", ["", "MAX_FILE_BYTES", "MAX_FOLDER_ENTRIES"])
+def test_a_script_sees_its_own_changes_and_the_user_none(project, tmp_path, monkeypatch, limit):
+    if limit:  # The copy then has links in place of the files, or of the folders.
+        monkeypatch.setattr(linked_copy, limit, 0)
     (project / "linked").symlink_to("../outside")
     before = contents(project.parent)
     run_without_landlock(CHANGES, tmp_path / "run")
@@ -105,12 +113,71 @@ def test_no_service_gets_a_request_although_the_script_insists(project, tmp_path
     assert not requests
 
 
-def test_a_cache_that_contains_the_project_is_protected(project, tmp_path, monkeypatch):
-    monkeypatch.setenv("HF_HOME", str(project.parent))
-    monkeypatch.setenv("TORCH_HOME", str(tmp_path / "models"))
-    writable = protection.writable(tmp_path / "run", "")
-    assert str(tmp_path / "models") in writable
-    assert str(project.parent) not in writable
+@pytest.mark.processes
+def test_other_programs_and_imports_find_what_the_script_has_written(project, tmp_path):
+    code = """
+import multiprocessing.connection, os
+os.makedirs("cache")
+with open("cache/generated.py", "w") as file:
+    file.write("VALUE = 7")
+from cache.generated import VALUE
+assert os.statvfs("cache") and os.system("grep -q 7 cache/generated.py && echo y > log.txt") == 0
+assert open("log.txt").read() == "y\\n"
+multiprocessing.connection.Listener(family="AF_UNIX").close()
+"""
+    before = contents(project.parent)
+    run_without_landlock(code, tmp_path / ("long" * 20))
+    assert contents(project.parent) == before
+
+
+def is_writable(path, found):
+    return any(path.is_relative_to(folder) for folder in found.writable)
+
+
+@pytest.fixture
+def run_folder(tmp_path):
+    (tmp_path / "run").mkdir()
+    return tmp_path / "run"
+
+
+@pytest.mark.parametrize("variable", ["HF_HOME", "TORCH_HOME", "XDG_CACHE_HOME", *caches.by_variable()])
+def test_a_model_beside_a_cache_is_protected(project, tmp_path, run_folder, monkeypatch, variable):
+    scratch = tmp_path / "scratch"
+    write(scratch, "runs/first/best.pt")
+    before = contents(scratch)
+    monkeypatch.setenv(variable, str(scratch))
+    with protection.surroundings(run_folder, []) as found:
+        assert not is_writable(scratch / "runs/first/best.pt", found)
+    assert contents(scratch) == before
+
+
+def test_only_the_libraries_own_folders_of_the_usual_cache_are_open(project, tmp_path, run_folder):
+    cache = tmp_path / "home/.cache"
+    names = ["whisper/tiny.pt", "nanochat/model.pt", "huggingface/lerobot/model.pt"]
+    write(cache, *names)
+    with protection.surroundings(run_folder, []) as found:
+        assert [name for name in names if is_writable(cache / name, found)] == ["whisper/tiny.pt"]
+        assert is_writable(cache / "huggingface/hub/models--new", found)
+
+
+@pytest.mark.parametrize(("output", "is_open"), [("elsewhere", True), ("scratch/new", False)])
+def test_a_cache_is_copied_if_the_command_writes_into_it(project, tmp_path, run_folder, monkeypatch, output, is_open):
+    scratch = tmp_path / "scratch"
+    write(scratch, "models--base/model.safetensors")
+    monkeypatch.setenv("HF_HUB_CACHE", str(scratch))
+    words = ["--model", f"{scratch}/models--base", f"--output_dir={tmp_path / output}"]
+    with protection.surroundings(run_folder, words) as found:
+        assert is_writable(scratch, found) == is_open
+        seen = Path(found.variables.get("HF_HUB_CACHE", scratch))
+        assert is_writable(seen, found)
+        assert (seen / "models--base/model.safetensors").read_text() == "x"
+
+
+def test_a_cache_that_contains_the_project_is_protected(project, run_folder, monkeypatch):
+    monkeypatch.setenv("HF_DATASETS_CACHE", str(project.parent))
+    with protection.surroundings(run_folder, [f"--out={project}/out"]) as found:
+        assert not is_writable(project, found)
+        assert found.arguments == [f"--out={found.start}/out"]
 
 
 def test_without_landlock_a_shell_script_needs_a_copy(monkeypatch):
