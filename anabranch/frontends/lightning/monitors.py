@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from anabranch.frontends.lightning.checkpoint_names import CheckpointNames
 from anabranch.frontends.lightning.checkpoints import progress_of, read_checkpoint
 from anabranch.frontends.lightning.checks import callbacks_of_kind
 from anabranch.frontends.lightning.validation import divide_validation
@@ -64,9 +65,11 @@ class Monitors:
         self._validation_losses: dict[int, float | None] = {}  # by step, until the callback ranks that step
         self._saved_at = -1  # the step at which the last checkpoint was due
         self._saved: dict[str, int] = {}  # the step of each checkpoint, by path
+        self._written: set[str] = set()  # those whose save was not skipped
         self._provisional: set[str] = set()  # the checkpoints that were saved without the final model
         self._unsaved: dict[Any, tuple[str, dict[str, Any]]] = {}  # each saver's best path and its progress
         self._savers = callbacks_of_kind(trainer, "ModelCheckpoint")
+        self._names = [CheckpointNames(saver, number, worker, stack) for number, saver in enumerate(self._savers)]
         monitors = [
             callback for callback in (*callbacks_of_kind(trainer, "EarlyStopping"), *self._savers) if callback.monitor
         ]
@@ -254,6 +257,7 @@ class Monitors:
             for saver in is_best_of:
                 self._unsaved.pop(saver, None)
             worker.note_checkpoint(step)
+            self._written.add(str(path))
             with worker.paused():
                 original(path, *args, **named)
         else:
@@ -263,10 +267,12 @@ class Monitors:
     def settle_checkpoints(self) -> None:
         """Give the last checkpoints the final weights, and the best one those of the run's best checkpoint."""
         trainer = self._trainer
-        for saver in self._savers:
+        for saver, names in zip(self._savers, self._names, strict=True):
             newest = {saver.save_last is True and saver.last_model_path, not saver.monitor and saver.best_model_path}
             for path in sorted(filter(None, {*newest, *saver.best_k_models})):
                 is_stale = self._saved.get(path) == self._step() and path in self._provisional
+                is_last = saver.save_last is True and path == saver.last_model_path
+                is_stale |= is_last and names.is_from_earlier_start(path) and path not in self._written
                 if is_stale or (path in newest and not saver.file_exists(path, trainer)):
                     self._write_weights(saver, path)
         # The run's checkpoints lack the average that such a callback validates.
@@ -279,6 +285,8 @@ class Monitors:
             if saver.best_model_path and not saver.file_exists(saver.best_model_path, trainer):
                 log.warning("the best checkpoint by %s was saved only on other workers", saver.monitor)
                 saver.best_model_path = ""
+        for names in self._names:
+            names.finish()
 
     def _settle_best(self, saver: Any) -> None:
         worker = self._worker

@@ -68,6 +68,7 @@ FACTS: dict[str, Content] = {
     "whole micro-batches": "numbers",  # A check has found that the loss is not a mean (`job/loss_checks.py`).
     r"rates at \d+": "numbers",  # a sample of the learning rates (`job/optimizer/rate_checks.py`)
     r"checkpoint at \d+": "numbers",  # A worker has saved a checkpoint of this job.
+    "id of the checkpoints": "numbers",  # a random number (`lightning/checkpoint_names.py`)
     r"end of epoch \d+|last step": "numbers",  # where the script has skipped the rest of an epoch, or has stopped
     "averaged model": "own",  # the weights that a script's own averaging gave
     "average or copy .+": "own",  # the final value of tensors that a plain loop keeps beside its model

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -16,6 +17,7 @@ from anabranch.frontends.trainers import callback_base
 from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notice import ShutdownNotice
 from tests.support.harness import bench, make_spec
+from tests.support.planned_launch import write
 from tests.support.training.sessions import estimate_usual_norms, give_every_worker, measure_pure_noise, run_model
 from tests.support.wait import wait_until
 
@@ -249,6 +251,37 @@ async def test_a_worker_that_left_an_epoch_later_than_the_job_is_not_stopped_for
         with AnabranchCallback(run.url, share_job=True) as callback:
             await asyncio.to_thread(trainer_of(tmp_path, callback, max_epochs=2).fit, Skipping(), data)
     assert steps == compared
+
+
+@pytest.mark.parametrize("earlier_run", [[], ["best.ckpt", "last.ckpt"]])
+async def test_a_restarted_script_continues_its_checkpoints_under_their_names(
+    run_url, run_name, tmp_path, monkeypatch, earlier_run
+):
+    class Validated(Module):
+        def validation_step(self, batch):
+            self.log("val_loss", -float(self.current_epoch))
+
+    def fit(folder, url=None):
+        saver = lightning.callbacks.ModelCheckpoint(folder, "best", monitor="val_loss", save_last=True)
+        data = torch.utils.data.DataLoader([torch.ones(2)] * 6)
+        torch.manual_seed(0)
+        with AnabranchCallback(url, share_job=True) if url else nullcontext(lightning.Callback()) as callback:
+            trainer = lightning.Trainer(accelerator="cpu", logger=False, max_epochs=5, callbacks=[saver, callback])
+            trainer.fit(Validated(), data, data)
+
+    def steps_in(folder):
+        return {file.name: file.stat().st_size and torch.load(file)["global_step"] for file in folder.iterdir()}
+
+    for folder in ("alone", "shared"):
+        write(tmp_path / folder, *earlier_run, text="")
+    await asyncio.to_thread(fit, tmp_path / "alone")
+    async with bench(run_url, spec_of(run_name)) as run:
+        with monkeypatch.context() as patch:
+            patch.setattr(JobWorker, "compare_rates", lambda _, step: 1 / (step < 14))
+            with pytest.raises(ZeroDivisionError):
+                await asyncio.to_thread(fit, tmp_path / "shared", run.url)
+        await asyncio.to_thread(fit, tmp_path / "shared", run.url)
+    assert steps_in(tmp_path / "shared") == steps_in(tmp_path / "alone")
 
 
 @pytest.mark.parametrize(("measured", "limit"), [(True, 0.00141), (False, 0.002)])
