@@ -72,7 +72,9 @@ def check_file(own_folder: str, file: Any, mode: str) -> None:
         return
     with io.FileIO(file) as placeholder:
         stays_at_home = placeholder.read() == marks.NAME_ONLY
-    if stays_at_home and "a" in mode and "+" not in mode:  # The launcher keeps the earlier part of such a log.
+    is_log = "a" in mode and "+" not in mode  # The launcher keeps its earlier part.
+    is_model_card = os.path.basename(os.fsdecode(file)) == "README.md"  # PEFT reads it only to rewrite it.
+    if stays_at_home and (is_log or is_model_card):
         os.truncate(file, 0)
         return
     with suppress(OSError):  # The launcher finds the file by this time, which not every file system sets itself.

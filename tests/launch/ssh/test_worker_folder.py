@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from anabranch.hook import marks
+from anabranch.hook import guards, marks
 from anabranch.hook.file_stamps import stamp
 from anabranch.launch.ssh.outputs import returned
 from anabranch.launch.ssh.plan import project
@@ -95,6 +95,16 @@ def test_an_earlier_output_is_a_placeholder_until_it_is_needed(worker):
     assert worker.start("1", "--output_dir", "out", sends_outputs=True) == ["out/weights"]
     assert (worker.project / "out/weights").stat().st_size == LARGE
     assert worker.written() == {}
+
+
+def test_a_model_card_that_stays_at_home_can_be_rewritten(tmp_path, monkeypatch):
+    halts = []
+    monkeypatch.setattr(guards, "_halt", lambda _folder, mark, _reason: halts.append(mark))
+    for name, expected in (("README.md", []), ("adapter_model.bin", [marks.NEEDS_OUTPUTS])):
+        (tmp_path / name).write_bytes(marks.NAME_ONLY)
+        guards.check_file(str(tmp_path), tmp_path / name, "r")
+        assert halts == expected
+    assert (tmp_path / "README.md").read_text() == ""
 
 
 def test_an_output_folder_that_cannot_be_written_is_found(worker, monkeypatch):

@@ -24,7 +24,7 @@ from anabranch.launch.ssh.remote.folder import ancestry, overlaps
 
 MAX_NAMES = 20_000  # of one output folder that is not approved. The check notices a script that needs more.
 
-_RECORDS = (".csv", ".tsv", ".json", ".jsonl", ".log", ".txt", ".yaml", ".yml")
+_RECORDS = (".csv", ".tsv", ".json", ".jsonl", ".log", ".md", ".txt", ".yaml", ".yml")
 _UPWARD_PATH = re.compile(r"(?<![\w./])(?:\.\./)+\w[\w./-]*")
 
 
