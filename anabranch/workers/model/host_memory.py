@@ -7,10 +7,11 @@ from pathlib import Path
 
 from anabranch._util.system import memory
 
-#: For versions 2 and 1 of control groups: their folder, the file with the limit, and the field of the memory in use.
+#: For versions 2 and 1 of control groups: their folder, the file with the limit, and the fields of the memory in use.
+#: The second field has the files of a tmpfs, which the system cannot drop as it does cached ones.
 _GROUPS = {
-    "": ("sys/fs/cgroup", "memory.max", "anon"),
-    "memory": ("sys/fs/cgroup/memory", "memory.limit_in_bytes", "total_rss"),
+    "": ("sys/fs/cgroup", "memory.max", ("anon", "shmem")),
+    "memory": ("sys/fs/cgroup/memory", "memory.limit_in_bytes", ("total_rss", "total_shmem")),
 }
 
 
@@ -33,11 +34,12 @@ def _left_in_groups(root: Path) -> Iterator[int]:
         _, controller, path = line.split(":", 2)
         if controller not in _GROUPS:
             continue
-        top, limit_file, used_field = _GROUPS[controller]
+        top, limit_file, used_fields = _GROUPS[controller]
         group = Path(path.lstrip("/"))
         for folder in (root / top / folder for folder in (group, *group.parents)):
             try:
-                yield int((folder / limit_file).read_text()) - _field(folder / "memory.stat", used_field)
+                used = sum(_field(folder / "memory.stat", name) for name in used_fields)
+                yield int((folder / limit_file).read_text()) - used
             except (OSError, ValueError):  # The group has no limit, or a container hides it.
                 continue
 
