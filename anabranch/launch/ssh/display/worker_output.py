@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections import deque
 
 from anabranch.launch.ssh.context import LaunchContext
-from anabranch.launch.ssh.machines.environment import OTHER_WAYS
+from anabranch.launch.ssh.display import crash_hints
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.remote_process import RECENT_LINES
-from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.remote import foreign_output
 from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState
 
@@ -24,6 +23,7 @@ class WorkerOutput:
         self._shown: RemoteWorker | None = None
         self._printed = deque[str](maxlen=5 * RECENT_LINES)
         self._error_lines: set[str] = set()  # lines that another worker need not repeat
+        self._hints: set[str] = set()  # that have been shown
         self._gpu_warnings: set[str] = set()  # the machines whose unusable GPU has been named
 
     def line(self, worker: RemoteWorker, line: str) -> None:
@@ -65,48 +65,20 @@ class WorkerOutput:
         if foreign_output.exception_line(error) not in self._printed:
             for line in error:
                 self._print(line)
-        is_first = not self._error_lines
         self._error_lines.update(error)
         log = self._launch.folder.shown(worker.process.log)
         self._screen.notify(f"{worker.name}: the script has failed with exit status {worker.status}; see {log}")
-        if is_first:
-            for hint in self._hints(worker):
+        for hint in crash_hints.hints_for(self._launch, worker, error):
+            if hint not in self._hints:
+                self._hints.add(hint)
                 self._screen.notify(hint)
 
-    def _hints(self, worker: RemoteWorker) -> list[str]:
-        """Name what the script has here but not on the machine, since any of it may explain the failure."""
-        project = self._launch.project
-        plan = self._launch.plan
-        hints = []
-        if worker.inputs.problem:
-            return [worker.inputs.problem]
-        if worker.has_trained or plan.missing_inputs:
-            return []
-        left_out = [project.as_typed(path) for path in (*project.ignored, *project.keys)]
-        left_out += [named.path for named in project.inputs.pending if not named.is_output]
-        if left_out:  # Compiled code seeks its files unnoticed.
-            hints.append(f"if the script needs something that was not sent ({list_some(left_out)}), add --send PATH")
-        replaced = worker.machine.installation.replaced
-        if replaced:
-            hints.append(
-                f"the script got newer versions than {list_some(replaced)}, because Anabranch needs them. If it "
-                "fails for that reason, upgrade those packages and the ones that are built on them in your "
-                "environment"
-            )
-        if plan.withheld_logins:
-            hints.append(f"if the script needs your login ({list_some(plan.withheld_logins)}), add --send-logins")
-        if worker.has_placeholders:
-            output = project.as_typed(project.placeholders[0])
-            hints.append(f"if it needs the earlier output {output}, add --send for that folder")
-        missing = [*worker.machine.installation.left_out, *plan.packages.local_only]
-        if missing:
-            hints.append(f"{worker.machine.name} lacks {list_some(missing)}. If the script needs that, {OTHER_WAYS}")
-        elif plan.packages.files and not plan.packages.follows_local:
-            hints.append(
-                f"the machines have only the packages of {plan.packages.source}. If the script needs more, "
-                "`--packages installed` gives them all of yours"
-            )
-        return hints
+    def name_failures(self, workers: list[RemoteWorker]) -> None:
+        """Say at the end which workers have failed, since their own messages may be hours old."""
+        failures = [f"{one.name} ({one.problem})" for one in workers if one.state == WorkerState.LOST]
+        failures += [f"{one.name} (exit status {one.status})" for one in workers if one.state == WorkerState.FAILED]
+        if failures:
+            self._screen.notify(f"these workers have failed: {', '.join(failures)}")
 
     def unusable_gpu(self, machine: Machine, *, trains: bool) -> None:
         """Say once for each machine that torch cannot use its GPU."""

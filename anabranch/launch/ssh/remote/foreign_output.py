@@ -7,6 +7,7 @@ of Anabranch's own. It needs only the standard library, because `install.py` use
 from __future__ import annotations
 
 import re
+from enum import Enum
 
 # --- ssh, rsync and the shell -----------------------------------------------------------------------------
 
@@ -120,3 +121,27 @@ def exception_line(lines: list[str]) -> str:
             if not line.startswith(" "):
                 return line
     return lines[-1] if lines else ""
+
+
+class Cause(Enum):
+    """The kinds of errors that a script may get on another machine. Each value matches their words."""
+
+    MEMORY = r"out ?of ?memory|MemoryError|ALLOC_FAILED|can't allocate memory"
+    TERMINAL = r"EOF when reading a line|BdbQuit|Inappropriate ioctl|not a (tty|terminal)"
+    FILE = (
+        r"no such file|not found|FileNotFound|not exist|OSError|UnpicklingError|SafetensorError"
+        r"|(can't|cannot|could not|failed to|unable to) (open|read|find|load)|NoneType|\bempty\b|num_samples=0"
+    )
+    LOGIN = r"\b40[13]\b|gated|\btoken\b|log ?in\b|api.?key|authenticat|unauthorized"
+    PACKAGE = (
+        r"ImportError|ModuleNotFound|PackageNotFound|command not found|: not found|pip install|not installed"
+        r"|module .* has no attribute|unexpected keyword|incompatib|undefined symbol"
+    )
+
+
+def likely_causes(lines: list[str]) -> set[Cause]:
+    """Return the kinds that an error's messages suggest. The frames of its traceback do not count."""
+    if traceback_starts(lines):
+        lines = [line for line in lines if not line.startswith(" ")]
+    text = "\n".join(lines)
+    return {cause for cause in Cause if re.search(cause.value, text, re.IGNORECASE)}
