@@ -17,6 +17,7 @@ from pathlib import Path
 from anabranch.hook import timeline
 from anabranch.hook.file_layout import FileLayout
 from anabranch.hook.file_stamps import stamp
+from anabranch.hook.startup.sitecustomize import VARIABLE
 
 RUNNING = "running"  # The keeper's command has not ended.
 JOINED = "joined"  # The script has joined a job.
@@ -31,6 +32,10 @@ SAVED = "saved"  # It has saved a file since it joined, by a function that `save
 SAVING = "saving"  # Its current save is known to be incomplete (`save_tracker.py`).
 NEEDS_ALL_GPUS = "needs-all-gpus"
 NEEDS_OUTPUTS = "needs-outputs"  # It has tried to read a placeholder.
+SKIPPED_PUSH = "skipped-push"  # Its latest push to the Hub was not made.
+STANDS_BY = "stands-by"  # Another worker writes the job's run in a tracker.
+#: The job's uploads are complete only if another worker finishes.
+LEFT_UPLOADS = frozenset({SKIPPED_PUSH, STANDS_BY})
 #: The script cannot go on as it was started.
 HALTING = frozenset({NEEDS_ALL_GPUS, NEEDS_OUTPUTS})
 
@@ -66,6 +71,15 @@ def remove(own_folder: str, mark: str) -> None:
         Path(own_folder, _FOLDER, mark).unlink()
         if mark == CATCHING_UP:
             timeline.add(own_folder, CAUGHT_UP)
+
+
+def set_own(mark: str, *, is_set: bool) -> None:
+    """Leave or remove a mark of the worker whose script this process is, if there is one."""
+    own_folder = json.loads(os.environ.get(VARIABLE) or "{}").get("own_folder")
+    if own_folder and is_set:
+        add(own_folder, mark)
+    elif own_folder:
+        remove(own_folder, mark)
 
 
 def clear(own_folder: str) -> None:

@@ -152,13 +152,8 @@ def starts_again() -> bool:
 
 def note_lead(*, is_lead: bool) -> None:
     """Tell `launch --on` whether to prefer this worker's files, from which alone its script can resume."""
-    options = launched()
-    if options is not None and options.own_folder:
-        marks.add(options.own_folder, marks.OWN_CHECKPOINTS)
-        if is_lead:
-            marks.add(options.own_folder, marks.DECIDES)
-        else:
-            marks.remove(options.own_folder, marks.DECIDES)
+    marks.set_own(marks.OWN_CHECKPOINTS, is_set=True)
+    marks.set_own(marks.DECIDES, is_set=is_lead)
 
 
 def note_about_files(message: str) -> None:

@@ -342,7 +342,7 @@ def _customize() -> None:
         return
     sys.modules["sitecustomize"] = hook = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(hook)
-    for name in (hook.OPTIMIZERS, *hook.TRAINERS):
+    for name in (hook.OPTIMIZERS, *hook.TRAINERS, *hook.TRACKERS):
         if name in sys.modules:
             hook._finder.after_import[name](sys.modules[name])
 

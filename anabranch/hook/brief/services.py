@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 import tempfile
 from collections.abc import Callable
-from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from anabranch.hook.trackers import hub_pushes
 from anabranch.hook.wrapping import wrap_function
 
 #: A script's own arguments can override these, so the most common services are wrapped too.
@@ -22,7 +22,6 @@ VARIABLES = {
     "CLEARML_OFFLINE_MODE": "1",
     "SWANLAB_MODE": "disabled",
 }
-_HUB_CHANGES = ("create_", "upload_", "preupload_", "delete_", "update_", "move_", "super_squash_", "sync_", "batch_")
 
 
 def _disable_wandb(wandb: ModuleType) -> None:
@@ -43,22 +42,8 @@ def _divert_mlflow(kind: str, registry: ModuleType) -> None:
 
 
 def _disable_pushes(hub: ModuleType) -> None:
-    for name in [name for name in vars(hub.HfApi) if name.startswith(_HUB_CHANGES)]:
-        wrap_function(hub.HfApi, name, partial(_pretend, hub))
-        if hasattr(hub, name):
-            setattr(hub, name, getattr(hub.api, name))
-
-
-def _pretend(hub: ModuleType, method: Any, api: Any, /, *args: Any, **named: Any) -> Any:
-    result = None
-    if method.__name__ == "create_repo":
-        name = args[0] if args else named["repo_id"]
-        result = hub.RepoUrl(f"{api.endpoint}/{name if '/' in name else f'user/{name}'}", endpoint=api.endpoint)
-    if not named.get("run_as_future"):
-        return result
-    future: Future[Any] = Future()
-    future.set_result(result)
-    return future
+    hub_pushes.reasons_to_skip.add("this is only an estimate")
+    hub_pushes.watch(hub)
 
 
 #: What to do with each module once it is imported.
@@ -66,5 +51,5 @@ AFTER_IMPORT: dict[str, Callable[[ModuleType], None]] = {
     "wandb": _disable_wandb,
     "mlflow.tracking._tracking_service.registry": partial(_divert_mlflow, "TrackingStoreRegistry"),
     "mlflow.tracking._model_registry.registry": partial(_divert_mlflow, "ModelRegistryStoreRegistry"),
-    "huggingface_hub.hf_api": _disable_pushes,
+    hub_pushes.MODULE: _disable_pushes,
 }

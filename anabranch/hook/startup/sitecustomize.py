@@ -27,7 +27,11 @@ TORCH_USERS = ".torch"  # ends the name of the file that lists the processes whi
 GENERATORS = ("numpy.random", "torch")
 TRAINERS = ("transformers.trainer", "pytorch_lightning.trainer.trainer", "lightning.pytorch.trainer.trainer")
 OPTIMIZERS = "torch.optim.optimizer"
-TRACKERS = {"wandb": "wandb_runs", "mlflow.tracking._tracking_service.client": "mlflow_runs"}  # in `trackers/`
+TRACKERS = {  # in `trackers/`
+    "wandb": "wandb_runs",
+    "mlflow.tracking._tracking_service.client": "mlflow_runs",
+    "huggingface_hub.hf_api": "hub_pushes",
+}
 SETTINGS = (".json", ".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf", ".gin", ".env", ".txt", ".py")
 LIBRARIES = ("site-packages", "dist-packages", ".cache", os.path.dirname(os.__file__))
 MAX_SETTINGS_FILES = 64

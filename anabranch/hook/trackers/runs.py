@@ -21,6 +21,8 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Protocol
 
+from anabranch.hook import marks
+
 MAX_HELD_CALLS = 10_000
 RETRY_S = 600.0  # Each attempt may hold the training up for the tracker's timeout.
 
@@ -199,6 +201,7 @@ class ScriptRuns:
             self._job = None
             for run in list(self._runs.values()):
                 run.leave()
+            marks.set_own(marks.STANDS_BY, is_set=not all(run.is_writing for run in self._runs.values()))
 
     def follow_lead(self) -> None:
         for run in list(self._runs.values()):

@@ -227,6 +227,8 @@ class Controller:
             if first_finished_at is None and self._pool.in_state(WorkerState.FINISHED):
                 first_finished_at = time.monotonic()
                 self._launch.enter("collecting")
+                if self._pool.lacks_uploads():
+                    self._notify("the job is finished. Waiting for the worker that uploads to the Hub or a tracker")
             await asyncio.sleep(POLL_INTERVAL_S)
 
     def _serve(self, request: AttachRequest) -> None:
@@ -279,8 +281,8 @@ class Controller:
         self._error = error
 
     def _should_wait_for_others(self, first_finished_at: float) -> bool:
-        """The code after the training may differ between machines, as with an upload, so they get time for it."""
-        if time.monotonic() - first_finished_at > LATE_WORKERS_S:
+        """The code after the training may differ between machines, so they get time for it. Uploads have no limit."""
+        if time.monotonic() - first_finished_at > LATE_WORKERS_S and not self._pool.lacks_uploads():
             return False
         for worker in self._pool.workers:
             has_joined = worker.name in self._job.merged_tokens
@@ -411,9 +413,16 @@ class Controller:
             if worker.name == retrieval.results_from:
                 self._output.results_from(worker)
             await worker.remove_links()
+        self._output.name_failures(self._pool.workers)
         if self._plan.state != "finished" or self._was_stopped:
             return self._status_without_results
         self._error = None
+        if self._pool.lacks_uploads():
+            self._notify(
+                "the script's files are here, but the worker that uploads has not finished. The Hub or the tracker "
+                "may lack the last results, so upload those from here"
+            )
+            return EXIT_ERROR
         return EXIT_ERROR if retrieval.is_incomplete else 0
 
     async def _end_host(self) -> None:

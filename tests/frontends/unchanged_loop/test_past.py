@@ -50,10 +50,12 @@ def assert_same_past(machines, first, late, epochs):
 
 
 def test_the_host_has_the_past_of_a_worker_that_is_gone(machines):
-    train_until(machines, "a", 4)
+    train_until(machines, "a", 4, pushes=True)
     kill(machines, "a")
-    start(machines, "b", slow_steps=[5 * EPOCH_BATCHES - 6, 5 * EPOCH_BATCHES - 2])
+    start(machines, "b", pushes=True, slow_steps=[5 * EPOCH_BATCHES - 6, 5 * EPOCH_BATCHES - 2])
     machines.ends("b")
+    assert machines.notes("b", "pushed") in ([4, 5, 6, 7], [5, 6, 7]), "the job had not left the pause of epoch 4"
+    assert marks.SKIPPED_PUSH not in marks.read(str(machines.folder / "b"))
     assert_same_past(machines, "a", "b", 5)
     errors = machines.notes("b", "error")
     assert len(errors) == 8

@@ -166,6 +166,19 @@ def epochs():
     evaluate(average)
 
 
+def push(epoch):
+    """A push that is really made fails at once, because the Hub's client is offline."""
+    import huggingface_hub
+    from huggingface_hub.errors import OfflineModeIsEnabled
+
+    huggingface_hub.constants.HF_HUB_OFFLINE = True
+    try:
+        commit = huggingface_hub.upload_file(repo_id="me/model", path_or_fileobj=b"x", path_in_repo="model.pt")
+        assert commit.repo_url.repo_id == "me/model"
+    except OfflineModeIsEnabled:
+        machine.note(pushed=epoch)
+
+
 def early_stopping():
     """It keeps its best model, or with `averages` its best moving average. It stops after two equal evaluations."""
     model = network(nn.BatchNorm1d(32))
@@ -185,6 +198,8 @@ def early_stopping():
         errors.append(evaluate(judged))
         if epoch <= machine.quirks.get("best_epoch", 1):
             save(judged)
+        if machine.quirks.get("pushes"):
+            push(epoch)
         if epoch and errors[-1] == errors[-2]:
             break
         if epoch == machine.quirks.get("waits_in_epoch"):

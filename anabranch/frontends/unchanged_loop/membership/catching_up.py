@@ -16,10 +16,12 @@ from anabranch._util.values import count_text, duration_text
 from anabranch.hook import catch_up_files, marks
 from anabranch.hook.file_layout import FileLayout
 from anabranch.hook.options import LaunchOptions, launched, note_about_files
+from anabranch.hook.trackers import hub_pushes
 from anabranch.workers.common.notes import show
 
 MAX_RESTED_SHARE = 0.5  # A moving average has forgotten a rest that ended within this share of the batches.
 TRUSTED_EVALUATIONS = 3  # An early stop counts if so many true evaluations have followed the missed ones.
+_IS_CATCHING_UP = "this worker is catching up, and the job has passed that point"
 
 
 class CatchUp:
@@ -96,6 +98,7 @@ class CatchUp:
     def _pass_pause(self) -> None:
         self.note_arrival()
         self.has_passed_pauses = True
+        hub_pushes.reasons_to_skip.add(_IS_CATCHING_UP)
         if self._files is not None:
             self._files.begin()
 
@@ -114,6 +117,7 @@ class CatchUp:
         if self.has_passed_pauses:
             self._announce_level(position, time.monotonic() - self._behind_since)
         self._behind_since = None
+        hub_pushes.reasons_to_skip.discard(_IS_CATCHING_UP)
         if self._own_folder:
             marks.remove(self._own_folder, marks.CATCHING_UP)
 

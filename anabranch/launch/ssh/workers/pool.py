@@ -116,6 +116,11 @@ class WorkerPool:
         has_results = any(not one.has_missed_pauses for one in self.in_state(WorkerState.FINISHED))
         return has_results and worker.name in self._job.slow_spares
 
+    def lacks_uploads(self) -> bool:
+        """Whether some workers have finished, but all of those have left their last uploads to another."""
+        finished = self.in_state(WorkerState.FINISHED, WorkerState.NOT_THE_WRITER)
+        return bool(finished) and all(worker.has_left_uploads for worker in finished)
+
     def workers_with_results(self, mirrored: RemoteWorker | None = None) -> list[RemoteWorker]:
         """Return the workers whose files may stand for the job, the best first."""
         if self._plan.missing_inputs:

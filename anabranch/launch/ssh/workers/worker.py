@@ -93,6 +93,7 @@ class RemoteWorker:
         self.has_trained = False  # It had its last job's result.
         self.is_lead = False  # Of the workers of an unchanged loop, its files count.
         self.has_missed_pauses = False  # It has evaluated or saved while it caught up.
+        self.has_left_uploads = False  # It has relied on another worker for its last ones.
         self.notes: list[str] = []  # the messages about its files that it has printed
 
         self._launch = launch
@@ -239,6 +240,7 @@ class RemoteWorker:
         self.has_trained = marks.TRAINED in end.marks
         self.is_lead = marks.DECIDES in end.marks
         self.has_missed_pauses = marks.MISSED_PAUSES in end.marks
+        self.has_left_uploads = not marks.LEFT_UPLOADS.isdisjoint(end.marks)
         if self.inputs.needs_outputs and not self._is_stopped:
             if marks.JOINED in end.marks:  # Its next start must get that job, even with --again.
                 self.restarts += 1
