@@ -12,6 +12,7 @@ from statistics import harmonic_mean
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from anabranch.job.optimizer.transient_signal import TransientSignal
 from anabranch.workers.model.devices import deferred_download, upload
@@ -37,6 +38,7 @@ class GradientNoise:
 
     def __init__(self) -> None:
         self.scale = 0.0
+        self._weighted_scale = 0.0
         self.mean_items = 0.0
         self.transient: TransientSignal | None = None
         self.rest_steps = 0
@@ -49,8 +51,14 @@ class GradientNoise:
         self._items: list[int] = []
         self._pending_window: tuple[Callable[[], object], list[torch.Tensor], float] | None = None
         self._cosines = np.zeros(LAGS)
+        self._products = np.zeros(LAGS)  # like the cosines, but each weighted by its gradients' lengths
         self._counts = np.zeros(LAGS)
         self._sizes = 0.0
+
+    @property
+    def full_scale(self) -> float:
+        """Like `scale`, but unequal lengths of the gradients count as noise too, as they do in Adam's divisor."""
+        return max(self.scale, self._weighted_scale)
 
     @torch.no_grad()
     def observe(self, parameters: Iterable[torch.Tensor], items: int) -> None:
@@ -110,11 +118,27 @@ class GradientNoise:
         if not counts[0]:
             return
         self._cosines = kept * self._cosines + [np.nansum(cosine) for cosine in cosines]
+        self._products = kept * self._products + [_weighted_sum(values, lag) for lag in range(1, LAGS + 1)]
         self._counts = kept * self._counts + counts
         self._sizes = kept * self._sizes + counts[0] * items
-        agreement = np.clip(np.max(np.abs(self._cosines) / np.maximum(self._counts, 1)), *AGREEMENT_BOUNDS)
         self.mean_items = float(self._sizes / self._counts[0])
-        self.scale = float(self.mean_items * (1 / agreement - 1))
+        self.scale = self._scale_of(self._cosines)
+        self._weighted_scale = self._scale_of(self._products)
+
+    def _scale_of(self, sums: NDArray[np.float64]) -> float:
+        agreement = np.clip(np.max(np.abs(sums) / np.maximum(self._counts, 1)), *AGREEMENT_BOUNDS)
+        return float(self.mean_items * (1 / agreement - 1))
+
+
+def _weighted_sum(values: NDArray[np.float64], lag: int) -> float:
+    """Sum the products of the gradients that are `lag` steps apart, in units of each tensor's mean squared norm."""
+    with np.errstate(all="ignore"):
+        products = np.einsum("ste,ste->st", values[lag:], values[:-lag])
+        squares = np.square(values).sum(axis=2)
+        means = (squares[lag:] + squares[:-lag]) / 2
+        is_valid = np.isfinite(means) & (means > 0)
+        units = np.where(is_valid, means, 0).sum(axis=0) / is_valid.sum(axis=0)
+        return float(np.where(is_valid, products / units, 0).sum())
 
 
 def local_gradient(parameter: torch.Tensor) -> torch.Tensor | None:

@@ -73,7 +73,9 @@ class Scaling:
 
     def _norm_ratio(self, division: float) -> float:
         """Return the expected norm of the gradient of batch ÷ `division` items, relative to the whole batch's."""
-        noise = self.noise.scale / self.batch
+        # For a larger batch, the lower figure is the cautious one, since it allows a shorter stride.
+        scale = self.noise.full_scale if division > 1 else self.noise.scale
+        noise = scale / self.batch
         return math.sqrt((1 + noise * division) / (1 + noise))
 
 

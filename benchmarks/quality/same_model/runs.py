@@ -26,7 +26,7 @@ JOBS: dict[str, Callable[[Folders], Job]] = {
 WITHOUT_TRAINER = ("diffusion", "dpo")
 FLEETS = {"1": (1,), "2": (1,) * 2, "4": (1,) * 4, "8": (1,) * 8, "unequal": (1, 0.6, 0.3)}
 SEEDS_ALONE = range(1, 6)
-SEEDS = (900, 901, 902)  # No rule was tuned on these.
+SEEDS = (910, 911, 912)  # No rule was tuned on these.
 LINK_MBIT = 25
 
 
