@@ -4,12 +4,14 @@ import os
 import subprocess
 import sys
 from contextlib import ExitStack
+from statistics import fmean
 
 import pytest
 import torch
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 
-from anabranch.job.optimizer.scaling import Factors
+from anabranch.job.optimizer.response import response_of
+from anabranch.job.optimizer.scaling import Factors, Scaling
 from anabranch.job.optimizer.step import BatchPart, OptimizerStep
 
 
@@ -91,3 +93,19 @@ def clip_shards():
 if __name__ == "__main__":
     clip_shards()
     os._exit(0)  # A thread of Gloo may still be freeing a tensor, which aborts an interpreter that is shutting down.
+
+
+@pytest.mark.parametrize("lengths", [(1.0, 1.0), (0.1, 1.9)])
+def test_adams_rate_makes_up_for_the_whole_norm_of_parts_with_unequal_lengths(lengths):
+    draws = torch.Generator().manual_seed(0)
+    weight = torch.nn.Parameter(torch.zeros(4096))
+    scaling = Scaling(response_of(torch.optim.Adam([weight])), batch=8)
+    sizes = torch.tensor(lengths)[torch.randint(2, (256, 1), generator=draws)]
+    parts = sizes * (1 + torch.randn(256, 4096, generator=draws))
+    rates = []
+    for weight.grad in parts:
+        rates.append(scaling.next(2, 1.0, None).rate)
+        scaling.noise.observe([weight], 2)
+    wholes = parts.view(64, 4, -1).mean(1)
+    ratio = float((parts.square().mean() / wholes.square().mean()).sqrt())
+    assert fmean(rates[32:]) == pytest.approx(ratio, rel=0.07)
