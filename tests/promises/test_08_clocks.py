@@ -65,6 +65,8 @@ REMARKS = {
     ("identity/names.py", "is_clock_reading"),  # whether a variable of the script holds this machine's time
     ("identity/trials/snapshot.py", "_read_clocks"),  # the same
     # These tell a file's version by its time, or compare times of one machine and its disk, never of two machines.
+    ("commands/estimate/measuring.py", "run"),
+    ("commands/estimate/measuring.py", "_saved_bytes"),
     ("hook/file_layout.py", "files"),
     ("hook/file_stamps.py", "copy_with_time"),
     ("hook/file_stamps.py", "files_in"),
