@@ -13,6 +13,7 @@ from anabranch.queue.past import client, store
 from anabranch.queue.past.client import SnapshotClient
 from anabranch.queue.past.server import SnapshotServer
 from anabranch.queue.past.store import SnapshotStore
+from tests.support.wait import PATIENCE_S, wait_until_sync
 
 
 @pytest.fixture
@@ -43,9 +44,23 @@ def test_a_store_takes_a_tenth_of_the_disk_and_gives_it_back_when_that_fills(sna
         add(snapshots, position)
     assert len(snapshots.sizes()) == 5
     monkeypatch.setattr(store, "free_bytes", lambda: 400)
-    add(snapshots, 100)
-    assert not snapshots.sizes()
+    wait_until_sync(lambda: not snapshots.sizes(), "the store is empty")
     assert "nearly full" in caplog.text
+
+
+def test_all_stores_make_room_for_a_file_that_would_fit_without_them(snapshots, monkeypatch, tmp_path):
+    monkeypatch.setattr(store.tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(store, "RELEASE_S", PATIENCE_S)
+    with closing(SnapshotStore()) as of_host:
+        monkeypatch.setattr(store, "free_bytes", lambda: 5000 - 100 * len([*snapshots.sizes(), *of_host.sizes()]))
+        for holder in (snapshots, of_host):
+            data = add(holder, 1)
+            assert holder.read(1, 0, 100) == data
+        store.make_room(4800)
+        assert store.free_bytes() == 4800
+        store.make_room(4950)
+        assert store.free_bytes() == 5000
+    assert not list(tmp_path.iterdir())
 
 
 def test_a_snapshot_whose_write_has_failed_is_not_served(snapshots):

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import logging
+import os
 import shutil
 import tempfile
 import threading
+import time
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from typing import IO, NamedTuple
 
 log = logging.getLogger("anabranch.past")
@@ -18,6 +21,9 @@ DISK_SHARE = 0.1  # of the room that the disk would have without the snapshots
 MIN_SNAPSHOTS = 3  # Fewer would not be worth their room.
 MAX_UNWRITTEN = 2  # On a slow disk, so many snapshots may wait in memory,
 UNWRITTEN_BYTES = 64e6  # or else so many bytes.
+WATCH_S = 0.2  # between two looks at the disk
+RELEASE_S = 2.0  # A save waits so long for the machine's stores to give up their room.
+_REQUEST = "anabranch-needs-room"  # This folder exists while a save waits.
 
 
 class _Slot(NamedTuple):
@@ -29,6 +35,28 @@ def free_bytes() -> int:
     with suppress(OSError):
         return shutil.disk_usage(tempfile.gettempdir()).free
     return 0
+
+
+def make_room(size: int) -> None:
+    """Let all stores of this machine give up their snapshots, if a file of this size would not fit beside them."""
+    if size <= free_bytes():
+        return
+    request = os.path.join(tempfile.gettempdir(), _REQUEST)
+    with suppress(OSError):
+        os.rmdir(request)  # A killed script has left it.
+    with suppress(OSError):
+        os.mkdir(request)
+        give_up_at = time.monotonic() + RELEASE_S
+        while size > free_bytes() and time.monotonic() < give_up_at:
+            time.sleep(WATCH_S / 4)
+        os.rmdir(request)
+
+
+def _room_request() -> int | None:
+    """Identify the current request of `make_room`."""
+    with suppress(OSError):
+        return os.lstat(os.path.join(tempfile.gettempdir(), _REQUEST)).st_ctime_ns
+    return None
 
 
 class SnapshotStore:
@@ -51,11 +79,9 @@ class SnapshotStore:
             return {position: slot.size for position, slot in self._slots.items()}
 
     def accepts(self, position: int, size: int) -> bool:
-        """Whether `add` would keep such a snapshot. If the disk has become full, this frees the room of all."""
+        """Whether `add` would keep such a snapshot."""
         free = free_bytes()
         with self._lock:
-            if free < self._length:  # The script's checkpoints matter more.
-                self._give_up("the disk is nearly full")
             is_busy = self._unwritten >= MAX_UNWRITTEN and self._unwritten * size > UNWRITTEN_BYTES
             if self._is_closed or is_busy or position in self._slots:
                 return False
@@ -112,6 +138,15 @@ class SnapshotStore:
         hole, middle = min(holes)
         return middle if position - held[-1] >= hole else None
 
+    def _watch_disk(self, stale_request: int | None) -> None:
+        """The script's own files matter more than the snapshots."""
+        while not self._is_closed:
+            if _room_request() not in (None, stale_request):
+                self._give_up("a script needs the room for a file")
+            elif free_bytes() < self._length:
+                self._give_up("the disk is nearly full")
+            time.sleep(WATCH_S)
+
     def _give_up(self, reason: str) -> None:
         log.warning("this machine keeps no more weights for late workers in its temporary folder: %s", reason)
         self.close()
@@ -122,6 +157,8 @@ class SnapshotStore:
         try:
             if self._file is None:  # A loader's forked process would write a buffer a second time.
                 self._file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
+                watch = partial(self._watch_disk, _room_request())
+                threading.Thread(target=watch, name="anabranch disk watch", daemon=True).start()
             self._file.seek(offset)
             for part in parts:
                 rest = part.cast("B")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from collections.abc import Callable
 from contextlib import ExitStack
 from enum import Enum, auto
@@ -10,8 +11,12 @@ from importlib import import_module
 from typing import Any, Protocol
 
 import torch
+from torch.utils._pytree import tree_leaves
 
+from anabranch.queue.past.store import make_room
 from anabranch.workers.common.patching import replace
+
+SAVE_MARGIN = 1.05  # A file has more than its tensors.
 
 
 class SyncTrigger(Enum):
@@ -77,7 +82,10 @@ def watch_triggers(holders: set[int], parts: set[int], observer: TriggerObserver
 
     @wraps(save)
     def watching_save(*args: Any, **named: Any) -> None:
-        observer.before_save(args[1] if len(args) > 1 else named.get("f"))
+        file = args[1] if len(args) > 1 else named.get("f")
+        observer.before_save(file)
+        if not isinstance(file, io.BytesIO):
+            _make_room_for(args[0] if args else named.get("obj"))
         save(*args, **named)
 
     watch_mode(torch.no_grad)
@@ -89,11 +97,21 @@ def watch_triggers(holders: set[int], parts: set[int], observer: TriggerObserver
     _watch_safetensors(observer, stack)
 
 
+def _make_room_for(saved: Any) -> None:
+    """The weights that are kept for late workers must not make a save fail."""
+    size = 0
+    for leaf in tree_leaves(saved):
+        tensors = [*leaf.parameters(), *leaf.buffers()] if isinstance(leaf, torch.nn.Module) else [leaf]
+        size += sum(one.numel() * one.element_size() for one in tensors if isinstance(one, torch.Tensor))
+    make_room(round(SAVE_MARGIN * size))
+
+
 def _watch_safetensors(observer: TriggerObserver, stack: ExitStack) -> None:
     """Wrap the functions that `save_file` calls, since a script may have imported `save_file` by name already."""
 
     def flattening(flatten: Callable[..., Any], *args: Any, **named: Any) -> Any:
         observer.before_save(None)
+        _make_room_for(args[:1])
         return flatten(*args, **named)
 
     def writing(write: Callable[..., Any], *args: Any, **named: Any) -> Any:
