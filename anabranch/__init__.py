@@ -2,8 +2,8 @@
 
 `share` divides a training loop's work among the workers of a run, and returns a `Loop`. At a lower level, `join`
 connects a loop to a run and returns a `Participation`, and `Job` deals out its batches. `Muon` is an optional inner
-optimizer, and `evaluator` measures held-out loss. `connect` makes a notebook a worker. These names load lazily,
-so `import anabranch` does not need torch.
+optimizer, and `evaluator` measures held-out loss. `connect` makes a notebook a worker, and `is_sender` tells
+a script whether to upload for its job. These names load lazily, so `import anabranch` does not need torch.
 """
 
 from __future__ import annotations
@@ -17,13 +17,26 @@ if TYPE_CHECKING:
     from anabranch.frontends.notebook import connect
     from anabranch.frontends.share_loop.interface import Loop
     from anabranch.frontends.share_loop.share import share
+    from anabranch.hook.trackers.hub_pushes import is_sender
     from anabranch.job.job import Job
     from anabranch.workers.evaluator import evaluator
     from anabranch.workers.joining import Session, join
     from anabranch.workers.muon import Muon
     from anabranch.workers.session.participation import Participation
 
-__all__ = ["Job", "Loop", "Muon", "Participation", "Session", "__version__", "connect", "evaluator", "join", "share"]
+__all__ = [
+    "Job",
+    "Loop",
+    "Muon",
+    "Participation",
+    "Session",
+    "__version__",
+    "connect",
+    "evaluator",
+    "is_sender",
+    "join",
+    "share",
+]
 
 _MODULES = {
     "Job": "anabranch.job.job",
@@ -33,6 +46,7 @@ _MODULES = {
     "Session": "anabranch.workers.session",
     "connect": "anabranch.frontends.notebook",
     "evaluator": "anabranch.workers.evaluator",
+    "is_sender": "anabranch.hook.trackers.hub_pushes",
     "join": "anabranch.workers.joining",
     "share": "anabranch.frontends.share_loop.share",
 }

@@ -23,7 +23,18 @@ from benchmarks.common.tables import rewrite
 
 DOCS = Path(__file__).parents[1] / "docs"
 API = {
-    "Training": ["share", "Loop", "connect", "join", "Job", "Participation", "Session", "evaluator", "Muon"],
+    "Training": [
+        "share",
+        "Loop",
+        "connect",
+        "is_sender",
+        "join",
+        "Job",
+        "Participation",
+        "Session",
+        "evaluator",
+        "Muon",
+    ],
     "Callbacks": [f"workers.integrations.{name}.AnabranchCallback" for name in ("huggingface", "lightning")],
     "Datasets": [
         f"workers.shards.{name}" for name in ("Shards", "MapStyle", "TokenWindows", "text_folder", "token_file")

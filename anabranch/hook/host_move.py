@@ -1,4 +1,4 @@
-"""The files by which `launch --on` takes a running unchanged loop to a new host. They are in the worker's own folder.
+"""The files by which `launch --on` takes a running script to a new host. They are in the worker's own folder.
 
 1. The launcher calls `ask`. The script gives up its host, and `answer`s how far its weights have come.
 2. The launcher calls `direct`, and the script joins the host of that `destination`.
@@ -30,8 +30,10 @@ class Question(NamedTuple):
 class WeightsReport(NamedTuple):
     """A script's answer. The job continues from the weights with the greatest one."""
 
-    position: int  # the batches whose training its weights have
+    position: int  # the loop's batches or the trainer's steps whose training its weights have
     is_training: bool  # Otherwise it is a spare, which lacks the work that was not merged yet.
+    is_trainer: bool = False  # A checkpoint of the former host can continue its job too.
+    is_enough: bool = True  # It has recent weights, and the best ones if the script may want those.
 
 
 class Destination(NamedTuple):
@@ -41,6 +43,7 @@ class Destination(NamedTuple):
     supplies_model: bool  # Otherwise the host has the job already.
     workers: int  # that move, with this one
     host_number: int
+    is_restored: bool = False  # The host has a checkpoint of the former one, with its facts and its numbers of jobs.
 
 
 def clear(own_folder: str) -> None:

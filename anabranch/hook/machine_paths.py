@@ -30,6 +30,7 @@ _OF_LIBRARIES = re.compile(
 )
 _OF_TRACKERS = re.compile(r"/(wandb|mlruns|swanlog)(/|$)")  # A script may keep its checkpoints there too.
 _WEIGHTS = (".pt", ".pth", ".ckpt", ".safetensors", ".bin", ".pkl", ".npz", ".tar", ".distcp", ".onnx", ".gguf")
+_LOG = re.compile(r"\.tfevents\.[^/]*$|\.(log|out|csv|tsv|jsonl)$")
 _DATA_IN_SYSTEM = re.compile(r"/(usr(/local|/share)*|var/lib)/(data|datasets|models|src)(/|$)")
 _VARIABLES = re.compile(
     r"HOME|PWD|OLDPWD|SHELL|SHLVL|LANG|LANGUAGE|LOGNAME|USERNAME|MAIL|TZ|TMPDIR|TEMP|TMP|EDITOR|VISUAL|PAGER|BROWSER"
@@ -63,6 +64,11 @@ def is_generated_code(name: str) -> bool:
 def is_weights(name: str) -> bool:
     """Whether a file is named as models and checkpoints are."""
     return name.endswith(_WEIGHTS)
+
+
+def is_log(name: str) -> bool:
+    """Whether a file is named as logs are."""
+    return _LOG.search(name) is not None
 
 
 def is_machines_variable(name: str) -> bool:

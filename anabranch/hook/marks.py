@@ -30,6 +30,8 @@ CAUGHT_UP = "caught-up"  # The timeline gets this event when that mark is remove
 OWN_CHECKPOINTS = "own-checkpoints"  # The script can continue only from the files that it writes itself.
 SAVED = "saved"  # It has saved a file since it joined, by a function that `saves.py` watches.
 SAVING = "saving"  # Its current save is known to be incomplete (`save_tracker.py`).
+FOLLOWS_HOST = "follows-host"  # Its trainer can keep running while the host moves.
+LEFT_BEHIND = "left-behind"  # It has not managed that, and must be started again.
 NEEDS_ALL_GPUS = "needs-all-gpus"
 NEEDS_OUTPUTS = "needs-outputs"  # It has tried to read a placeholder.
 SKIPPED_PUSH = "skipped-push"  # Its latest push to the Hub was not made.
@@ -54,6 +56,7 @@ UNREAD_NS = 10**18
 
 _FOLDER = "marks"
 _NOTES = "notes.jsonl"
+_DISCARDED = "discarded.jsonl"
 
 
 def add(own_folder: str, mark: str) -> None:
@@ -75,11 +78,15 @@ def remove(own_folder: str, mark: str) -> None:
 
 def set_own(mark: str, *, is_set: bool) -> None:
     """Leave or remove a mark of the worker whose script this process is, if there is one."""
-    own_folder = json.loads(os.environ.get(VARIABLE) or "{}").get("own_folder")
+    own_folder = _own_folder()
     if own_folder and is_set:
         add(own_folder, mark)
     elif own_folder:
         remove(own_folder, mark)
+
+
+def _own_folder() -> str:
+    return str(json.loads(os.environ.get(VARIABLE) or "{}").get("own_folder", ""))
 
 
 def clear(own_folder: str) -> None:
@@ -87,8 +94,9 @@ def clear(own_folder: str) -> None:
     if SAVING in read(own_folder):
         timeline.add(own_folder, timeline.TORN)
     shutil.rmtree(Path(own_folder, _FOLDER), ignore_errors=True)
-    with suppress(OSError):
-        Path(own_folder, _NOTES).unlink()
+    for name in (_NOTES, _DISCARDED):
+        with suppress(OSError):
+            Path(own_folder, name).unlink()
 
 
 def read(own_folder: str) -> set[str]:
@@ -107,6 +115,18 @@ def add_note(own_folder: str, message: str) -> None:
 def read_notes(own_folder: str) -> list[str]:
     """Return the messages that `add_note` has recorded since the last start."""
     return _read_lines(Path(own_folder, _NOTES))
+
+
+def note_discarded(path: str) -> None:
+    """Record that this process's script has no more use for a checkpoint, whichever worker has saved it."""
+    own_folder = _own_folder()
+    if own_folder:
+        _append(Path(own_folder, _DISCARDED), FileLayout.read(own_folder).name_of(os.path.abspath(path)))
+
+
+def read_discarded(own_folder: str) -> list[str]:
+    """Return the files and folders that `note_discarded` has recorded since the last start."""
+    return _read_lines(Path(own_folder, _DISCARDED))
 
 
 def add_save_folder(own_folder: str, folder: str) -> None:

@@ -163,6 +163,10 @@ def note_about_files(message: str) -> None:
         marks.add_note(options.own_folder, message)
 
 
+def has_writer_before(options: LaunchOptions) -> bool:
+    return any(marks.read(folder) & {marks.RUNNING, marks.TRAINED} for folder in options.writers_before)
+
+
 def writes_for_its_machine(options: LaunchOptions) -> bool:
     """Whether this worker should write the script's files.
 
@@ -170,8 +174,7 @@ def writes_for_its_machine(options: LaunchOptions) -> bool:
 
     The workers of a machine share all folders outside the project. The launcher takes the results from a writer.
     """
-    may_write = {marks.RUNNING, marks.TRAINED}
-    if any(marks.read(folder) & may_write for folder in options.writers_before):
+    if has_writer_before(options):
         marks.add(options.own_folder, marks.NOT_THE_WRITER)
         return False
     marks.remove(options.own_folder, marks.NOT_THE_WRITER)

@@ -23,6 +23,7 @@ MAX_FILES = 32
 SAMPLED_PARTS = 16
 PART_BYTES = 4096
 MAX_KEYS = 200  # A file with more holds data, and is compared as a whole.
+TRAINER_STATE = "trainer_state.json"  # It holds no settings, and differs between the checkpoints of one job.
 
 _NUMBER = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)(e[-+]?\d+)?", re.IGNORECASE)
 _SHOWN = re.compile(r"-?\d{1,3}(\.\d+)?(e[-+]\d+)?|True|False")
@@ -109,6 +110,7 @@ def _settings_files() -> Iterator[tuple[str, dict[str, str]]]:
     """A file that an argument names is known by that argument, so that `a.yaml` is compared with `b.yaml`."""
     by_argument = {os.path.abspath(value): name for name, value in arguments(sys.argv[1:]).items()}
     read = [(path, content) for path, content in list(files_seen().read.items()) if is_project(path)]
+    read = [(path, content) for path, content in read if Path(path).name != TRAINER_STATE]
     names: list[str] = []
     for path, content in read[:MAX_FILES]:
         if path in by_argument:

@@ -29,6 +29,7 @@ class Script:
     is_unchanged_loop: bool = False  # Every worker makes every step, so `steps` is 0.
     strict: bool = False  # A difference from the job is an error, and not only a warning.
     has_standard_loss: bool = False  # It is that of a model of transformers, which is a mean over its labels.
+    uploads_to: str = ""  # describes the trainer's settings for the Hub
     # Only the comparison with a job uses these (`outline.py`):
     is_seeded: bool = True  # The seed is the same in every process.
     seeds_its_model: bool = False  # with a seed that may not be `seed`

@@ -40,6 +40,7 @@ log = logging.getLogger("anabranch.worker")
 
 AVERAGING_SCHEMA = 8  # the first message schema with `JobRecipe.averaged`
 GROUPS_SCHEMA = 9  # the first message schema whose workers know jobs of prompts
+START_FACT = "start before the move"  # A new host begins the job at a later step (`moving.py`).
 MAX_STEPS_AHEAD = 2  # Any checkpoint may be this far ahead of the job.
 
 
@@ -50,6 +51,7 @@ class Admission:
     a batch may be divided, asks the run for a part of the batch, and finally compares the script with the job.
 
     Attributes:
+        choice: How the script has come to the job.
         recipe: The job's length and batch, which are those of its first worker.
         status: The job as it was at the admission, or None if the run has none.
         source: Loads the script's examples by their positions in the job.
@@ -72,8 +74,8 @@ class Admission:
     def __init__(self, session: Participation, script: Script) -> None:
         self._session = session
         self._script = script
-        self._choice = choice_of(session)
-        self._strict = script.strict and not self._choice.is_forced
+        self.choice = choice_of(session)
+        self._strict = script.strict and not self.choice.is_forced
         on_rank_0 = session._on_rank_0
 
         existing, start = on_rank_0(self._read_job)
@@ -93,6 +95,9 @@ class Admission:
             on_rank_0(lambda controls: self._enter(controls, splitting))
         self.status = on_rank_0(lambda controls: controls.client.job)
         self.recipe = self._own_recipe if self.status is None else self.status.recipe
+        first_start = on_rank_0(lambda _: self.facts.known(START_FACT)) if self.recipe.start and existing else None
+        if first_start is not None:
+            self.recipe = self.recipe.model_copy(update={"start": first_start})
 
         source = self.source
         if isinstance(source, DatasetSource) and not script.own_data:
@@ -125,7 +130,7 @@ class Admission:
         else:
             start = controls.initial_step
         is_ahead = start + MAX_STEPS_AHEAD < self._script.start
-        if controls.client.job is None and is_ahead and launched() and not self._choice.is_forced:
+        if controls.client.job is None and is_ahead and launched() and not self.choice.is_forced:
             raise UsageError(
                 f"this script resumes from a checkpoint of step {self._script.start:,}, but another worker has given "
                 "the run other weights. To continue from the checkpoint, start a new run (`anabranch up --dir NEW`) "
@@ -157,8 +162,8 @@ class Admission:
         plain = plain_loader(self._script.loader)
         rank, ranks = rank_and_size()
         own_seed = self._session.data_seed if script.own_data else None
-        if self._choice.stream is not None:
-            return self._choice.stream
+        if self.choice.stream is not None:
+            return self.choice.stream
         if self.groups is not None:  # Every rank loads all prompts of a step, and keeps its share of their rows.
             order = BatchOrder(self.groups.loader, 1)
             order.check(script.seed, at_least=1)
@@ -269,7 +274,7 @@ class Admission:
         recipe = self.recipe
         facts = self.facts
         finished = self.status.stage == "trained"
-        check_joined(self._session, self._script, self._choice, facts, own, self.status, data)
+        check_joined(self._session, self._script, self.choice, facts, own, self.status, data)
         if isinstance(self.source, DatasetSource) and not self._script.own_data:
             check_order(facts, self.source.order, recipe.seed)
         if not finished and not math.isclose(own.steps * own.batch, recipe.steps * recipe.batch, rel_tol=0.05):

@@ -92,6 +92,11 @@ class JobFacts:
         self._read_stopped_job()
         return messages.unpack(self._client.facts.get(key) or messages.pack(value))
 
+    def to_carry_over(self, without: tuple[str, ...]) -> dict[str, bytes]:
+        """Return the packed facts that last, apart from those whose keys begin like these."""
+        facts = self._client.facts.copy()
+        return {key: value for key, value in facts.items() if not (key.startswith(without) or _TRANSIENT.match(key))}
+
     def carry_over(self, facts: Mapping[str, bytes]) -> None:
         """Propose the packed facts of a former host to the new one, which has just admitted this worker."""
         self._pages_read_by = self._client.incarnation

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from anabranch.hook import host_move, marks
+from anabranch.hook import earlier_files, host_move, marks
 from anabranch.hook.options import keep_draw, launched
 from anabranch.queue.protocol.host import Outline
 
@@ -41,6 +41,7 @@ class JobHistory:
         keep_draw(is_used_up=False)
         folder = own_folder()
         if folder:
+            earlier_files.put_back_for_job(folder, len(self.of_launch()[1]))
             marks.note_join(folder)
 
     def note_finish(self) -> None:
@@ -51,6 +52,7 @@ class JobHistory:
             folder = own_folder()
             if folder:
                 marks.add(folder, marks.TRAINED)
+                earlier_files.note_finished_job(folder, len(self.of_launch()[1]) - 1)
 
     def of_launch(self) -> tuple[list[int], list[int]]:
         """Return the jobs that all processes of the launch have joined, and those that they have finished."""
@@ -90,8 +92,9 @@ def _history_file() -> Path | None:
     options = launched()
     if options is None or not options.started:
         return None
-    has_moved = host_move.destination(options.own_folder) is not None  # The new host numbers its jobs anew.
-    file = Path(f"{options.started}.moved-jobs" if has_moved else f"{options.started}.jobs")
+    destination = host_move.destination(options.own_folder)
+    has_new_numbers = destination is not None and not destination.is_restored
+    file = Path(f"{options.started}.moved-jobs" if has_new_numbers else f"{options.started}.jobs")
     if not file.parent.is_dir():
         return None
     return file

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -24,6 +24,7 @@ from anabranch.job.spares import SpareNotice, adopt_missed_versions
 from anabranch.job.step_clock import StepClock
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.messages import Capacity, JobRecipe, JobStatus
+from anabranch.workers.member.heartbeat import Vitals
 from anabranch.workers.member.steps.data_ranges import DataFeed, Items, JobRequest
 from anabranch.workers.member.steps.planner import StepPlanner
 from anabranch.workers.member.steps.step_sizes import StepSizes
@@ -61,9 +62,7 @@ class HostClient:
     def __init__(
         self, controls: Controls, recipe: JobRecipe, sizes: StepSizes, items: int, fingerprint: str, *, own_data: bool
     ) -> None:
-        client = controls.client
-        background = controls.background
-        incarnation = client.current
+        incarnation = controls.client.current
         assert incarnation is not None
         if incarnation.record.schema < SCHEMA:
             raise UsageError(
@@ -71,17 +70,16 @@ class HostClient:
                 "synchronizer with this release while no worker is live"
             )
         self._controls = controls
-        self._vitals = client.vitals
         self._reports_noise = incarnation.record.schema >= NOISE_SCHEMA
         options = launched()
         self._expected_workers = options.starting if options and incarnation.record.schema >= ARRIVALS_SCHEMA else 0
-        wake = partial(client.range_requests.wake_through, background.call_soon)
         self._reports_times = incarnation.record.schema >= time_account.SCHEMA
         self.times = JobTimes(self._job_step, recipe.epoch_steps)
         request = JobRequest(recipe, self._with_times(sizes.capacity), own_data)
-        feed = DataFeed(items, fingerprint, incarnation.record.spec.seed, incarnation.ledger, wake, request)
+        feed = DataFeed(items, fingerprint, incarnation.record.spec.seed, incarnation.ledger, self._wake, request)
         self._brief_parts = BriefParts() if brief_run.current() else None
-        self.planner = StepPlanner(feed, sizes, lambda: self._to_follow(client.job), lambda: client.incarnation)
+        self.planner = StepPlanner(feed, sizes, self._to_follow, lambda: controls.client.incarnation)
+        self.between_steps: list[Callable[[], None]] = []  # They are called before each step, and while it waits.
         self.scalings: list[Scaling] = []  # for each optimizer, if the job's updates are averaged
         self.invariances: list[ScaleInvariance] = []
         self.stride_evidence: StrideEvidence | None = None
@@ -91,18 +89,45 @@ class HostClient:
         self._merge_wait = MergeWait(controls)
         self.placement = controls.store.placement if controls.store is not None else None
         self._clock = StepClock(controls.store.accelerators if controls.store is not None else ())
-        background.call_soon(partial(client.feed, feed))
+        controls.background.call_soon(partial(controls.client.feed, feed))
 
-    def _to_follow(self, status: JobStatus | None) -> JobStatus | None:
+    @property
+    def _vitals(self) -> Vitals:
+        return self._controls.client.vitals
+
+    def _wake(self) -> None:
+        self._controls.client.range_requests.wake_through(self._controls.background.call_soon)
+
+    def _to_follow(self) -> JobStatus | None:
+        status = self._controls.client.job
         return status if self._brief_parts is None else self._brief_parts.imagine(status)
 
     def await_admission(self) -> JobStatus | None:
         """Wait for a part of the batch, or return None if the worker must stop. Raises `DatasetMismatch`."""
         while not self.planner.is_admitted:
             self.planner.feed.next(0, POLL_S)
-            if not self._wait(idle=False):
+            if self._controls.client.is_host_lost or not self._wait(idle=False):
                 return None
         return self.planner.status
+
+    def enter_again(self, start: int, workers: int) -> JobStatus | None:
+        """Like `await_admission`, on a new host. If that has no job yet, it begins at the step `start`."""
+        client = self._controls.client
+        planner = self.planner
+        feed = planner.feed
+        if client.current is None or client.is_host_lost:
+            return None
+        assert feed.job is not None
+        self._expected_workers = workers
+        self._reserved = deque(replace(items, reserved=()) for items in self._reserved)  # Their leases are gone.
+        self._spares = SpareNotice()
+        self.times.begin_again()
+        planner.forget_job()
+        recipe = feed.job.recipe.model_copy(update={"start": min(start, feed.job.recipe.steps - 1)})
+        feed.job = replace(feed.job, recipe=recipe, capacity=self._with_times(planner.sizes.capacity))
+        feed.restart(client.current.ledger)
+        self._controls.background.call_soon(partial(client.feed, feed))
+        return self.await_admission()
 
     def ask_again(self, fingerprint: str) -> None:
         """Ask for admission with another fingerprint, after a refusal."""
@@ -119,6 +144,8 @@ class HostClient:
             self._clock.discard()
         self._end_step()
         while not self._controls.stopped():
+            for duty in self.between_steps:
+                duty()
             began = time.monotonic()
             incarnation = self._controls.client.current
             if incarnation and incarnation.has_model:  # A head start has its own spares.
@@ -281,6 +308,10 @@ class HostClient:
                 self.report("stop", reason=reason[: messages.REASON_LIMIT // 2])
                 ask_at = time.monotonic() + ASK_AGAIN_S
             time.sleep(POLL_S)
+
+    @property
+    def incarnation(self) -> int:
+        return self._controls.client.incarnation
 
     @property
     def is_drained(self) -> bool:

@@ -79,5 +79,10 @@ class JobTimes:
             self._has_stepped = True
             self._account = TimeAccount(self._position(), self._clock, epoch_batches=self._epoch_steps)
 
+    def begin_again(self) -> None:
+        """A new host must not take the time of its move for slow training."""
+        self._has_stepped = False
+        self._account = TimeAccount(0, self._clock, epoch_batches=self._epoch_steps)
+
     def report(self) -> LoopTimes:
         return self._account.times(self._position() if self._has_stepped else 0)

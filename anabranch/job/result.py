@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from typing import Any
 
 import torch
 
+from anabranch.job.host_client import RESULT_TIMEOUT_S
 from anabranch.job.rank_zero import RankZero
 from anabranch.workers.model.tensors import local
 
@@ -14,7 +16,10 @@ log = logging.getLogger("anabranch.worker")
 
 AVERAGE_WAIT_S = 30.0  # A worker that has missed the whole job waits this long for another worker's average.
 MAX_MISSED_SHARE = 0.1  # An average that lacks more of the job causes a warning.
+BEST_WAIT_S = 60.0  # for another worker to say that it has the best weights, which the host lacks
+LOST_WITH_HOST = "it was lost with a former host, and no worker has saved it"
 _AVERAGE_FACT = "averaged model"
+_LOST_FACTS = "steps whose checkpoints are lost"
 
 
 class JobResult:
@@ -25,6 +30,8 @@ class JobResult:
 
     Attributes:
         is_loaded: Whether the job has ended for this script, so that the model has had its final weights.
+        uses_best: Whether a trainer may call `load_best`.
+        has_saved_best: Whether it could then load its own checkpoint, if the host were lost now.
     """
 
     def __init__(self, model: torch.nn.Module, total_steps: int, rank_zero: RankZero) -> None:
@@ -36,6 +43,8 @@ class JobResult:
         self._loaded_checksum: list[str] = []
         self._max_missed_steps = 0
         self.is_loaded = False
+        self.uses_best = False
+        self.has_saved_best = True
 
     def note_missed_steps(self, count: int) -> None:
         """Other workers have trained so many steps in a row, which this script's average therefore lacks."""
@@ -50,11 +59,42 @@ class JobResult:
             self._client.load(self._average)
         self._loaded_checksum = self._checksum()
 
-    def load_best(self) -> str:
-        """Load the run's best checkpoint. Returns "", or why that is not possible."""
+    def note_lost_checkpoints(self, first: int, last: int) -> None:
+        """Tell all workers that the new host lacks the checkpoints of these job steps. Only rank 0 calls it."""
+        self._rank_zero.facts.append(_LOST_FACTS, [first, last])
+
+    def load_best(self, step: int = -1, load_own: Callable[[], bool] = bool) -> str:
+        """Load the run's best checkpoint. Returns "", or why that is not possible.
+
+        Args:
+            step: The job step of that checkpoint, if the script knows it.
+            load_own: Loads the script's own checkpoint of that step, and returns whether it has one.
+        """
         if not self.is_loaded:
             return "the job is not finished"
+        lost = self._rank_zero.run(lambda: self._rank_zero.facts.series(_LOST_FACTS))
+        if any(first <= step <= last for first, last in lost):
+            has_own = load_own()
+            return self._rank_zero.run(lambda: self._share_best(step, has_own=has_own))
         return self._rank_zero.run(self._load_best)
+
+    def _share_best(self, step: int, *, has_own: bool) -> str:
+        """One of the workers that have saved the best weights gives them to those that have come later."""
+        facts = self._rank_zero.facts
+        client = self._client
+        key = f"weights at {step}"
+        if not has_own:
+            has_sender = client is not None and facts.awaited(f"sender of the {key}", BEST_WAIT_S)
+            reference = facts.awaited(key, RESULT_TIMEOUT_S) if has_sender else None
+            if client is None or reference is None:
+                return LOST_WITH_HOST
+            client.load(reference)
+        elif client is not None and client.can_publish and facts.has_other_workers:
+            sender = facts.agree(f"sender of the {key}", client.incarnation)
+            if sender == client.incarnation:
+                facts.agree(key, client.publish())
+        self._loaded_checksum = self._checksum()
+        return ""
 
     def _load_best(self) -> str:
         if self._client is None:

@@ -170,6 +170,12 @@ def note_finish() -> None:
     _latest[0].note_finish()
 
 
+def may_precede_launch() -> bool:
+    """Whether the job that this process has joined last may have been over when its program was launched."""
+    first_job = (launched() or LaunchOptions("")).first_job
+    return first_job is None or (_latest[0].joined or 0) < first_job
+
+
 def _first_batches(script: Script, choice: JobChoice) -> list[Any]:
     """Ranks read a stream together and a site seeds its own, so theirs are opened only after joining."""
     loader = plain_loader(script.loader)
@@ -217,6 +223,8 @@ class _HostInquiry:
         assert self._choice.sealer is not None
         assert self._destination is not None
         job = 0 if self._destination.supplies_model else 1
+        if self._destination.is_restored:
+            job = self._history.joined or 1
         return self._send(AssignmentRequest(outline=self._choice.sealer.outline, member=self._name, job=job))
 
     def _send(self, request: AssignmentRequest) -> _Assignment:

@@ -34,7 +34,7 @@ def adopt_missed_versions(controls: Controls, *, idle: bool, within_s: float = m
     while is_behind():
         controls.background.check()
         is_futile = controls.client.current is not incarnation or time.monotonic() > deadline
-        if is_futile or controls.stopped() or not controls.await_data(idle):
+        if is_futile or controls.client.is_host_lost or controls.stopped() or not controls.await_data(idle):
             incarnation.has_rested = True
             return False
         controls.background.call_soon(incarnation.fetch_missed)

@@ -1,28 +1,33 @@
-"""`JobWorker`, through which every front end trains its share of a job."""
+"""`JobWorker`, through which the trainers and `share` train their share of a job."""
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from enum import Enum, auto
 from typing import Any, NoReturn, TypeVar
 
 from anabranch.hook.brief import brief_run
+from anabranch.hook.trackers.runs import script_runs
 from anabranch.identity.script import Script
 from anabranch.job.admission import Admission
 from anabranch.job.departure import LEAVES_AS_ASKED, end_script
 from anabranch.job.evaluation.coordinator import EvaluationCoordinator
 from anabranch.job.facts import JobFacts
+from anabranch.job.history import own_folder
 from anabranch.job.host_client import RESULT_TIMEOUT_S, HostClient, Turn
 from anabranch.job.memory_guard import MemoryGuard
 from anabranch.job.micro_batches import MicroBatchLoader
+from anabranch.job.moving import TrainerMove
 from anabranch.job.optimizer.scaling import shortened_warmup
 from anabranch.job.optimizer.step import WHOLE, BatchPart, OptimizerStep
 from anabranch.job.part_tokens import PartTokens
 from anabranch.job.progress import EpochPosition, JobProgress
 from anabranch.job.rank_zero import RankZero
 from anabranch.job.result import JobResult
-from anabranch.job.selection import note_finish
+from anabranch.job.selection import may_precede_launch, note_finish
+from anabranch.job.tracked_worker import TrackedWorker
 from anabranch.workers.common.notes import rank_and_size, show
 from anabranch.workers.sampling.streams import StreamSource
 from anabranch.workers.session.controls import Controls
@@ -66,6 +71,7 @@ class JobWorker:
         stride_evidence: It exists if the job could give this worker long strides.
         evaluation: Coordinates the script's evaluations with the other workers.
         result: Loads the final and the best weights.
+        tracked: Decides whether this worker logs and uploads for the job. Only rank 0 of a script has it.
     """
 
     def __init__(self, session: Participation, script: Script, stack: ExitStack) -> None:
@@ -111,8 +117,26 @@ class JobWorker:
         if rank_zero.client is not None:
             rank_zero.client.invariances = self.optimizer_step.try_invariance()
         self._memory_guard = MemoryGuard(self, session._model, session.name, stack)
-        if admission.status is not None and admission.status.stage == "trained":
+        self._move: TrainerMove | None = None
+        self.tracked: TrackedWorker | None = None
+        is_trained = admission.status is not None and admission.status.stage == "trained"
+        if is_trained:
             self.reserve()
+        if script.strict and not script.own_data:  # A site keeps its own runs and makes its own uploads.
+            rank_zero.with_controls(lambda controls: self._share_trackers(controls, stack, is_trained=is_trained))
+
+    def _share_trackers(self, controls: Controls, stack: ExitStack, *, is_trained: bool) -> None:
+        self.tracked = TrackedWorker(self, controls, self.facts, stack, is_rerun=is_trained and may_precede_launch())
+        if self._rank_zero.client is not None:
+            self._rank_zero.client.between_steps.append(script_runs.follow_lead)
+
+    def outlive_host(self, stack: ExitStack) -> None:
+        """Keep the script running if `launch --on` moves the host. A trainer calls this before its first step."""
+        client = self._rank_zero.client
+        if client is not None and own_folder() and self.has_steps_left and rank_and_size()[1] == 1:
+            move = self._rank_zero.with_controls(lambda controls: TrainerMove(self, self._admission, controls, stack))
+            client.between_steps.insert(0, move.between_steps)
+            self._move = move
 
     # --- where the job is ---------------------------------------------------------------------------------
 
@@ -276,6 +300,8 @@ class JobWorker:
         if self._stage is _Stage.RESERVED:
             self._stage = _Stage.UNRESERVED
         self.has_trained = True
+        if self.tracked is not None:
+            self.tracked.begin_step()
         turn = self._turn
         rate = self._warmup_factor() * turn.boost
         self.optimizer_step.begin(BatchPart(turn.size, self._admission.recipe.batch, rate, turn.factors))
@@ -388,13 +414,22 @@ class JobWorker:
         """Offer a value for this fact, without waiting."""
         self._rank_zero.propose(key, value)
 
+    def job_id(self) -> int:
+        """Return a random number that is the same on all workers of the job, and after their restarts."""
+        return int(self.agree("id of the job", secrets.randbits(52)))
+
     def note_checkpoint(self, step: int) -> None:
         """Record that a checkpoint of this step belongs to the job, so that a script may resume from it."""
         self.propose(f"checkpoint at {self.to_job_step(step)}", True)
 
     # --- the end ------------------------------------------------------------------------------------------
 
+    def _stay_with_host(self) -> None:
+        if self._move is not None:
+            self._move.close()
+
     def _end_steps(self) -> None:
+        self._stay_with_host()
         self._stage = _Stage.NO_MORE_STEPS
         self.repeats = 0
         self.optimizer_step.set_part(WHOLE)
@@ -439,6 +474,7 @@ class JobWorker:
 
     def stop(self, step: int, reason: str) -> None:
         """End the job for all workers at this step, and load the final model."""
+        self._stay_with_host()
         last_step = self.agree("last step", self.to_job_step(step))
         if self.has_steps_left:
             self._rank_zero.with_client(lambda client: client.stop(reason))

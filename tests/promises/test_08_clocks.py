@@ -67,6 +67,8 @@ REMARKS = {
     # These tell a file's version by its time, or compare times of one machine and its disk, never of two machines.
     ("commands/estimate/measuring.py", "run"),
     ("commands/estimate/measuring.py", "_saved_bytes"),
+    ("hook/earlier_files.py", "put_back"),
+    ("hook/earlier_files.py", "put_back_for_job"),
     ("hook/file_layout.py", "files"),
     ("hook/file_stamps.py", "copy_with_time"),
     ("hook/file_stamps.py", "files_in"),
@@ -96,6 +98,7 @@ REMARKS = {
     ("launch/ssh/remote/store.py", "is_due_for_pruning"),
     ("launch/ssh/remote/store.py", "prune"),
     ("launch/ssh/remote/written_files.py", "describe"),
+    ("queue/past/store.py", "_room_request"),
 }
 WALL_CLOCKS = {
     "time": {"time", "time_ns", "localtime", "gmtime", "ctime", "asctime", "strftime", "clock_gettime"},

@@ -21,6 +21,9 @@ from filelock import BaseFileLock, FileLock, SoftFileLock, Timeout
 
 from anabranch._util.system import locks
 from anabranch.errors import CheckpointError
+from anabranch.hook import marks
+from anabranch.job.history import own_folder
+from anabranch.job.result import LOST_WITH_HOST
 from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notes import is_rank_0, show
 from anabranch.workers.common.patching import wrap, wrap_class
@@ -121,9 +124,9 @@ class TrainerCheckpoints:
         self._worker = worker
         self._step = step
         self._folder = Path(trainer.args.output_dir)
-        self._before = _complete_checkpoints(
-            self._folder
-        )  # Earlier runs' checkpoints are overwritten, as they are alone.
+        # Earlier runs' checkpoints are overwritten, as they are alone.
+        self._before = _complete_checkpoints(self._folder)
+        self._due_steps: list[int] = []  # at which the script saves alone
         self.has_trained = False  # since the last checkpoint
         self.has_saved = False  # the last checkpoint
         state = trainer.state
@@ -131,13 +134,31 @@ class TrainerCheckpoints:
         # The step of the best checkpoint, whoever has saved it. The Trainer forgets a folder that this machine lacks.
         self._best_step: int | None = int(best[1]) if best else state.best_global_step
         self._resumed = {self._best_step: state.best_model_checkpoint} if best else {}
-        wrap(stack, trainer, "_save_checkpoint", self._save)
+        worker.result.uses_best = bool(trainer.args.metric_for_best_model)
+        wrap(stack, trainer, "_save_checkpoint", self._pass_save)
+
+    def _pass_save(self, original: Callable[..., None], *args: Any, **named: Any) -> None:
+        state = self._trainer.state
+        self._due_steps.append(state.global_step)
+        if state.best_global_step == state.global_step:
+            self._best_step = state.global_step
+        self._save(original, *args, **named)
+        self._worker.result.has_saved_best = self._best_step in (None, *self._resumed) or self._has_saved_best()
+
+    def _has_saved_best(self) -> bool:
+        """Whether any start of this worker has done so. An earlier run may have left a folder of that name."""
+        written_ns = _complete_checkpoints(self._folder).get(self._best_step or 0, 0)
+        return written_ns / 1e9 >= marks.first_joined_at(own_folder()) if own_folder() else False
+
+    def _load_own_best(self) -> bool:
+        has_saved = self._worker.on_rank_0(self._has_saved_best)
+        if has_saved:
+            self._trainer._load_best_model()
+        return has_saved
 
     def _save(self, original: Callable[..., None], *args: Any, **named: Any) -> None:
         state = self._trainer.state
         worker = self._worker
-        if state.best_global_step == state.global_step:
-            self._best_step = state.global_step
         self.has_saved = False
         is_due = self.has_trained or worker.finished
         self.has_trained = False
@@ -179,7 +200,7 @@ class TrainerCheckpoints:
         elif is_last:
             missing = ""
         else:
-            missing = worker.result.load_best()
+            missing = worker.result.load_best(worker.to_job_step(self._best_step or -1), self._load_own_best)
         if folder is not None:
             with _locked(self._folder):
                 self._settle_files(folder, missing)
@@ -195,7 +216,7 @@ class TrainerCheckpoints:
         args = self._trainer.args
         if not missing:
             trainer.save_model(folder, _internal_call=True)
-        elif self._worker.on_rank_0(Path(folder).is_dir):
+        elif missing != LOST_WITH_HOST and self._worker.on_rank_0(Path(folder).is_dir):
             log.warning("the run has no best checkpoint to give (%s), so this worker uses its own", missing)
             if args.load_best_model_at_end:
                 trainer._load_best_model()
@@ -209,4 +230,19 @@ class TrainerCheckpoints:
             )
         if args.should_save and args.save_total_limit == 1:
             for step in _complete_checkpoints(self._folder).keys() - {self._best_step}:
-                shutil.rmtree(self._folder / f"checkpoint-{step}", ignore_errors=True)
+                self._discard(step)
+
+    def _discard(self, step: int) -> None:
+        marks.note_discarded(str(self._folder / f"checkpoint-{step}"))
+        shutil.rmtree(self._folder / f"checkpoint-{step}", ignore_errors=True)
+
+    def discard_surplus(self) -> None:
+        """Apply `save_total_limit` to the job's checkpoints, of which this worker may have saved only some."""
+        args = self._trainer.args
+        if not args.save_total_limit or not args.should_save:
+            return
+        kept = sorted(set(self._due_steps))[-args.save_total_limit :]
+        if self._trainer.state.best_model_checkpoint and self._best_step not in kept:
+            kept = kept[1:]
+        for step in set(self._due_steps) - {*kept, self._best_step, self._trainer.state.global_step}:
+            self._discard(step)

@@ -46,6 +46,7 @@ def script_of(trainer: Any, own_data: bool) -> Script:
         start=trainer.state.global_step,
         settings=_settings(args),
         strict=True,
+        uploads_to=f"{args.push_to_hub} {args.hub_model_id}",
         seeds_its_model=has_own_seed(trainer),
         devices=max(1, args.n_gpu),
         options=shown | warmup,

@@ -25,6 +25,7 @@ from anabranch.frontends.huggingface.micro_steps import MicroSteps
 from anabranch.frontends.huggingface.own_code import has_own_callback
 from anabranch.frontends.huggingface.step_effects import watch_steps
 from anabranch.frontends.huggingface.totals import Totals
+from anabranch.frontends.huggingface.training_log import TrainingLog
 from anabranch.frontends.huggingface.trl_generation import Generations
 from anabranch.job.worker import JobWorker
 from anabranch.workers.common.library_types import is_a
@@ -80,7 +81,9 @@ class SharedLoop:
         if worker.groups is not None:
             self._generations = Generations(trainer, worker.groups, stack)
         self._micro_steps = MicroSteps(trainer, callback, worker, stack)
+        self._log = TrainingLog(trainer, worker, self._micro_steps.loss, stack)
         wrap(stack, trainer, "get_batch_samples", self._get_batch_samples)
+        worker.outlive_host(stack)
 
     def handle(self, event: str, emit: Emit, arguments: Mapping[str, Any]) -> Any:
         """Return the `TrainerControl` after this event, which reaches the callbacks only through `emit`."""
@@ -224,11 +227,8 @@ class SharedLoop:
 
     def _adjust(self, control: Any) -> Any:
         """Adjust what the callbacks have asked for after a step or an epoch."""
-        loss = self._micro_steps.loss
-        if not loss.is_new:
-            control.should_log = False
         if control.should_log:
-            loss.is_new = False
+            control.should_log = self._log.prepare(self._step)
         if self._step <= self._worker.first_step:  # The job has no evaluations from before its start.
             control.should_evaluate = False
         self._stop_if_asked(control)
@@ -295,6 +295,7 @@ class SharedLoop:
         self._evaluations.announce_delegated(waits=True)
         worker.announce_end(self._trainer.state.global_step)
         self._checkpoints.settle_best(self._evaluations.has_missed_some)
+        self._checkpoints.discard_surplus()
         self._stack.close()
         with self._callback.ending(worker):
             return emit()

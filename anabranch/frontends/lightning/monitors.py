@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from anabranch.errors import CheckpointError
 from anabranch.frontends.lightning.checkpoint_names import CheckpointNames
 from anabranch.frontends.lightning.checkpoints import progress_of, read_checkpoint
 from anabranch.frontends.lightning.checks import callbacks_of_kind
@@ -24,6 +25,7 @@ from anabranch.frontends.lightning.validation import divide_validation
 from anabranch.identity.disclosure.schema import is_needed_metric
 from anabranch.job.evaluation.merge_wait import ResultUse
 from anabranch.job.metrics import shareable
+from anabranch.job.result import LOST_WITH_HOST
 from anabranch.job.worker import JobWorker
 from anabranch.workers.common.patching import replace, wrap, wrap_class
 
@@ -82,6 +84,7 @@ class Monitors:
             wrap(stack, monitor, "on_train_epoch_end", self._monitor_epoch)
         if self._savers and self._savers[0].monitor:
             wrap(stack, self._savers[0], "_save_topk_checkpoint", self._rank_by_training_metric)
+            worker.result.uses_best = True
         self._schedulers = [
             c.scheduler for c in trainer.lr_scheduler_configs if isinstance(c.scheduler, ReduceLROnPlateau)
         ]
@@ -114,6 +117,7 @@ class Monitors:
             stack.enter_context(worker.evaluation.running() if is_needed and self.is_for_job else worker.paused())
             if not is_needed:
                 loop.val_loop.setup_data()
+                replace(stack, self._trainer._logger_connector, "update_eval_step_metrics", lambda *_: None)
                 replace(
                     stack, loop.val_loop, "_max_batches", [min(n, FEW_BATCHES) for n in loop.val_loop._max_batches]
                 )
@@ -260,9 +264,13 @@ class Monitors:
             self._written.add(str(path))
             with worker.paused():
                 original(path, *args, **named)
+            if is_due and self._savers and self._savers[0] in is_best_of:
+                self._names[0].note_step(str(path), step)
         else:
             for saver in is_best_of:
                 self._unsaved[saver] = str(path), progress_of(self._trainer, saver)
+        if self._savers and self._savers[0] in is_best_of:
+            worker.result.has_saved_best = self._names[0].steps.get(str(path)) == step
 
     def settle_checkpoints(self) -> None:
         """Give the last checkpoints the final weights, and the best one those of the run's best checkpoint."""
@@ -296,11 +304,23 @@ class Monitors:
         if self._saved.get(path) == worker.total_steps:
             if not saver.file_exists(path, self._trainer):
                 self._write_weights(saver, path)
-        elif missing := worker.result.load_best():
+            return
+        missing = worker.result.load_best(
+            worker.to_job_step(self._saved.get(path, -1)), partial(self._load_own, path)
+        )
+        if missing == LOST_WITH_HOST:
+            raise CheckpointError(f"{path} cannot get the best weights: {missing}")
+        if missing:
             log.warning("the run has no best checkpoint to give (%s), so this worker keeps its own", missing)
         else:
             self._write_weights(saver, path)
             worker.result.load_final()
+
+    def _load_own(self, path: str) -> bool:
+        has_saved = self._worker.result.has_saved_best and self._savers[0].file_exists(path, self._trainer)
+        if has_saved:  # A module may leave its frozen weights out of its checkpoints.
+            self._trainer.strategy.load_model_state_dict(read_checkpoint(self._trainer, path), strict=False)
+        return bool(has_saved)
 
     def _write_weights(self, saver: Any, path: str) -> None:
         """Save the current weights, with the counters and the optimizer state of the checkpoint's own step."""

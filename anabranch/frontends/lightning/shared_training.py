@@ -28,6 +28,7 @@ from anabranch.frontends.lightning.counters import Counters, SavedCounters
 from anabranch.frontends.lightning.monitors import Monitors
 from anabranch.frontends.lightning.script import optimizer_steps, steps_done
 from anabranch.frontends.lightning.step_effects import watch_steps
+from anabranch.frontends.lightning.training_log import TrainingLog
 from anabranch.identity.script import Script
 from anabranch.job.progress import EpochPosition
 from anabranch.job.worker import JobWorker
@@ -79,6 +80,8 @@ class SharedEpochLoop:
         self.worker = JobWorker(session, script, stack)
         watch_steps(trainer, self.worker, lambda: self.is_training, stack)
         self._monitors = Monitors(trainer, self.worker, lambda: self._step, stack)
+        self._log = TrainingLog(trainer, self.worker, lambda: self._step, stack)
+        self.worker.outlive_host(stack)
         self._leave_if_necessary()
         if self._step:
             self._counters.resume(self._step, self.worker.epoch_position(self._step), script.accumulation)
@@ -212,6 +215,7 @@ class SharedEpochLoop:
         self._optimizer_steps_per_batch = optimized or self._optimizer_steps_per_batch
         if is_own and self._compares_rates:
             worker.compare_rates(self._step)
+        self._log.end_step(is_own=is_own)
         self._step += 1
         for batches in worker.extra_steps(self._step):
             self._train_extra(batches, before)

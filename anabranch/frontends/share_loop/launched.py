@@ -152,9 +152,12 @@ class LaunchedLoop(Loop):
         launch = launched()
         if launch is not None and launch.own_folder:
             return writes_for_its_machine(launch)
-        if self._is_open:
-            return self._decisions.is_writer(self._session.name)
-        return self._is_final_writer
+        if not self._is_open:
+            return self._is_final_writer
+        is_writer = self._decisions.is_writer(self._session.name)
+        if self._worker.tracked is not None:
+            self._worker.tracked.scripts_choice = is_writer
+        return is_writer
 
     # --- the outer loop -----------------------------------------------------------------------------------
 

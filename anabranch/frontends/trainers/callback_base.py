@@ -14,9 +14,11 @@ import torch
 
 from anabranch._util.compat import Self
 from anabranch.errors import UsageError
+from anabranch.hook import earlier_files
 from anabranch.hook.options import with_launch_options
 from anabranch.identity.disclosure.schema import is_needed_metric
 from anabranch.identity.script import Script
+from anabranch.job.history import own_folder
 from anabranch.job.selection import join_job
 from anabranch.job.worker import JobWorker
 from anabranch.queue.client.url import RunUrl
@@ -94,6 +96,8 @@ class CallbackBase:
             session = join(self.url, model, optimizer, **options)
             self.session = session
         else:
+            if own_folder():
+                earlier_files.note_trainer(own_folder(), is_trainer=True)
             session = join_job(self.url, model, optimizer, script, **options, step=script.start)
             self.session = session
         self._heeding.enter_context(session.notice.heeded())

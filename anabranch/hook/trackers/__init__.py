@@ -1,1 +1,1 @@
-"""Makes the job of an unchanged loop one run in W&B or MLflow."""
+"""Makes a job one run in W&B or MLflow, and lets one of its workers push to the Hub."""

@@ -1,11 +1,10 @@
-"""Lets a script's process skip its pushes to Hugging Face's Hub, as it must while it has earlier weights.
+"""Lets only one worker of a job push to Hugging Face's Hub, and tells a script whether it is that one.
 
-A late worker's script passes through the epochs that the job has done, and would upload each of them again.
+A worker that catches up never is, because its script passes through the epochs that the job has done.
 """
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import cache, partial
@@ -13,6 +12,7 @@ from types import ModuleType
 from typing import Any
 
 from anabranch.hook import marks
+from anabranch.hook.trackers.runs import script_runs, show
 from anabranch.hook.wrapping import wrap_function
 
 MODULE = "huggingface_hub.hf_api"
@@ -24,6 +24,23 @@ _COMMITS = ("create_commit", "upload_file", "upload_folder", "delete_file", "del
 reasons_to_skip: set[str] = set()
 
 
+def is_sender() -> bool:
+    """Return whether this process should send what a job must send only once, such as an upload to S3.
+
+    Of a job's workers, exactly one is the sender at any time. It stays so after the training, and `launch --on`
+    waits for its script to end. The answer is always True before the training, and in a script that runs alone.
+    """
+    reason = _reason_to_skip()
+    marks.set_own(marks.SKIPPED_PUSH, is_set=bool(reason))
+    return not reason
+
+
+def _reason_to_skip() -> str:
+    if reasons_to_skip:
+        return min(reasons_to_skip)
+    return "" if script_runs.choose_sender() else "another worker makes the job's uploads"
+
+
 def watch(hub: ModuleType) -> None:
     """Wrap all functions that change the Hub. Those of transformers, diffusers and PEFT end in these."""
     for name in [name for name in vars(hub.HfApi) if name.startswith(_CHANGES)]:
@@ -33,10 +50,12 @@ def watch(hub: ModuleType) -> None:
 
 
 def _change(hub: ModuleType, method: Callable[..., Any], api: Any, /, *args: Any, **named: Any) -> Any:
+    reason = _reason_to_skip()
     if method.__name__ in _COMMITS:
-        marks.set_own(marks.SKIPPED_PUSH, is_set=bool(reasons_to_skip))
-    reason = min(reasons_to_skip, default="")
-    if not reason:
+        marks.set_own(marks.SKIPPED_PUSH, is_set=bool(reason))
+    # Every script may go on to read its repository, even before the sender has created that.
+    is_needed = method.__name__ == "create_repo" and named.get("exist_ok") and not reasons_to_skip
+    if not reason or is_needed:
         return method(api, *args, **named)
     _announce(reason)
     result = _stand_in_result(hub, method.__name__, named.get("repo_id") or (args[0] if args else ""))
@@ -49,7 +68,7 @@ def _change(hub: ModuleType, method: Callable[..., Any], api: Any, /, *args: Any
 
 @cache
 def _announce(reason: str) -> None:
-    sys.stderr.write(f"anabranch: a push to the Hub is skipped, because {reason}\n")
+    show(f"a push to the Hub is skipped, because {reason}")
 
 
 def _stand_in_result(hub: ModuleType, method: str, repository: str) -> Any:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import cache, partial
 from types import ModuleType
 from typing import Any
 
+from anabranch.hook.trackers.program_place import place_in_program
 from anabranch.hook.trackers.runs import MAX_HELD_CALLS, TrackerRun, script_runs
 from anabranch.hook.wrapping import wrap_function
 
@@ -15,6 +18,9 @@ _CHANGES = ("log_param", "set_tag", "delete_tag", "update_run", "log_inputs", "l
 _UPLOADS = ("log_artifact", "log_artifacts", "_log_artifact_async")
 _READS = ("get_metric_history", "list_artifacts", "download_artifacts")
 _PARENT_TAG = "mlflow.parentRunId"
+_PLACE_TAG = "anabranch.place"  # by which the other workers and later starts find a run
+_MAX_SOUGHT_RUNS = 16  # of one program, since each costs the following time
+_SIMULTANEOUS_S = 0.5  # Another worker's run is visible after this time, if that has not seen ours.
 _BATCH_METRICS = 1000  # MLflow's limit
 
 _runs: list[MlflowRun] = []
@@ -27,6 +33,7 @@ class MlflowRun(TrackerRun):
 
     def __init__(self, store: Any, own_id: str, *, is_resumed: bool) -> None:
         super().__init__(own_id, is_resumed=is_resumed)
+        self.is_tagged = False  # with its place
         self._store = store
         self._counts: Counter[str] = Counter()  # of the script's values, by metric
         self._held: deque[tuple[Any, int]] = deque(maxlen=MAX_HELD_CALLS)  # each with that count
@@ -104,9 +111,10 @@ def _find(run_id: str) -> MlflowRun | None:
     return next((run for run in reversed(_runs) if run_id in (run.own_id, run.job_id)), None)
 
 
-def _add(client: Any, run_id: str, *, is_resumed: bool) -> MlflowRun:
+def _add(client: Any, run_id: str, *, is_resumed: bool, is_writing: bool = True) -> MlflowRun:
     _watch_store(client.store.__class__)
     run = MlflowRun(client.store, run_id, is_resumed=is_resumed)
+    run.is_writing = is_writing
     _runs.append(run)
     script_runs.add(run)
     return run
@@ -148,9 +156,30 @@ def _create_run(
 ) -> Any:
     if tags and _PARENT_TAG in tags:
         tags = {**tags, _PARENT_TAG: _job_id(tags[_PARENT_TAG])}
-    created = create(client, experiment_id, start_time, tags, *args, **named)
-    _add(client, created.info.run_id, is_resumed=False)
-    return created
+    place = place_in_program(script_runs.count("MLflow")) if script_runs.count("MLflow") < _MAX_SOUGHT_RUNS else ""
+    if place:
+        tags = {**(tags or {}), _PLACE_TAG: place}
+    created = None
+    if not _runs_at(client, experiment_id, place):
+        created = create(client, experiment_id, start_time, tags, *args, **named)
+    if place:
+        time.sleep(_SIMULTANEOUS_S)
+    found = min(_runs_at(client, experiment_id, place), key=lambda run: run.info.run_id, default=created)
+    if found is None:  # Its worker has just ended it.
+        found = created = create(client, experiment_id, start_time, tags, *args, **named)
+    is_own = created is not None and created.info.run_id == found.info.run_id
+    if created is not None and not is_own:  # The script has not seen this id.
+        client.delete_run(created.info.run_id)
+    _add(client, found.info.run_id, is_resumed=False, is_writing=is_own).is_tagged = bool(place)
+    return created if is_own else found
+
+
+def _runs_at(client: Any, experiment_id: str, place: str) -> list[Any]:
+    """A user may have no right to search. The workers then agree on a run once they are in their job."""
+    if place:
+        with suppress(Exception):
+            return list(client.search_runs([experiment_id], f"tags.`{_PLACE_TAG}` = '{place}'"))
+    return []
 
 
 def _redirect(method: Any, owner: Any, run_id: str, *args: Any, **named: Any) -> Any:
@@ -213,6 +242,10 @@ def _upload(method: Any, client: Any, run_id: str, *args: Any, **named: Any) -> 
 def _end(end: Any, client: Any, run_id: str, *args: Any, **named: Any) -> None:
     run = _run_to_write(client, run_id)
     call = partial(_redirect, end, client, run_id, *args, **named)
+    if run.is_tagged and not run.job_id:  # It has been in no job, so the program's next launch needs its own.
+        run.write_without_job()
+        with suppress(Exception):  # Another worker has come first.
+            client.store.delete_tag(run_id, _PLACE_TAG)
     run.has_ended = True
     if run.is_writing:
         call()

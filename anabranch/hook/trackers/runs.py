@@ -1,8 +1,9 @@
 """Decides to which run of a tracker a script logs, and whether it does so at all.
 
-A script opens its run before anybody knows its job, so that happens as alone. Once it is in a job:
+A script opens its run before anybody knows its job. In MLflow, it usually finds the run that another worker has
+opened at the same place of the same program. Once it is in a job:
 
-1. The workers agree on the first one's run, and each other worker deletes the run that it has just opened.
+1. The workers agree on the first one's run. A worker that has opened another one deletes that.
 2. Only the lead worker writes. The others *stand by*, and remember what their scripts have logged lately.
 3. A new lead worker adds whatever the run lacks of that, and goes on.
 
@@ -13,6 +14,7 @@ from __future__ import annotations
 
 import math
 import os
+import sys
 import threading
 import time
 from abc import ABC, abstractmethod
@@ -40,12 +42,20 @@ class TrackedJob(Protocol):
     def is_writer(self, key: str) -> bool | None:
         """Return whether this worker leads, or None while nobody leads who can continue that run."""
 
+    def is_sender(self) -> bool | None:
+        """Return whether this worker makes the job's uploads, or None if that stays as it is."""
+
     def position(self) -> int: ...
 
     def delaying(self) -> AbstractContextManager[None]:
         """Keep the other workers from taking a slow block for a hang."""
 
     def show(self, message: str) -> None: ...
+
+
+def show(message: str) -> None:
+    """Show a message outside a job, perhaps before torch is imported."""
+    sys.stderr.write(f"anabranch: {message}\n")
 
 
 class TrackerRun(ABC):
@@ -109,6 +119,12 @@ class TrackerRun(ABC):
                 self.discard_own()
         self.job_id = run_id
 
+    def write_without_job(self) -> None:
+        """Add what a run lacks that the script ends outside any job. The worker that has opened it may be gone."""
+        self.job_id = self.own_id
+        if not self.is_writing:
+            self._start_writing()
+
     def leave(self) -> None:
         """The worker keeps its role for whatever the script logs after the job."""
         self.follow_lead()
@@ -164,22 +180,25 @@ class TrackerRun(ABC):
 
     @contextmanager
     def _surviving(self, consequence: str) -> Iterator[None]:
-        job = self._job
-        assert job is not None
         try:
             yield
         except Exception as error:  # Trackers raise errors of many kinds.
-            job.show(f"in {self.tracker}, this worker {consequence}: {error}")
+            tell = show if self._job is None else self._job.show
+            tell(f"in {self.tracker}, this worker {consequence}: {error}")
 
 
 class ScriptRuns:
     """The runs of one script. Those of different workers belong together if they are opened in the same order."""
 
     def __init__(self) -> None:
+        self._is_sender = True
         self._runs: dict[str, TrackerRun] = {}  # by the keys of their facts
         self._counts: Counter[str] = Counter()
         self._job: TrackedJob | None = None
         self._process = 0  # that is in the job
+
+    def count(self, tracker: str) -> int:
+        return self._counts[tracker]
 
     def add(self, run: TrackerRun) -> None:
         self._counts[run.tracker] += 1
@@ -196,14 +215,24 @@ class ScriptRuns:
         try:
             for key, run in list(self._runs.items()):
                 run.join(job, key)
+            self.choose_sender()
             yield
         finally:
+            self.choose_sender()
             self._job = None
             for run in list(self._runs.values()):
                 run.leave()
             marks.set_own(marks.STANDS_BY, is_set=not all(run.is_writing for run in self._runs.values()))
 
+    def choose_sender(self) -> bool:
+        """Return whether this worker makes the job's uploads. It keeps that role for the code after the job."""
+        if self._job is not None and os.getpid() == self._process:
+            is_sender = self._job.is_sender()
+            self._is_sender = self._is_sender if is_sender is None else is_sender
+        return self._is_sender
+
     def follow_lead(self) -> None:
+        self.choose_sender()
         for run in list(self._runs.values()):
             run.follow_lead()
 

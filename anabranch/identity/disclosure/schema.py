@@ -68,7 +68,12 @@ FACTS: dict[str, Content] = {
     "whole micro-batches": "numbers",  # A check has found that the loss is not a mean (`job/loss_checks.py`).
     r"rates at \d+": "numbers",  # a sample of the learning rates (`job/optimizer/rate_checks.py`)
     r"checkpoint at \d+": "numbers",  # A worker has saved a checkpoint of this job.
-    "id of the checkpoints": "numbers",  # a random number (`lightning/checkpoint_names.py`)
+    "id of the job": "numbers",  # a random number
+    r"(step|epoch) log at \d+": "metrics",  # of the training (`job/log_history.py`)
+    r"start before the move|steps whose checkpoints are lost \d+|sender of the weights at \d+": "numbers",
+    r"weights at \d+": "own",  # a reference to the best ones, after the host has moved (`job/result.py`)
+    r"(last )?writer of (run \d+ in (W&B|MLflow)|uploads \w+)(, \d+)?": "own",  # a name (`job/tracked_worker.py`)
+    r"uploads( without worker \d+)?": "own",  # a keyed digest of a loop's options for the Hub
     r"end of epoch \d+|last step": "numbers",  # where the script has skipped the rest of an epoch, or has stopped
     "averaged model": "own",  # the weights that a script's own averaging gave
     "average or copy .+": "own",  # the final value of tensors that a plain loop keeps beside its model

@@ -69,7 +69,8 @@ class MergeWait:
         arrivals = 0
         while not (self._is_merged() or controls.stopped() or controls.client.paused):
             patience_s = SLOW_ROUND_S if is_patient and self._is_exchanging() else MERGE_TIMEOUT_S
-            if time.monotonic() - since > patience_s:
+            is_futile = controls.client.is_host_lost and controls.client.connection.outages
+            if is_futile or time.monotonic() - since > patience_s:
                 break
             controls.await_data(True)
             if versions(controls) == held:

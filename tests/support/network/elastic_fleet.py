@@ -178,7 +178,7 @@ class ElasticFleet(Fleet):
     async def _train(self, process, place: Path, box: Box) -> dict:
         script = Script(process, self._host_run, newest_epoch(self._host_run, "*.host"))
         self.first_epochs.append(script.epoch)
-        marks.note_join(str(place))
+        self._join(place)
         if self.is_unchanged_loop:
             marks.add(str(place), marks.OWN_CHECKPOINTS)
         self.scripts[place.name] = script

@@ -27,7 +27,7 @@ from types import SimpleNamespace
 
 from anabranch._util import compat
 from anabranch.errors import AnabranchError, ConnectionLost, MachineFailed
-from anabranch.hook import late_url, marks
+from anabranch.hook import earlier_files, late_url, marks
 from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.ssh import controller, job_watcher, recovery, release, removal
 from anabranch.launch.ssh.context import opened
@@ -53,6 +53,7 @@ from anabranch.launch.ssh.remote import (
     moving_scripts,
     placing,
     relay,
+    restart,
     sought,
     store,
     view,
@@ -511,7 +512,8 @@ class Fleet:
     def _run_script(self, address: str, script: str, data: bytes | None) -> str:
         box = self._box(address)
         module, _, action = script.partition(" ")
-        programs = {program.__name__: program for program in (folder, inventory, sought, finished_files, deletion)}
+        real = (folder, inventory, sought, finished_files, deletion, restart)
+        programs = {program.__name__: program for program in real}
         if module in programs:
             stage = {"take": "inventory", "receive": "place", "look": "check", "survey": "survey"}.get(action)
             if stage:
@@ -638,7 +640,7 @@ class Fleet:
         status = self.before_training(place)
         if status:
             return {"status": status}
-        marks.note_join(str(place))
+        self._join(place)
         if place.name in self.slow_spares:
             self._members.append({"name": place.name, "gone": ""})
             await process._stopping.wait()
@@ -680,6 +682,11 @@ class Fleet:
         (saved / "model.pt").write_text(str(EPOCHS))
         marks.add_save_folder(str(place), str(saved))
         return {"status": 0}
+
+    def _join(self, place: Path) -> None:
+        earlier_files.note_trainer(str(place), is_trainer=not self.is_unchanged_loop)
+        earlier_files.put_back_for_job(str(place), 0)
+        marks.note_join(str(place))
 
     def _mirrored_epoch(self) -> float:
         """The last checkpoint is too young for the mirror."""

@@ -16,6 +16,7 @@ job = SimpleNamespace(
     agree=lambda _, run_id: run_id,
     decline=print,
     is_writer=lambda _: number % 10 < 5,
+    is_sender=lambda: True,
     position=lambda: number,
     delaying=nullcontext,
     show=print,

@@ -33,8 +33,11 @@ from anabranch.frontends.unchanged_loop.patches.triggers import SyncTrigger
 from anabranch.frontends.unchanged_loop.slicing.saves import SaveHistory
 from anabranch.frontends.unchanged_loop.states import LoopEvent, StepState, TrackedBatch
 from anabranch.frontends.unchanged_loop.stepping.decisions import share_plateau_metrics
+from anabranch.hook import earlier_files
 from anabranch.hook.brief import brief_run
 from anabranch.hook.options import note_lead
+from anabranch.hook.trackers.runs import script_runs
+from anabranch.job.history import own_folder
 from anabranch.job.optimizer.rate_checks import LeadRateComparison
 from anabranch.job.time_account import TimeAccount
 from anabranch.workers.model.comparison import allowed
@@ -82,6 +85,8 @@ class LoopMember:
         self._advice.announce(admitted.session.name, loop.loss)
         warn_of_a_shared_folder(self._parts.stack)
         note_lead(is_lead=False)
+        if own_folder():
+            earlier_files.note_trainer(own_folder(), is_trainer=False)
 
     def _attach_to_pauses(self, loop: LoopSetup) -> None:
         admitted = self._admitted
@@ -259,6 +264,7 @@ class LoopMember:
         if status.is_lead != self._is_lead:
             self._is_lead = status.is_lead
             note_lead(is_lead=status.is_lead)
+        script_runs.choose_sender()
         self._parts.guards.after_step(status)
         # After skipped batches, the predicted position may lie beyond the end of another worker's script.
         expects_pause = self._sync_predictor.expects_pause(position) and not self._course.has_skipped_batches

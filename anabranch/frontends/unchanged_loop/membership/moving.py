@@ -7,24 +7,21 @@ weights have come furthest supplies the model, and declares the job at their pos
 
 from __future__ import annotations
 
-import threading
 import time
 from collections import deque
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 
-from anabranch.errors import AnabranchError, MemberRefused
+from anabranch.errors import MemberRefused
 from anabranch.frontends.unchanged_loop.membership.admission import Admitted
 from anabranch.frontends.unchanged_loop.membership.course import WORKER_FACTS
 from anabranch.frontends.unchanged_loop.membership.ending import LEAD_FACTS
 from anabranch.frontends.unchanged_loop.membership.link import POLL_S, LoopStatus, RunLink
-from anabranch.hook import host_move
-from anabranch.hook.host_move import Destination, Question, WeightsReport
-from anabranch.job.history import own_folder
+from anabranch.hook.host_move import Destination, WeightsReport
+from anabranch.job.move_listener import MoveListener
 from anabranch.job.selection import ask_moved_host
 from anabranch.workers.common.notes import show
 from anabranch.workers.member.client import Client
 
-LISTEN_S = 0.25
 GATHER_S = 15.0  # for the other workers, in addition to twice the time of this one's transfer
 LAST_MERGE_S = 120.0  # for the former host of a planned move
 MAX_LOST_BATCHES = 64  # A script goes on without the training of so many batches, by which a worker may lead anyway,
@@ -71,38 +68,13 @@ def check_lost_batches(position: int, trained: int) -> None:
 
 
 class HostMove:
-    """Update `weights` after each step. Once the link `is_host_lost`, call `follow` when the weights may change.
-
-    A thread answers the launcher, because the script may be in a long evaluation. It touches no tensor.
-    """
+    """One loop's moves. Update `weights` after each step, and call `follow` once the link `is_host_lost`."""
 
     def __init__(self, admitted: Admitted, stack: ExitStack) -> None:
         self.weights = WeightsPosition(admitted.link)
         self._admitted = admitted
         self._link = admitted.link
-        self._own_folder = own_folder()
-        self._is_closed = threading.Event()
-        stack.callback(self._is_closed.set)
-        destination = host_move.destination(self._own_folder)
-        self._host_number = 0 if destination is None else destination.host_number  # which it has joined, or joins
-        self._question = Question(self._host_number)  # the latest move
-        if self._own_folder:
-            threading.Thread(target=self._answer_launcher, name="anabranch host move", daemon=True).start()
-
-    @property
-    def _must_move(self) -> bool:
-        return self._question.host_number > self._host_number
-
-    def _answer_launcher(self) -> None:
-        while not self._is_closed.wait(LISTEN_S):
-            with suppress(OSError):  # The launcher ends a script that does not answer.
-                question = host_move.read_question(self._own_folder)
-                self._question = max(self._question, question or self._question)
-                client = self._admitted.controls.client
-                if self._must_move:
-                    client.is_host_lost = True
-                if question is not None:
-                    host_move.answer(self._own_folder, self.weights.report)
+        self._listener = MoveListener(admitted.controls, lambda: self.weights.report, stack)
 
     def follow(self, position: int) -> bool:
         """Join the new host. Return False if the worker must stop before it knows that host.
@@ -111,36 +83,19 @@ class HostMove:
             AnabranchError: The worker has left the former host, and cannot continue on the new one.
         """
         client = self._admitted.controls.client
-        if self._question.is_planned:
+        if self._listener.is_planned:
             self._merge_last_work(position)
-        facts = {key: value for key, value in client.facts.copy().items() if not key.startswith(_LEFT_BEHIND)}
-        while self._must_move:  # The new host may be lost in turn, before this worker has arrived.
-            destination = self._destination()
-            if destination is None:
-                if self._admitted.session.stopped:
-                    return False
-                time.sleep(10 * POLL_S)
-                continue
+        facts = self._admitted.facts.to_carry_over(without=_LEFT_BEHIND)
+
+        def arrive(destination: Destination) -> None:
             began = time.monotonic()
-            self._host_number = destination.host_number
-            try:
-                self._join(destination, position, client)
-            except AnabranchError:
-                if self._must_move:
-                    continue
-                raise
+            self._join(destination, position, client)
             self._admitted.facts.carry_over(facts)
             whose = "this worker's" if destination.supplies_model else "another worker's"
             show(f"the script continues on the new host at batch {position:,}, with {whose} weights")
             self._await_others(destination.workers, position, GATHER_S + 2 * (time.monotonic() - began))
-        return True
 
-    def _destination(self) -> Destination | None:
-        """Return that of the latest move, once it is known."""
-        destination = host_move.destination(self._own_folder)
-        if destination is None or destination.host_number < self._question.host_number:
-            return None
-        return destination
+        return self._listener.follow(arrive)
 
     def _merge_last_work(self, position: int) -> None:
         """Only one worker's weights reach the new host, so they must first get the work of all."""
@@ -154,7 +109,7 @@ class HostMove:
             if link.has_versions(status.versions) and (is_merged or not status.others):
                 self.weights.update(position)
                 return
-            destination = self._destination()
+            destination = self._listener.destination()
             if time.monotonic() > deadline or (destination is not None and not destination.supplies_model):
                 if link.has_unmerged_work:
                     show("the host moves before this worker's last steps were merged")
@@ -178,7 +133,7 @@ class HostMove:
         controls.move(ask_moved_host(admitted.choice, admitted.session.name), destination.supplies_model)
         if not destination.supplies_model and link.wait(lambda: link.job is not None):
             check_lost_batches(position, link.status.position)
-        if self._must_move:
+        if self._listener.must_move:
             raise MemberRefused("the host has moved again")
         if not admitted.session.stopped:
             link.enter(job.recipe.model_copy(update={"start": max(position, trained)}), capacity, admitted.examples)

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from anabranch.frontends.unchanged_loop.membership.admission import Admitted
+from anabranch.job.tracked_worker import upload_settings
 from anabranch.workers.common.notes import show
 
 
@@ -16,6 +17,10 @@ class TrackedLoop:
     def __init__(self, admitted: Admitted) -> None:
         self._link = admitted.link
         self._facts = admitted.facts
+        settings = upload_settings()
+        self._has_other_uploads = self.agree("uploads", settings) != settings
+        if self._has_other_uploads:
+            self.decline("uploads")
 
     def agree(self, key: str, run_id: str) -> str:
         return str(self._facts.agree(key, run_id))
@@ -31,6 +36,9 @@ class TrackedLoop:
         if not status.is_lead and self._facts.known(f"{key} without worker {status.lead}"):
             return None
         return status.is_lead
+
+    def is_sender(self) -> bool | None:
+        return self._has_other_uploads or self.is_writer("uploads")
 
     def position(self) -> int:
         return self._link.status.position

@@ -24,6 +24,7 @@ class Route:
     needs_launcher: bool  # It leads to or through the launching machine, and so may change with each connection.
     host_number: int = 0
     moving_workers: int = 0  # that have brought their training to this host
+    is_restored: bool = False  # It has begun with a checkpoint of the former one.
 
     async def url_for(self, machine: Machine, worker: str, *, may_have_relay: bool) -> RunUrl:
         """Return a URL that stays valid for a running script, and let it lead along this route."""

@@ -184,8 +184,11 @@ class OwnHosting(Hosting):
         direct_url = await self._direct_url_to(host, machine, host.own_url)
         url = direct_url or await self._tunnel_to(host.local_url or host.own_url, machine)
         leads_here = not (host.is_remote or machine.shell.is_local or self._plan.is_detached)
-        moving_workers = 0 if self._relocation is None else self._relocation.moving_workers
-        return Route(url, direct_url is None or leads_here, host.number, moving_workers)
+        needs_launcher = direct_url is None or leads_here
+        move = self._relocation
+        if move is None:
+            return Route(url, needs_launcher, host.number)
+        return Route(url, needs_launcher, host.number, len(move.followers), move.is_restored)
 
     async def _direct_url_to(self, host: HostProcess, machine: Machine, own_url: RunUrl) -> RunUrl | None:
         _, port = own_url.hosts[0]

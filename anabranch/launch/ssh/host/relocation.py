@@ -3,6 +3,7 @@
 | the scripts | the former host is lost | the move is planned |
 | --- | --- | --- |
 | unchanged loops keep running | The furthest one supplies its weights. | They first merge their work. |
+| trainers keep running | Likewise, unless only the copy has the best model. | They leave, and the host saves. |
 | all others start again | The copied checkpoint continues the job. | They send their work, and the host saves it. |
 
 Each attempt gets a new number, and so a folder of its own. The plan names the former host until the new one has the
@@ -38,7 +39,8 @@ class Relocation:
     Attributes:
         host: The latest attempt's host, or else the former one.
         discarded: The hosts that the job does not need any more.
-        moving_workers: The number of scripts that bring their training along.
+        followers: The scripts that bring their training along.
+        is_restored: Whether the new host has begun with a checkpoint of the former one.
     """
 
     def __init__(
@@ -53,7 +55,8 @@ class Relocation:
     ) -> None:
         self.host = former
         self.discarded: list[HostProcess] = []
-        self.moving_workers = 0
+        self.followers: list[Survivor] = []
+        self.is_restored = False
         self._launch = launch
         self._plan = launch.plan
         self._notify = launch.screen.notify
@@ -100,12 +103,13 @@ class Relocation:
         plan.is_host_moving = True
         self._launch.store_plan()
         found = await survivors.find(self._scripts(), Question(plan.last_host_number, self._is_planned))
-        donors = [one for one in found if one.report is not None and one.name not in self._failed_donors]
-        self.moving_workers = len(donors)
-        if donors:
-            return donors[0]
+        self.followers = [one for one in found if one.report is not None and one.name not in self._failed_donors]
+        reports = [one.report for one in self.followers if one.report is not None]
+        are_trainers = any(report.is_trainer for report in reports)
+        if any(report.is_enough for report in reports) and not (are_trainers and self._is_planned):
+            return self.followers[0]
         if self._is_planned:
-            await self._save_job(spared={one.name for one in found if one.report is None})
+            await self._save_job(spared={one.name for one in found if one.name not in self._failed_donors})
         elif plan.state == "training":
             self._check_copy()
         return None
@@ -120,14 +124,19 @@ class Relocation:
         return scripts
 
     async def _save_job(self, spared: Collection[str]) -> None:
-        async def stop(machine: Machine, workers: list[str]) -> None:
-            with suppress(MachineFailed):  # The host gives its examples to the others.
-                await machine.persist(partial(survivors.call, machine, "stop", workers=workers))
-
-        await asyncio.gather(*(stop(machine, workers) for machine, workers in self._scripts(spared).items()))
+        await _stop_scripts(self._scripts(spared))
         await await_last_merges(self._former)
         await self._former.stop()
-        await self._backup.copy_ended(self._former.machine, self._former.folder_name)
+        try:
+            await self._backup.copy_ended(self._former.machine, self._former.folder_name)
+        except MachineFailed:
+            await self._stop_followers()
+            raise
+
+    async def _stop_followers(self) -> None:
+        """They have left their host, and no other will have their job."""
+        others = self._plan.worker_hosts.keys() - {one.name for one in self.followers}
+        await _stop_scripts(self._scripts(spared=others))
 
     def _check_copy(self) -> None:
         age_s = self._backup.copy_age_s()
@@ -172,21 +181,25 @@ class Relocation:
         """Start the new host with the job. Return False if the donor has dropped out."""
         host = self.host
         if donor is None:
-            has_copy = await self._backup.restore(host)
+            self.is_restored = await self._backup.restore(host)
             host.start()
-            if has_copy:  # Loading it may take longer than a worker would wait for its run.
+            if self.is_restored:  # Loading it may take longer than a worker would wait for its run.
                 step = await restored_step(host)
                 self._notify(lost_work(step, self._backup.last_seen_step()))
+            else:
+                await self._stop_followers()
             return True
+        self.is_restored = False
         await self._backup.clear_run()
         self._notify(f"the scripts keep running, and {donor.name} sends its weights to the new host")
         host.start()
-        batch = await survivors.hand_over(donor, host, partial(self._route_to, host))
-        if batch is None:
+        position = await survivors.hand_over(donor, host, partial(self._route_to, host))
+        if position is None:
             self._failed_donors.add(donor.name)
             return False
         self._plan.worker_hosts[donor.name] = host.number
-        self._notify(f"the job continues at batch {batch:,}")
+        unit = "step" if donor.report is not None and donor.report.is_trainer else "batch"
+        self._notify(f"the job continues at {unit} {position:,}")
         return True
 
     def _record(self, reason: str, machine: str) -> None:
@@ -199,6 +212,14 @@ class Relocation:
         self._launch.settle([holding for holding in self._launch.held("host") if holding.folder != plan.host_folder])
         if not machine:
             self._backup.remove_copy()
+
+
+async def _stop_scripts(scripts: Mapping[Machine, list[str]]) -> None:
+    async def stop(machine: Machine, workers: list[str]) -> None:
+        with suppress(MachineFailed):  # The host gives its examples to the others.
+            await machine.persist(partial(survivors.call, machine, "stop", workers=workers))
+
+    await asyncio.gather(*(stop(machine, workers) for machine, workers in scripts.items()))
 
 
 async def delete_host(host: HostProcess, launch: str) -> None:

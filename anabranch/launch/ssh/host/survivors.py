@@ -1,6 +1,6 @@
-"""The scripts that keep running when the host moves. They are unchanged loops, which no checkpoint can continue.
+"""The scripts that keep running when the host moves, which are unchanged loops and trainers.
 
-`frontends/unchanged_loop/membership/moving.py` is the scripts' side.
+`job/move_listener.py` is the scripts' side.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ async def find(workers: Mapping[Machine, list[str]], question: Question) -> list
 async def hand_over(
     donor: Survivor, host: HostProcess, route_of: Callable[[Machine], Awaitable[Route]]
 ) -> int | None:
-    """Let a script give its job to an empty host. Return the job's batch, or None if that script has dropped out.
+    """Let a script give its job to an empty host. Return its batch or step, or None if that script has dropped out.
 
     There is no time limit, because the script first finishes any evaluation, and its link may be slow.
     """
@@ -76,7 +76,7 @@ async def redirect(machine: Machine, worker: str, route: Route) -> bool:
 
 async def _direct(machine: Machine, worker: str, route: Route, *, supplies_model: bool) -> None:
     url = await route.url_for(machine, worker, may_have_relay=True)
-    destination = Destination(str(url), supplies_model, route.moving_workers, route.host_number)
+    destination = Destination(str(url), supplies_model, route.moving_workers, route.host_number, route.is_restored)
     await call(machine, "direct", worker=worker, destination=destination)
 
 

@@ -6,7 +6,7 @@ import asyncio
 import math
 import os
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from shlex import quote
@@ -38,6 +38,7 @@ class Inventory:
     has_succeeded: bool  # It has exited with 0, without being stopped.
     has_filled_disk: bool
     marks: list[str]
+    discarded: Sequence[str] = ()  # the checkpoints that it has given up for later ones, whoever has saved them
 
     @property
     def has_results(self) -> bool:

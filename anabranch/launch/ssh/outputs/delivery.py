@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Literal
 
 from anabranch.errors import UsageError
+from anabranch.hook.file_layout import is_within
 from anabranch.hook.file_stamps import copy_with_time, stamp
 from anabranch.hook.machine_paths import is_weights
 from anabranch.launch.ssh.context import LaunchContext
@@ -110,6 +111,7 @@ class Delivery:
                 move.kept_in = results.REPLACED
         elif here.origin != version.origin:
             move.kept_in = record.folder_of(here.origin)
+            version.follows_deletion = here.follows_deletion
             if version.file.has_gap and not here.file.has_gap:
                 record.before_gap[name] = move.kept_in
         else:
@@ -196,6 +198,12 @@ def deleted_by(launch: LaunchContext, files: Mapping[str, FileVersion]) -> dict[
     deleted = {name: version for name, version in home.items() if version.origin == current and name not in files}
     staying = {version.file.save_ns for version in deleted.values() if not version.follows_deletion}
     return {name: version for name, version in deleted.items() if version.file.save_ns not in staying}
+
+
+def within(launch: LaunchContext, paths: Collection[str]) -> set[str]:
+    """Return the delivered files at or below these paths, if they have replaced none of the user's."""
+    home = arrivals.at_home(launch.folder)
+    return {name for name, version in home.items() if version.follows_deletion and is_within(name, paths)}
 
 
 def _top_folders(names: list[str]) -> list[str]:

@@ -251,7 +251,8 @@ class Retrieval:
         if not offered and not found.borrowed:
             self._notify("the script has written no file in the project folder")
         if not any(map(is_weights, held_back)):
-            for name in delivery.deleted_by(self._launch, found.files).keys() - found.missing:
+            deleted = delivery.deleted_by(self._launch, found.files).keys() - found.missing
+            for name in deleted | delivery.within(self._launch, found.discarded) - found.files.keys():
                 results.remove(self._launch.folder.root, name, self._launch.project)
         is_complete = not held_back
         if marks.MISSED_PAUSES in found.marks:

@@ -9,6 +9,7 @@ lists what has changed. `sent.json` holds the state between these calls:
 - `data`: the digest of the manifest's data, while all those files have their original size and time. `files` then
   leaves them out, which spares a second launch most of its work.
 - `baseline`: the stamps before the script started, where they differ from those.
+- `empty_folders`: those that existed after the setup command.
 - `sealed_ns`: the time of that baseline.
 - `unsent`: the launching machine's digests of the files and folders that it has not sent.
 
@@ -34,7 +35,7 @@ from pathlib import Path
 from stat import S_ISLNK
 from typing import Any
 
-from anabranch.hook import marks, timeline
+from anabranch.hook import earlier_files, marks, timeline
 from anabranch.hook.file_layout import TREE, FileLayout, is_within
 from anabranch.hook.file_stamps import PROJECT, is_unchanged, stamp
 from anabranch.launch.ssh.remote import manifest, overlay, placing
@@ -116,7 +117,7 @@ def prepare(place: str, store: str, project: dict[str, Any], data: str) -> dict[
     keys = {name: key_of(layout.root, name, project["files"][name]) for name in sorted(absent)}
     needed = [name for name, key in keys.items() if not entries.has(key, project["files"][name])]
     parts = entries.parts()
-    size = sum(project["files"][name][0] for name in (*needed, *(absent & _unshared(project, entries))))
+    size = sum(project["files"][name][0] for name in (*needed, *(absent & unshared_files(project, entries))))
     with suppress(FileNotFoundError):  # Another launch has just completed a part.
         size -= sum(os.path.getsize(parts[keys[name]]) for name in needed if keys[name] in parts)
     if size > shutil.disk_usage(store).free or not project["keeps_downloads"]:
@@ -137,7 +138,7 @@ def prepare(place: str, store: str, project: dict[str, Any], data: str) -> dict[
     }
 
 
-def _unshared(project: dict[str, Any], entries: Store) -> set[str]:
+def unshared_files(project: dict[str, Any], entries: Store) -> set[str]:
     """Return the files of which the worker gets its own copy."""
     return {*project["unshared"], *(path.removeprefix(f"{project['root']}/") for path in entries.written())}
 
@@ -162,6 +163,7 @@ def _end_earlier_launch(place: str) -> None:
     end_previous(place)
     marks.clear(place)
     timeline.clear(place)
+    earlier_files.clear(place)
     remove_links(place)
     shutil.rmtree(Path(place, overlay.ENVIRONMENT), ignore_errors=True)
 
@@ -217,7 +219,7 @@ def _remove_earlier_files(
 
 
 def _absent(layout: FileLayout, state: dict[str, Any], project: dict[str, Any]) -> set[str]:
-    """Return the files to put into the tree. A restarted worker keeps what it has written."""
+    """Return the files to put into the tree. What a restarted worker has written is a matter for `restart.py`."""
     absent = {name for name, (sent, _) in state["files"].items() if sent is None and name in project["files"]}
     if state["launch"] != project["launch"]:
         return absent
@@ -323,7 +325,7 @@ def receive(place: str, store: str, environment: dict[str, Any], *, is_complete:
     absent = _absent(layout, state, project)
     placeholders = absent.intersection(project["placeholders"])
     name_only = set(project["name_only"])
-    unshared = _unshared(project, entries)
+    unshared = unshared_files(project, entries)
     for parent in {name.rpartition("/")[0] for name in absent}:
         os.makedirs(layout.path_of(parent), exist_ok=True)
     for name in sorted(absent, key=lambda name: project["files"][name][1]):  # A tool may resume from the newest.
@@ -332,7 +334,7 @@ def receive(place: str, store: str, environment: dict[str, Any], *, is_complete:
         if name in project["links"]:
             _make_link(path, project["links"][name], layout)
         elif name in placeholders:
-            _make_placeholder(path, marks.NAME_ONLY if name in name_only else marks.PLACEHOLDER, sent[1])
+            make_placeholder(path, sent, is_name_only=name in name_only)
         elif not entries.provide(key_of(layout.root, name, sent), sent, path, is_shared=name not in unshared):
             return None
         state["files"][name] = [None if name in placeholders else sent, stamp(os.lstat(path))[:2]]
@@ -356,10 +358,10 @@ def _make_link(path: str, target: str, layout: FileLayout) -> None:
     os.symlink(layout.tree + target if is_within(target, layout.outside) else target, path)
 
 
-def _make_placeholder(path: str, content: bytes, mtime_ns: int) -> None:
+def make_placeholder(path: str, sent: list[int], *, is_name_only: bool) -> None:
     Path(path).unlink(missing_ok=True)
-    Path(path).write_bytes(content)
-    os.utime(path, ns=(marks.UNREAD_NS, mtime_ns))
+    Path(path).write_bytes(marks.NAME_ONLY if is_name_only else marks.PLACEHOLDER)
+    os.utime(path, ns=(marks.UNREAD_NS, sent[1]))
 
 
 def seal(place: str, launch: str) -> None:
@@ -367,6 +369,8 @@ def seal(place: str, launch: str) -> None:
     state = read_state(Path(place))
     for name, status in changed_files(FileLayout.read(place), state).items():
         state["baseline"][name] = stamp(status)
+    tree = FileLayout.read(place).tree
+    state["empty_folders"] = [path for path, folders, files in os.walk(tree) if not folders and not files]
     _store_state(Path(place), state | {"launch": launch, "sealed_ns": time.time_ns()})
 
 

@@ -1,4 +1,4 @@
-"""Lists what a launch's script has left on a machine, within its project and outside it. It writes nothing.
+"""Lists what a launch's script has left on a machine, within its project and outside it.
 
 In a request, `place` is the worker's own folder.
 """
@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from anabranch.hook import lookups, marks
+from anabranch.hook import earlier_files, lookups, marks
 from anabranch.hook.file_layout import FileLayout, is_within
 from anabranch.hook.file_stamps import files_in
 from anabranch.hook.machine_paths import is_librarys_name, is_machines_path
@@ -36,6 +36,7 @@ def take(place: str, launch: str, subfolder: str, named_paths: list[str]) -> dic
     if state["launch"] != launch:
         return None
     keeper.end_previous(place)
+    earlier_files.put_back(place)
     layout = FileLayout.read(place)
     changed = folder.changed_files(layout, state)
     start = layout.path_of(subfolder)
@@ -55,6 +56,7 @@ def take(place: str, launch: str, subfolder: str, named_paths: list[str]) -> dic
         "has_joined": marks.stamps_at_first_join(place) is not None,
         "has_succeeded": has_succeeded,
         "has_filled_disk": end.get("is_full", False),
+        "discarded": marks.read_discarded(place),
         "marks": sorted(marks.read(place)),
     }
 

@@ -23,9 +23,9 @@ _POLL_INTERVAL_S = 0.05
 
 
 def survey(places: str, workers: list[str], question: list[Any]) -> dict[str, WeightsReport | None]:
-    """Return the workers whose unchanged loop can go on. One that has finished its last job has no report."""
+    """Return the workers whose script can go on. One that has finished its last job has no report."""
     found: dict[str, WeightsReport | None] = {}
-    awaited = [Path(places, name) for name in workers if _runs_a_loop(Path(places, name))]
+    awaited = [Path(places, name) for name in workers if _can_follow(Path(places, name))]
     for place in awaited:
         host_move.ask(str(place), Question(*question))
     deadline = time.monotonic() + ANSWER_S
@@ -35,12 +35,13 @@ def survey(places: str, workers: list[str], question: list[Any]) -> dict[str, We
             report = host_move.read_answer(str(place))
             if report is not None or marks.TRAINED in marks.read(str(place)):
                 found[place.name] = report
-        awaited = [place for place in awaited if place.name not in found and _runs_a_loop(place)]
+        awaited = [place for place in awaited if place.name not in found and _can_follow(place)]
     return found
 
 
-def _runs_a_loop(place: Path) -> bool:
-    return {marks.RUNNING, marks.OWN_CHECKPOINTS} <= marks.read(str(place))
+def _can_follow(place: Path) -> bool:
+    left = marks.read(str(place))
+    return marks.RUNNING in left and not left.isdisjoint({marks.OWN_CHECKPOINTS, marks.FOLLOWS_HOST})
 
 
 def read_marks(places: str, worker: str) -> list[str]:

@@ -11,7 +11,6 @@ import glob
 import json
 import math
 import os
-import re
 import stat
 import time
 import zipfile
@@ -25,14 +24,13 @@ from pathlib import Path
 from anabranch.hook import marks, timeline
 from anabranch.hook.file_layout import FileLayout
 from anabranch.hook.file_stamps import is_unchanged
-from anabranch.hook.machine_paths import is_weights
+from anabranch.hook.machine_paths import is_log, is_weights
 from anabranch.hook.save_tracker import MAX_EVENTS
 
 QUIET_S = 60.0
 SLOW_DISK_BYTES_PER_S = 10e6
 OPEN_S = 10.0  # Without /proc, a file counts as open for so long after its last change.
 
-_LOG = re.compile(r"\.tfevents\.[^/]*$|\.(log|out|csv|tsv|jsonl)$")
 _MAX_HEADER_BYTES = 1 << 27
 
 
@@ -109,9 +107,7 @@ def describe(place: str, changed: Mapping[str, os.stat_result], history: WriteHi
         file.is_early = is_unchanged(status, early.get(name))
         file.is_open = file.age_s < OPEN_S if writing is None else (status.st_dev, status.st_ino) in writing
         has_stayed_open = file.is_open and writing is not None and _is_plain_text(path)
-        file.is_log = not is_weights(name) and (
-            name in history.appended or has_stayed_open or bool(_LOG.search(name))
-        )
+        file.is_log = not is_weights(name) and (name in history.appended or has_stayed_open or is_log(name))
         is_old_copy = history.before(marks.RUNNING, status.st_mtime_ns) < 0  # as `shutil.copy2` makes one
         _add_origin(name, file, status.st_ctime_ns if is_old_copy else status.st_mtime_ns, history)
         files[name] = file

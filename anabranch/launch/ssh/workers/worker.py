@@ -248,6 +248,8 @@ class RemoteWorker:
         signal_number = -end.status if end.status < 0 else end.status - 128  # A shell reports a signal in that way.
         if marks.NEEDS_ALL_GPUS in end.marks and not self._is_stopped:
             self.state = WorkerState.NEEDS_ALL_GPUS
+        elif marks.LEFT_BEHIND in end.marks and not self._is_stopped:
+            self._note_restart_for_move()
         elif end.status == 0 and not end.was_stopped:  # A script that handles the signal may exit with 0 too.
             self.state = _state_after_success(end)
         elif self._is_stopped or (end.status == _EXIT_LEFT_THE_RUN and not end.was_stopped):
@@ -256,9 +258,8 @@ class RemoteWorker:
             self._give_up(DISK_FULL)
         elif self.route.problem:
             self._give_up(self.route.problem)
-        elif end.was_stopped and self.route.is_outdated:  # That is no failure, however often it happens.
-            self.restarts += 1
-            self.machine.notify("its script starts again, to continue the job on the new host", self.name)
+        elif end.was_stopped and self.route.is_outdated:
+            self._note_restart_for_move()
         elif end.was_stopped:
             self.restarts += 1
             return "its worker was cut off"
@@ -268,6 +269,11 @@ class RemoteWorker:
         else:
             self.state = WorkerState.FAILED
         return ""
+
+    def _note_restart_for_move(self) -> None:
+        """That is no failure, however often it happens."""
+        self.restarts += 1
+        self.machine.notify("its script starts again, to continue the job on the new host", self.name)
 
     def _localized(self, line: str) -> str:
         """Replace the machine's paths, so that a traceback names the user's own files and is the same everywhere."""

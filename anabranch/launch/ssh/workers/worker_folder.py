@@ -16,7 +16,7 @@ from anabranch.launch.ssh.machines import probe
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.phrases import counted, list_some, option
 from anabranch.launch.ssh.plan import command, variables
-from anabranch.launch.ssh.remote import placing, view
+from anabranch.launch.ssh.remote import placing, restart, view
 from anabranch.launch.ssh.remote.overlay import ENVIRONMENT
 
 MAX_FILLS = 3  # Another launch or its script may delete or change a file of the store while it is being used.
@@ -82,7 +82,7 @@ class WorkerFolder:
         return "\n".join(lines)
 
     async def prepare(self) -> None:
-        """Give the worker the project as it was when the launch began. A restarted worker keeps its own files."""
+        """Give the worker the project as it was when the launch began. A restarted loop keeps its own files."""
         plan = self._launch.plan
         machine = self._machine
         async with machine.folders_lock:
@@ -92,6 +92,7 @@ class WorkerFolder:
             self._note_tree()
             await link_check.run(self._launch, machine, self.path, self._placing["links"])
             if not is_new:
+                await machine.call_remote("begin_afresh", restart.__name__, place=self.path, store=machine.store)
                 return
             self._note_placing(manifest)
             if plan.setup:

@@ -39,6 +39,10 @@ class StepPlanner:
         #: The steps of the recipe that the current step stands for, and the fleet's items in its time.
         self.stride: tuple[float, float | None] = (1.0, 1.0)
         self.takes_long_strides = False  # The host then limits them, and `stride` leaves the fleet's items out.
+        self.forget_job()
+
+    def forget_job(self) -> None:
+        """Begin without any announcement, as on a new host."""
         self._owed = 0.0  # work that earlier steps have trained beyond their longest stride
         self._seen: JobStatus | None = None
         self._part: int | None = None

@@ -1,0 +1,63 @@
+"""Gives the `Trainer`'s log its training losses also for the steps that this worker has only passed through."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
+
+from anabranch.frontends.huggingface.micro_steps import LoggedLoss
+from anabranch.job.log_history import LogHistory
+from anabranch.job.worker import JobWorker
+from anabranch.workers.common.patching import wrap
+
+
+class TrainingLog:
+    """Takes over the Trainer's `log` until `stack` closes. Call `prepare` whenever a callback asks for an entry."""
+
+    def __init__(self, trainer: Any, worker: JobWorker, loss: LoggedLoss, stack: ExitStack) -> None:
+        self._trainer = trainer
+        self._worker = worker
+        self._loss = loss
+        is_by_steps = trainer.args.logging_strategy == "steps"
+        self._history = LogHistory(worker, "step", trainer.state.logging_steps if is_by_steps else worker.epoch_steps)
+        self._step = 0  # of the entry that is due
+        self._covered_steps = 0  # by that entry, or 0 if none is due
+        self._others_entry: dict[str, Any] | None = None  # that replaces it
+        wrap(stack, trainer, "log", self._log)
+
+    def prepare(self, step: int) -> bool:
+        """Return whether the Trainer can log an entry after this step of the job."""
+        worker = self._worker
+        covered_steps = self._trainer.state.global_step - self._trainer._globalstep_last_logged
+        self._others_entry = None
+        if covered_steps > 0 and not self._loss.is_new:
+            self._others_entry = self._history.get(step)
+            if self._others_entry is None and worker.has_trained and worker.step - step < covered_steps:
+                self._others_entry = {}  # The others are only about to log it, so this worker's last loss is recent.
+        can_log = covered_steps > 0 and (self._loss.is_new or self._others_entry is not None)
+        self._step = step
+        self._covered_steps = covered_steps if can_log else 0
+        self._loss.is_new = False
+        return can_log
+
+    def _log(self, original: Callable[..., None], logs: dict[str, Any], *args: Any, **named: Any) -> None:
+        from transformers.trainer import Trainer
+
+        trainer = self._trainer
+        covered_steps = self._covered_steps
+        if not covered_steps or "loss" not in logs:
+            original(logs, *args, **named)
+            return
+        self._covered_steps = 0
+        if self._others_entry is None:
+            length = len(trainer.state.log_history)
+            original(logs, *args, **named)
+            for entry in trainer.state.log_history[length : length + 1]:
+                metrics = {name: value for name, value in entry.items() if name not in ("step", "epoch")}
+                self._history.add(self._step, metrics)
+            return
+        entry = self._others_entry or logs
+        trainer._total_loss_scalar += (entry.get("loss", logs["loss"]) - logs["loss"]) * covered_steps
+        self._loss.unknown_steps = 0
+        Trainer.log(trainer, entry, *args, **named)  # A subclass would average the outputs of its own batches.

@@ -1,0 +1,99 @@
+"""Keeps the files of a script's earlier start out of its sight, from its restart until it has rejoined its job.
+
+A trainer that found its own outputs would take another path than the other workers: it might resume from them, refuse
+its output folder, or choose another one. `launch/ssh/remote/restart.py` therefore moves them to the folder `earlier`
+in the worker's own. Files are only ever renamed, so each is in one of its two places however a process ends.
+
+This module needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import math
+import os
+import shutil
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from anabranch.hook import marks
+from anabranch.hook.file_layout import FileLayout
+from anabranch.hook.file_stamps import files_in, is_unchanged
+from anabranch.hook.machine_paths import is_log
+
+_FOLDER = "earlier"
+_ORIGINALS = "earlier-originals"  # the stamps of the project's own files, which have taken the places of some
+_TRAINER = "trainer"  # This folder has a file for each job that the script has finished, named by their order.
+
+
+def note_trainer(own_folder: str, *, is_trainer: bool) -> None:
+    """Record whether the script needs none of its files to continue. A loop resumes from its own checkpoint."""
+    if is_trainer:
+        with suppress(OSError):
+            Path(own_folder, _TRAINER).mkdir()
+    else:
+        shutil.rmtree(Path(own_folder, _TRAINER), ignore_errors=True)
+
+
+def note_finished_job(own_folder: str, index: int) -> None:
+    """Record when the script has first finished the job that follows so many others."""
+    with suppress(OSError):
+        Path(own_folder, _TRAINER, str(index)).touch(exist_ok=False)
+
+
+def may_set_aside(own_folder: str) -> bool:
+    return Path(own_folder, _TRAINER).is_dir() or marks.stamps_at_first_join(own_folder) is None
+
+
+def set_aside(own_folder: str, names: Iterable[str], originals: Mapping[str, list[list[int]]]) -> None:
+    """Move files out of the tree. `originals` has the stamps of those that may then get their places."""
+    layout = FileLayout.read(own_folder)
+    new = Path(own_folder, f"{_ORIGINALS}.new")
+    new.write_text(json.dumps({layout.path_of(name): stamps for name, stamps in originals.items()}))
+    new.replace(Path(own_folder, _ORIGINALS))
+    for path in map(layout.path_of, names):
+        _move(path, f"{own_folder}/{_FOLDER}{path.removeprefix(layout.tree)}")
+
+
+def put_back_for_job(own_folder: str, index: int) -> None:
+    """Return the files up to the end of the job that the script is joining, after so many others.
+
+    The logs stay aside, because the script writes them again as it passes through the job's earlier steps.
+    """
+    finished = os.path.join(own_folder, _TRAINER, str(index))
+    until_ns = os.stat(finished).st_mtime_ns if os.path.lexists(finished) else math.inf
+    put_back(own_folder, until_ns, with_logs=False)
+
+
+def put_back(own_folder: str, until_ns: float = math.inf, *, with_logs: bool = True) -> None:
+    """Return the files whose places the script has not taken again. The others stay until the launch is over."""
+    aside = dict(files_in(f"{own_folder}/{_FOLDER}"))
+    if not aside:
+        return
+    tree = FileLayout.read(own_folder).tree
+    originals = json.loads(Path(own_folder, _ORIGINALS).read_bytes())
+    for name in sorted(aside, key=lambda name: aside[name].st_mtime_ns):  # A tool may sort its folders by time.
+        path = f"{tree}/{name}"
+        is_due = aside[name].st_mtime_ns <= until_ns and (with_logs or not is_log(name))
+        if is_due and _is_free(path, originals.get(path, [])):
+            with suppress(FileExistsError, IsADirectoryError, NotADirectoryError):  # Its folder is a file now.
+                _move(f"{own_folder}/{_FOLDER}/{name}", path)
+
+
+def clear(own_folder: str) -> None:
+    """Forget an earlier launch."""
+    shutil.rmtree(Path(own_folder, _FOLDER), ignore_errors=True)
+    note_trainer(own_folder, is_trainer=False)
+
+
+def _is_free(path: str, original_stamps: list[list[int]]) -> bool:
+    if not os.path.lexists(path) or marks.is_placeholder(path):
+        return True
+    return any(is_unchanged(os.lstat(path), stamp) for stamp in original_stamps)
+
+
+def _move(source: str, target: str) -> None:
+    os.makedirs(os.path.dirname(target), exist_ok=True)
+    inspect.unwrap(os.replace)(source, target)  # `file_wrappers.py` would take this for a save.
