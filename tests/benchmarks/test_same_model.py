@@ -36,9 +36,7 @@ def test_a_figure_may_be_neither_too_high_nor_too_low(run, expected):
 
 def test_the_page_shows_all_recorded_runs():
     records = json.loads(RESULTS.read_text())
-    jobs = {record["job"] for record in records}
-    assert jobs, "a job is recorded whole or not at all"
-    assert len(records) == len(jobs) * len(runs.FLEETS) * len(runs.SEEDS)
+    assert len(records) == len(runs.JOBS) * len(runs.FLEETS) * len(runs.SEEDS)
     assert all(table in PAGE.read_text() for table in report.tables(records).values())
 
 
