@@ -103,7 +103,7 @@ def test_a_spare_is_only_as_far_as_the_versions_that_it_has():
         check_lost_batches(500, weights.report.position)
     link.has_versions = lambda _: True
     weights.update(500)
-    assert weights.report == (500, False)
+    assert weights.report == host_move.WeightsReport(500, is_training=False)
 
 
 def test_the_weights_of_a_worker_that_catches_up_are_ahead_of_its_script():

@@ -28,6 +28,7 @@ class Worker:
         incarnation = SimpleNamespace(ledger=self._ledger, settings=RunSpec())
         job = SimpleNamespace(incarnations=[1, 2], gains=gains)
         client = SimpleNamespace(current=incarnation, paused=False, vitals=Vitals(), job=job, incarnation=1)
+        client.is_host_lost = False
         self._wait = MergeWait(SimpleNamespace(client=client, stopped=lambda: None, await_data=self._adopt))
         monkeypatch.setattr(merge_wait, "time", SimpleNamespace(monotonic=lambda: self._now, sleep=self._sleep))
 

@@ -61,6 +61,8 @@ class ScriptedRun:
     After the last, the job is complete at `end`, unless the worker is `then` "preempted" or "killed". The job began
     at `start`, has the `weights` when the worker joins, and ends with `final` or else with the worker's own."""
 
+    tracked = None
+
     def __init__(self, turns, facts=None, end=None, company=True, then=None, weights=None, final=FINAL, start=0):
         self._turns = [turn if isinstance(turn, tuple) else (turn, None) for turn in turns]
         self.facts, self._end, self._company = Facts(facts), end, company
