@@ -8,7 +8,8 @@ Two kinds of step lie outside that sequence:
 
 - An *extra* step trains a worker that is ahead of the job. It leaves the counters and schedulers as they were.
 - A *rehearsal* runs one batch through all hooks without stepping the optimizer. A module gets one if it would
-  otherwise end an epoch without outputs, or miss a batch at which it steps its own scheduler.
+  otherwise end an epoch without outputs, miss a batch at which it steps its own scheduler, or pass a batch before its
+  hooks have shown whether they set the rate.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from anabranch.errors import UsageError
 from anabranch.frontends.lightning.checks import callbacks_of_kind
 from anabranch.frontends.lightning.counters import Counters, SavedCounters
 from anabranch.frontends.lightning.monitors import Monitors
+from anabranch.frontends.lightning.rate_hooks import BATCH_END, BATCH_START, RateHooks
 from anabranch.frontends.lightning.script import optimizer_steps, steps_done
 from anabranch.frontends.lightning.step_effects import watch_steps
 from anabranch.frontends.lightning.training_log import TrainingLog
@@ -79,6 +81,7 @@ class SharedEpochLoop:
         stack.enter_context(training_draws(session.data_seed, reseed=callback.reseed, own_data=script.own_data))
         self.worker = JobWorker(session, script, stack)
         watch_steps(trainer, self.worker, lambda: self.is_training, stack)
+        self._rate_hooks = RateHooks(trainer, stack)
         self._monitors = Monitors(trainer, self.worker, lambda: self._step, stack)
         self._log = TrainingLog(trainer, self.worker, lambda: self._step, stack)
         self.worker.outlive_host(stack)
@@ -171,11 +174,15 @@ class SharedEpochLoop:
             self._module.optimizer_zero_grad(trainer.current_epoch, loop.batch_idx + 1, trainer.optimizers[0])
         for number in range(position.micro_batches):
             ends_step = number == position.micro_batches - 1
-            if number < others:
-                self._count_batch(ends_step=ends_step, is_last=ends_step and position.is_last)
-            else:
+            is_last = ends_step and position.is_last
+            if number >= others:
                 with self._rehearsal() if is_rehearsal else self._own_work(position.micro_batches / len(batches)):
-                    self._train(batches[number - others], is_last=ends_step and position.is_last)
+                    self._train(batches[number - others], is_last=is_last)
+            elif self._rate_hooks.are_untried:
+                with self._rehearsal():
+                    self._train(worker.sample_batch(), is_last=is_last)
+            else:
+                self._count_batch(ends_step=ends_step, is_last=is_last)
             if ends_step:
                 self._end_step(before, trainer.global_step - optimized, is_own=bool(batches) and not is_rehearsal)
             for saver in trainer.checkpoint_callbacks:
@@ -271,11 +278,15 @@ class SharedEpochLoop:
 
     def _count_batch(self, *, ends_step: bool, is_last: bool) -> None:
         """Do what Lightning does around a batch that another worker has trained."""
+        self._loop.batch_progress.increment_by(1, is_last_batch=is_last)
+        self._rate_hooks.repeat(BATCH_START, self._loop.batch_idx)
+        if ends_step:
+            self._count_step(is_last=is_last)
+        self._rate_hooks.repeat(BATCH_END, self._loop.batch_idx)
+
+    def _count_step(self, *, is_last: bool) -> None:
         trainer = self._trainer
         loop = self._loop
-        loop.batch_progress.increment_by(1, is_last_batch=is_last)
-        if not ends_step:
-            return
         with self.worker.optimizer_step.held(self._trainer.optimizers):
             if self._is_manual:
                 loop.manual_optimization.optim_step_progress.increment_by(self._optimizer_steps_per_batch)

@@ -60,10 +60,10 @@ def _has_plain_steps(trainer: Any, optimizer: Any) -> bool:
     owners = (module, trainer.datamodule, *trainer.callbacks)
     hooks = [getattr(owner, name) for owner in owners for name in _BATCH_HOOKS.split() if hasattr(owner, name)]
     parts = (*hooks, trainer.strategy, trainer.precision_plugin)
-    return all(map(_is_of_library, parts)) and step_checks.is_plain_optimizer(optimizer, _is_of_library)
+    return all(map(is_of_library, parts)) and step_checks.is_plain_optimizer(optimizer, is_of_library)
 
 
-def _is_of_library(value: object) -> bool:
+def is_of_library(value: object) -> bool:
     function = getattr(value, "func", value)  # of a `partial`
     return str(getattr(function, "__module__", "")).startswith(("lightning.", "pytorch_lightning.", "anabranch."))
 

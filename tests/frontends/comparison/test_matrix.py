@@ -4,6 +4,7 @@ import pytest
 
 from tests.frontends.comparison import comparing
 from tests.frontends.comparison.matrix import draw, seeds
+from tests.frontends.comparison.scripts.options import Options
 
 pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -30,3 +31,6 @@ class TestLightning:
     @pytest.mark.parametrize("number", numbers([0], [2, 6]))
     def test_fleet(self, number, tmp_path):
         comparing.with_a_fleet(draw("lightning", number), tmp_path)
+
+    def test_a_hook_lowers_the_rate_for_the_batches_of_all_workers(self, tmp_path):
+        comparing.with_a_fleet(Options("lightning", schedule="decay_after_each_batch"), tmp_path)

@@ -55,6 +55,9 @@ class Interventions(pl.Callback):
             trainer.optimizers[0].param_groups[0]["lr"] = self._options.rate / (1 + trainer.global_step / 10)
 
     def on_train_batch_end(self, trainer, *_):
+        if self._options.schedule == "decay_after_each_batch":
+            trainer.optimizers[0].param_groups[0]["lr"] *= 0.98
+            self.log("train_decay", 0.98)  # A repeated hook may log.
         if self._options.stop == "after_a_batch" and trainer.global_step >= self._options.stop_step:
             trainer.should_stop = True
 
