@@ -23,22 +23,14 @@ from contextlib import AbstractContextManager, nullcontext
 from types import ModuleType
 from typing import Any
 
-from anabranch.hook import marks, saves
+from anabranch.hook import marks, path_functions, saves
 from anabranch.hook.file_layout import TREE, FileLayout, is_within
 from anabranch.hook.lookups import LISTED, MADE, MISSED, OF_IMPORTS, READ, UNSET, WROTE, Notes, path_of
 from anabranch.hook.machine_paths import is_weights
+from anabranch.hook.path_functions import READS, WRITES, PathFunction
 from anabranch.hook.save_tracker import SaveTracker
 from anabranch.hook.wrapping import FunctionWrapper, wrap_function
 
-#: These functions open their first argument without Python. OpenCV does not even raise an error for a missing file.
-COMPILED_READERS = {
-    "cv2": "imread",
-    "safetensors.torch": "load_file",
-    "pyarrow.dataset": "dataset",
-    "pyarrow.parquet": "read_table",
-}
-#: These write to one of their first two arguments.
-COMPILED_WRITERS = {"cv2": "imwrite", "pyarrow.parquet": "write_table"}
 PACKAGE_SEARCHES = ("importlib.metadata", "importlib_metadata")
 
 _PATH_IN_COMMAND = re.compile(r"""(?<![\w./:~-])~?/[^\s"';|&<>]+""")
@@ -63,6 +55,7 @@ class FileWrappers:
         self._own_folder = own_folder
         self._layout = layout
         self._notes = Notes(own_folder, layout)
+        self._save_folders = saves.SaveFolders(own_folder)
         self._context = _Context()
 
     def watch(self) -> None:
@@ -100,11 +93,8 @@ class FileWrappers:
         sys.meta_path.append(self)
 
     def watch_library(self, module: ModuleType) -> None:
-        """Wrap the functions of a module of `COMPILED_READERS`."""
-        for names, call in ((COMPILED_READERS, self._read_compiled), (COMPILED_WRITERS, self._write_compiled)):
-            name = names.get(module.__name__, "")
-            if name in vars(module):
-                setattr(module, name, FunctionWrapper(module, name, call))
+        """Wrap a module that `path_functions.py` lists."""
+        path_functions.wrap_module(module, self._call_library)
 
     def overlook_package_search(self, module: ModuleType) -> None:
         """A module of `PACKAGE_SEARCHES` lists the script's folder, but only to find installed packages."""
@@ -183,11 +173,6 @@ class FileWrappers:
         path = path_of(file)
         return self._layout.name_of(path) if self._notes.is_own(path) else ""
 
-    def saving(self, file: Any) -> AbstractContextManager[None]:
-        """Surround a call of one of `saves.SAVERS`."""
-        self.before_write(file)
-        return self._writing(path_of(file) or path_of(getattr(file, "name", None)), is_by_saver=True)
-
     def _writing(self, path: str, *, is_by_saver: bool = False) -> AbstractContextManager[None]:
         name = self._own_name(path)
         if name and (is_by_saver or is_weights(name)):
@@ -239,20 +224,23 @@ class FileWrappers:
 
         wrap_function(numpy.memmap, "__new__", make_map)
 
-    def _read_compiled(self, read: Any, *args: Any, **named: Any) -> Any:
-        path = path_of(args[0] if args else named.get("filename"))
-        if os.path.isfile(path):
-            self._notes.add(READ, path)
-        elif os.path.isdir(path):
-            list(os.walk(path))  # This notes each folder.
-        return read(*args, **named)
-
-    def _write_compiled(self, write: Any, *args: Any, **named: Any) -> Any:
-        for argument in args[:2]:
-            if isinstance(argument, str | os.PathLike):
-                self.before_write(argument)
-                self._notes.add(WROTE, argument)
-        return write(*args, **named)
+    def _call_library(self, entry: PathFunction, function: Any, /, *args: Any, **named: Any) -> Any:
+        """A database is rarely written to, so a file that may only be changed stays shared, as a map does."""
+        file = entry.path_in(args, named)
+        use = entry.use_in(args, named)
+        if entry.saves_model:
+            self._save_folders.note(file)
+            self.before_write(file)
+            with self._writing(path_of(file) or path_of(getattr(file, "name", None)), is_by_saver=True):
+                return function(*args, **named)
+        if use == WRITES:
+            self.before_write(file)
+            self._notes.add(WROTE, file)
+        elif use == READS and os.path.isfile(path_of(file)):
+            self._notes.add(READ, file)
+        elif use == READS and os.path.isdir(path_of(file)):
+            list(os.walk(file))  # This notes each folder.
+        return function(*args, **named)
 
     def _make(self, make: Any, path: Any, *args: Any, **named: Any) -> Any:
         self._notes.add(MADE, path)

@@ -1,7 +1,7 @@
 """Wraps the functions for files, so that a script gets the view of `private_files.py`.
 
-Compiled code that is not listed here, and programs other than Python, use the user's own files. This module runs at
-the start of Python, so it needs only the standard library.
+Compiled code that `path_functions.py` omits, and programs other than Python, use the user's own files. This module
+runs at the start of Python, so it needs only the standard library.
 """
 
 from __future__ import annotations
@@ -20,34 +20,10 @@ from functools import lru_cache, partial
 from types import ModuleType
 from typing import Any
 
+from anabranch.hook import path_functions
+from anabranch.hook.path_functions import CHANGES, MOVES, READS, WRITES, PathFunction
 from anabranch.hook.private_files import PrivateFiles
-from anabranch.hook.saves import TORCHSCRIPT_CLASSES
-from anabranch.hook.wrapping import FunctionWrapper, wrap_function, wrap_safe_open
-
-# The uses of a path, as methods of `PrivateFiles`.
-READS = "for_reading"
-WRITES = "for_writing"
-CHANGES = "for_changing"
-MOVES = "for_moving"
-
-#: By module, the functions that reach a file without `open`: the name, the path's place and keyword, and its use.
-LIBRARIES: dict[str, list[tuple[str, int, str, str]]] = {
-    "torch.serialization": [("save", 1, "f", WRITES), ("load", 0, "f", READS)],
-    "torch.jit._serialization": [("save", 1, "f", WRITES), ("load", 0, "f", READS)],
-    "safetensors": [("serialize_file", 1, "filename", WRITES)],
-    "safetensors.torch": [("load_file", 0, "filename", READS)],
-    "cv2": [("imwrite", 0, "filename", WRITES), ("imread", 0, "filename", READS)],
-    "pyarrow": [("memory_map", 0, "path", READS), ("input_stream", 0, "source", READS)],
-    "pyarrow.parquet": [("write_table", 1, "where", WRITES), ("read_table", 0, "source", READS)],
-    "sqlite3.dbapi2": [("connect", 0, "database", CHANGES)],
-    "_winapi": [("CopyFile2", 0, "existing_file_name", READS), ("CopyFile2", 1, "new_file_name", WRITES)],
-}
-#: These methods hand paths below their first argument to compiled code: their classes, names and that argument.
-METHODS: dict[str, tuple[tuple[str, ...], str, str]] = {
-    "transformers.tokenization_utils_base": (("PreTrainedTokenizerBase",), "save_pretrained", "save_directory"),
-    "torch.jit._script": (TORCHSCRIPT_CLASSES, "save", "f"),
-    "h5py._hl.files": (("File",), "__init__", "name"),
-}
+from anabranch.hook.wrapping import FunctionWrapper, wrap_safe_open
 
 
 @lru_cache(maxsize=4096)
@@ -125,7 +101,7 @@ class PrivateWrappers:
         _wrap(io, "open", self._open)
         builtins.open = io.open
         self._update_copies(list(calls))
-        for name in LIBRARIES.keys() & sys.modules.keys():
+        for name in path_functions.BY_MODULE.keys() & sys.modules.keys():
             self.watch_library(sys.modules[name])
 
     def _update_copies(self, names: list[str]) -> None:
@@ -140,24 +116,13 @@ class PrivateWrappers:
                     setattr(holder, name, wrapper)
 
     def watch_library(self, module: ModuleType) -> None:
-        """Wrap the functions of a module of `LIBRARIES`, before any other module imports them from there."""
-        for name, place, keyword, use in LIBRARIES[module.__name__]:
-            if hasattr(module, name):
-                _wrap(module, name, partial(self._call, place, keyword, use))
+        """Wrap a module that `path_functions.py` lists."""
+        path_functions.wrap_module(module, self._call_library)
         if module.__name__ == "safetensors":
             wrap_safe_open(module, lambda file: self._redirected(file, READS))
 
-    def watch_method(self, module: ModuleType) -> None:
-        """Wrap the method of a module of `METHODS`."""
-        kinds, name, keyword = METHODS[module.__name__]
-
-        def call(method: Any, *args: Any, **named: Any) -> Any:
-            is_read = name == "__init__" and (args[2] if len(args) > 2 else named.get("mode", "r")) == "r"
-            return self._call(1, keyword, READS if is_read else CHANGES, method, *args, **named)
-
-        for kind in kinds:
-            if hasattr(getattr(module, kind, None), name):
-                wrap_function(getattr(module, kind), name, call)
+    def _call_library(self, entry: PathFunction, function: Any, /, *args: Any, **named: Any) -> Any:
+        return self._call(entry.place, entry.keyword, entry.use_in(args, named), function, *args, **named)
 
     @contextmanager
     def _unwrapped(self) -> Iterator[None]:

@@ -6,58 +6,28 @@ has the only copy. This module runs at the start of Python, so it needs only the
 
 from __future__ import annotations
 
-import functools
 import os
 import stat
-from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
-from types import ModuleType
+from contextlib import suppress
 from typing import Any
 
 from anabranch.hook import marks
 from anabranch.hook.file_stamps import copy_with_time
 
-#: By module, the function that saves and the name of its second parameter, which is the file.
-SAVERS = {
-    "torch.serialization": ("save", "f"),
-    "torch.jit._script": ("save", "f"),
-    "safetensors.torch": ("save_file", "filename"),
-    "lightning_fabric.utilities.cloud_io": ("_atomic_save", "filepath"),
-    "lightning.fabric.utilities.cloud_io": ("_atomic_save", "filepath"),
-}
-TORCHSCRIPT_CLASSES = ("ScriptModule", "RecursiveScriptModule")  # Each has its own copy of the method.
 
-#: Surrounds a save to a path, an open file or a buffer.
-_Saving = Callable[[Any], AbstractContextManager[None]]
+class SaveFolders:
+    """Writes each folder of a save into the worker's marks, once."""
 
+    def __init__(self, own_folder: str) -> None:
+        self._own_folder = own_folder
+        self._noted: set[str] = set()
 
-def watch(own_folder: str, saving: _Saving, module: ModuleType) -> None:
-    """Wrap the saving function of a module of `SAVERS`, before any other module imports it from there."""
-    owners: list[Any] = [module]
-    if module.__name__ == "torch.jit._script":
-        owners = [getattr(module, kind, None) for kind in TORCHSCRIPT_CLASSES]
-    for owner in owners:
-        _wrap(own_folder, saving, owner, *SAVERS[module.__name__])
-
-
-def _wrap(own_folder: str, saving: _Saving, owner: Any, name: str, parameter: str) -> None:
-    save = getattr(owner, name, None)
-    if save is None:
-        return
-    noted: set[str] = set()
-
-    @functools.wraps(save)
-    def noting_save(*args: Any, **named: Any) -> Any:
-        file = args[1] if len(args) > 1 else named.get(parameter)
+    def note(self, file: Any) -> None:
+        """Note a save to a path, an open file or a buffer. What a script saves before its training is a cache."""
         folder = _folder_of(file)
-        # What a script saves before its training is a cache.
-        if folder and folder not in noted and marks.JOINED in marks.read(own_folder):
-            noted.add(folder)
-            marks.add_save_folder(own_folder, folder)
-        with saving(file):
-            return save(*args, **named)
-
-    setattr(owner, name, noting_save)
+        if folder and folder not in self._noted and marks.JOINED in marks.read(self._own_folder):
+            self._noted.add(folder)
+            marks.add_save_folder(self._own_folder, folder)
 
 
 def unshare(path: str) -> None:

@@ -23,6 +23,10 @@ class FunctionWrapper:
     def __call__(self, *args: Any, **named: Any) -> Any:
         return self._call(*args, **named)
 
+    def __getattr__(self, name: str) -> Any:
+        """Some projects look for a parameter in `torch.load.__code__`."""
+        return getattr(vars(self)["__wrapped__"], name)
+
     def __reduce__(self) -> str:
         return self._name
 

@@ -12,8 +12,9 @@ from typing import Any
 
 from anabranch.hook.brief.brief_run import BriefRun
 from anabranch.hook.file_layout import is_within
+from anabranch.hook.path_functions import MOVES, READS
 from anabranch.hook.private_files import PrivateFiles
-from anabranch.hook.private_wrappers import MOVES, READS, PrivateWrappers
+from anabranch.hook.private_wrappers import PrivateWrappers
 
 MAX_LINKS = 40  # in a row, as on Linux
 _ABOUT_LINKS = ("lstat", "readlink", "islink", "lexists", "symlink")

@@ -307,24 +307,19 @@ def _install_guards(launch: dict[str, Any], finder: Finder, files: FilesSeen) ->
 
 
 def _watch_files(launch: dict[str, Any], finder: Finder) -> None:
-    """Let `file_wrappers.py` and `saves.py` tell `launch --on` what its script seeks, and where it saves."""
+    """Let `file_wrappers.py` tell `launch --on` what its script seeks, and where it saves."""
     if not launch.get("own_folder") or sys.version_info[:2] < OLDEST_PYTHON or not _has_anabranch():
         return
     if launch.get("first_folder"):
         private = _import_part("private_wrappers")
         files = private.PrivateFiles(launch["own_folder"], launch["first_folder"])
-        _keep_files_apart(private.PrivateWrappers(files), finder)
+        _wrap_files(private.PrivateWrappers(files), finder)
         return
     file_wrappers = _import_part("file_wrappers")
-    saves = _import_part("saves")
     wrappers = file_wrappers.FileWrappers(launch["own_folder"])
-    wrappers.watch()
-    for name in file_wrappers.COMPILED_READERS:
-        finder.add(name, wrappers.watch_library)
+    _wrap_files(wrappers, finder)
     for name in file_wrappers.PACKAGE_SEARCHES:
         finder.add(name, wrappers.overlook_package_search)
-    for name in saves.SAVERS:
-        finder.add(name, functools.partial(saves.watch, launch["own_folder"], wrappers.saving))
     finder.add(OPTIMIZERS, wrappers.tracker.watch_steps)
     finder.add("numpy", wrappers.watch_numpy)
 
@@ -335,7 +330,7 @@ def _isolate_brief_run(finder: Finder) -> None:
         return
     try:
         run = _import_part("brief.brief_run").current()
-        _keep_files_apart(_import_part("brief.files").DivertingWrappers(run), finder)
+        _wrap_files(_import_part("brief.files").DivertingWrappers(run), finder)
         for name in TRACKERS:
             del finder.after_import[name]
         finder.after_import.update(_import_part("brief.services").AFTER_IMPORT)
@@ -345,13 +340,10 @@ def _isolate_brief_run(finder: Finder) -> None:
             os._exit(2)
 
 
-def _keep_files_apart(wrappers: Any, finder: Finder) -> None:
-    private_wrappers = _import_part("private_wrappers")
+def _wrap_files(wrappers: Any, finder: Finder) -> None:
     wrappers.watch()
-    for name in private_wrappers.LIBRARIES:
+    for name in _import_part("path_functions").BY_MODULE:
         finder.add(name, wrappers.watch_library)
-    for name in private_wrappers.METHODS:
-        finder.add(name, wrappers.watch_method)
 
 
 def _run_the_hidden_sitecustomize() -> None:

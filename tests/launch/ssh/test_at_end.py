@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import sys
-from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
 
-from anabranch.hook import marks, saves
+from anabranch.hook import marks
+from anabranch.hook.file_wrappers import FileWrappers
 from anabranch.launch.ssh.machines import occupation
 from anabranch.launch.ssh.machines.subprocesses import output_of
 from tests.support.network.stand_in_fleet import AT_END, EPOCHS, Fleet, newest_epoch
@@ -84,9 +84,15 @@ def test_it_waits_for_the_attach_that_fetches_the_results(fleet):
     assert newest_epoch(fleet.project, "model.pt") == EPOCHS
 
 
+def test_a_wrapped_function_still_shows_its_parameters(tmp_path):
+    module = SimpleNamespace(__name__="torch.serialization", load=lambda f, weights_only=True: f)
+    FileWrappers(str(tmp_path)).watch_library(module)
+    assert module.load.__code__.co_varnames == ("f", "weights_only")
+
+
 def test_only_saves_since_the_training_are_noted(tmp_path):
     module = SimpleNamespace(__name__="torch.serialization", save=lambda obj, f: obj)
-    saves.watch(str(tmp_path), nullcontext, module)
+    FileWrappers(str(tmp_path)).watch_library(module)
     module.save(1, tmp_path / "cache/features.pt")
     marks.add(str(tmp_path), marks.JOINED)
     assert module.save(2, tmp_path / "by name/model.pt") == 2
@@ -101,7 +107,7 @@ def test_a_saved_torchscript_model_is_noted(tmp_path, monkeypatch):
 
     for kind in (torch.jit.ScriptModule, torch.jit.RecursiveScriptModule):
         monkeypatch.setattr(kind, "save", kind.save)
-    saves.watch(str(tmp_path), nullcontext, torch.jit._script)
+    FileWrappers(str(tmp_path)).watch_library(torch.jit._script)
     marks.add(str(tmp_path), marks.JOINED)
     torch.jit.save(torch.jit.trace(torch.nn.Tanh(), torch.ones(1)), tmp_path / "model.pt")
     assert marks.read_save_folders(str(tmp_path)) == [str(tmp_path)]
