@@ -242,10 +242,11 @@ def _upload(method: Any, client: Any, run_id: str, *args: Any, **named: Any) -> 
 def _end(end: Any, client: Any, run_id: str, *args: Any, **named: Any) -> None:
     run = _run_to_write(client, run_id)
     call = partial(_redirect, end, client, run_id, *args, **named)
-    if run.is_tagged and not run.job_id:  # It has been in no job, so the program's next launch needs its own.
+    if run.is_tagged and not run.job_id:
         run.write_without_job()
-        with suppress(Exception):  # Another worker has come first.
-            client.store.delete_tag(run_id, _PLACE_TAG)
+        if not script_runs.has_had_job:  # Only a job spends the seed, so the next launch would find this run.
+            with suppress(Exception):  # Another worker has come first.
+                client.store.delete_tag(run_id, _PLACE_TAG)
     run.has_ended = True
     if run.is_writing:
         call()

@@ -191,6 +191,7 @@ class ScriptRuns:
     """The runs of one script. Those of different workers belong together if they are opened in the same order."""
 
     def __init__(self) -> None:
+        self.has_had_job = False
         self._is_sender = True
         self._runs: dict[str, TrackerRun] = {}  # by the keys of their facts
         self._counts: Counter[str] = Counter()
@@ -210,6 +211,7 @@ class ScriptRuns:
     @contextmanager
     def shared_in(self, job: TrackedJob) -> Iterator[None]:
         self._runs = {key: run for key, run in self._runs.items() if not run.has_ended}
+        self.has_had_job = True
         self._job = job
         self._process = os.getpid()
         try:

@@ -12,7 +12,7 @@ PUSHES = {"loop": ["epoch 0", "epoch 1", "epoch 2"], "share": ["by the writer"],
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("front_end", ["loop", "share", pytest.param("trainer", marks=pytest.mark.release)])
-def test_each_push_is_made_once_and_no_second_run_is_opened(machines, front_end):
+def test_each_push_is_made_once_and_no_run_is_opened_twice(machines, front_end):
     folder = machines.folder
     machines.options = ["--ignore=MACHINE"]
     for name in "ab":
@@ -24,5 +24,7 @@ def test_each_push_is_made_once_and_no_second_run_is_opened(machines, front_end)
     commits = hub_stand_in.commits(folder / "hub")
     assert [message for message, _ in commits] == [*PUSHES[front_end], "the end"], machines.logs()
     assert [file.stem.encode() for file in folder.glob("*.sender")] == [commits[-1][1]["sender"]]
-    [run] = [file.parent.name for file in folder.glob("mlruns/*/*/meta.yaml")]
+    [test_loss] = folder.glob("mlruns/*/*/metrics/test_loss")
+    assert len(test_loss.read_text().splitlines()) == 1
+    [run] = {file.parent.name for file in folder.glob("mlruns/*/*/meta.yaml")} - {test_loss.parents[1].name}
     assert [(folder / f"{name}.run").read_text() for name in "ab"] == [run, run]

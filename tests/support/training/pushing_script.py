@@ -75,5 +75,11 @@ with mlflow.start_run() as run:
     (FOLDER / f"{NAME}.run").write_text(run.info.run_id)
     globals()[sys.argv[1]]()
 push("the end")
+if NAME == "b":
+    while not (FOLDER / "a.has_tested").exists():
+        time.sleep(0.05)
+with mlflow.start_run():  # as the Trainer's `evaluate` does after `train`
+    mlflow.log_metric("test_loss", 1.0)
+(FOLDER / f"{NAME}.has_tested").touch()
 if anabranch.is_sender():
     (FOLDER / f"{NAME}.sender").touch()
