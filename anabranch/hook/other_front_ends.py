@@ -6,9 +6,11 @@ while torch still is, so it needs only the standard library.
 
 from __future__ import annotations
 
+import ast
 import os
 import re
 import sys
+from typing import Any
 
 from anabranch.hook.startup.sitecustomize import TRAINERS
 
@@ -16,17 +18,43 @@ _OWN_FOLDER = os.path.abspath(os.path.join(__file__, "..", "..")) + os.sep  # It
 _NAMES = rb"(share|join|connect|evaluator|Job|Session)"
 _USES = (rb"\banabranch\.%s\(" % _NAMES, rb"from anabranch[\w.]* import [\w\s,(]*\b%s\b" % _NAMES, rb"anabranch as ")
 _CALLS_ANABRANCH = re.compile(rb"^[^#\n]*(%s)" % b"|".join(_USES), re.MULTILINE)
-_CALLS_A_TRAINER = re.compile(rb"^[^#\n]*Trainer\(", re.MULTILINE)
-_DEFINES_ITS_OWN = re.compile(rb"^\s*class \w*Trainer(\((object|ABC)?\))?:", re.MULTILINE)
 
 
 def is_used_by_project() -> bool:
     """Search the project's modules that this process has run so far."""
     files = vars(sys).get("anabranch_files")
     modules = dict(files.run) if files is not None else {}
-    sources = [source for path, source in modules.items() if not path.startswith(_OWN_FOLDER)]
-    if any(map(_CALLS_ANABRANCH.search, sources)):
+    sources = {path: source for path, source in modules.items() if not path.startswith(_OWN_FOLDER)}
+    if any(map(_CALLS_ANABRANCH.search, sources.values())):
         return True
-    has_imported_a_trainer = any(name in sys.modules for name in TRAINERS)
-    has_own_trainer = any(map(_DEFINES_ITS_OWN.search, sources))
-    return has_imported_a_trainer and not has_own_trainer and any(map(_CALLS_A_TRAINER.search, sources))
+    if not any(name in sys.modules for name in TRAINERS):
+        return False
+    return any(_calls_a_trainer(path, source) for path, source in sources.items() if b"Trainer" in source)
+
+
+def _calls_a_trainer(path: str, source: bytes) -> bool:
+    """Whether a module calls a library's `Trainer` or a subclass, and not only an unrelated class of such a name."""
+    try:
+        nodes = list(ast.walk(ast.parse(source)))
+    except (SyntaxError, ValueError):  # The project has survived a failed import.
+        return False
+    called = {ast.unparse(node.func) for node in nodes if isinstance(node, ast.Call)}
+    bases = {node.name: str(list(map(ast.unparse, node.bases))) for node in nodes if isinstance(node, ast.ClassDef)}
+    for name in (name for name in called if name.endswith("Trainer")):
+        found = _resolved(path, name)
+        if isinstance(found, type):
+            if any(kind.__module__ in TRAINERS for kind in found.__mro__):
+                return True
+        elif "Trainer" in bases.get(name, name):  # It is imported or defined later, or within a function.
+            return True
+    return False
+
+
+def _resolved(path: str, name: str) -> Any:
+    """Return what a dotted name means in the module of that file, or None. No lazy attribute is imported."""
+    for found in list(sys.modules.values()):
+        if os.path.abspath(getattr(found, "__dict__", {}).get("__file__") or "") == path:
+            for part in name.split("."):
+                found = getattr(found, "__dict__", {}).get(part)
+            return found
+    return None

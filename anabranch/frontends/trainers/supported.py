@@ -130,13 +130,15 @@ def refuse_deepspeed(args: Any) -> None:
     """`accelerate launch` configures it through the environment, which sets only the Trainer's plugin."""
     if args.deepspeed:
         setting = f"deepspeed = {args.deepspeed!r}: it must be empty"
-        remedy = "set fsdp = True (FSDP2), or leave both out"
+        remedy = "Leave it out"
     elif getattr(args, "deepspeed_plugin", None) is not None:
         setting = "Accelerate's configuration has distributed_type: DEEPSPEED, which is not possible"
-        remedy = "choose FSDP with fsdp_version: 2, or MULTI_GPU"
+        remedy = "Choose NO or MULTI_GPU there"
     else:
         return
     raise UsageError(
-        f"{setting}, because DeepSpeed keeps the parameters where a run cannot synchronize them; {remedy} "
-        "(DistributedDataParallel)"
+        f"{setting}, because DeepSpeed keeps the parameters where a run cannot synchronize them. {remedy}. "
+        "Each GPU then holds the whole model and optimizer, and the Trainer's own arguments replace DeepSpeed's "
+        "settings for the optimizer, schedule, clipping and precision. If the model no longer fits, use FSDP2 "
+        "(fsdp = True, or fsdp_version: 2)"
     )

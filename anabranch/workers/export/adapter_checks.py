@@ -1,4 +1,4 @@
-"""Decides before training whether a PEFT model can be exported afterwards.
+"""Tells before training whether a PEFT model can be exported afterwards.
 
 A checkpoint holds only trained tensors, so everything else must follow from the base model and the adapter's config.
 """
@@ -13,6 +13,7 @@ from typing import Any
 
 from anabranch.errors import UsageError
 from anabranch.workers.export.adapters import is_plain_lora
+from anabranch.workers.model.adapter_guards import changes_base
 
 log = logging.getLogger("anabranch.worker")
 
@@ -26,23 +27,23 @@ METHODS = (
 )  # fmt: skip
 
 
-def check_exportable(model: Any, *, new_run: bool) -> None:
-    """Refuse to start a run that cannot be exported. A run that already has its model continues, with a warning."""
+def check_exportable(model: Any, *, is_required: bool = False) -> None:
+    """Warn if `anabranch export` cannot rebuild the model, or raise `UsageError` if nothing else would save it."""
     if not isinstance(getattr(model, "peft_config", None), dict):
         return
     if not hasattr(model, "get_input_embeddings"):  # Only a transformers model can be rebuilt.
         trained = [name for name, parameter in model.named_parameters() if parameter.requires_grad]
-        if not is_plain_lora(trained):
-            log.warning(
-                "this model trains more than LoRA's matrices and is no transformers model, so `anabranch export` "
-                "works only with --format safetensors. What the script saves itself is not affected"
-            )
-    elif (reason := unexportable(model)) is None:
-        _warn_of_frozen_rows(model)
-    elif new_run:
-        raise UsageError(f"{reason}: train all weights of one of these methods: {', '.join(METHODS)}")
+        reason = None if is_plain_lora(trained) else "this is no transformers model"
     else:
-        log.warning("%s, so this run can be exported only with --format safetensors", reason)
+        reason = unexportable(model)
+        if reason and is_required:
+            raise UsageError(f"{reason}: train all weights of one of these methods: {', '.join(METHODS)}")
+        _warn_of_frozen_rows(model)
+    if reason:
+        log.warning(
+            "%s, so `anabranch export` works only with --format safetensors. What the script saves is not affected",
+            reason,
+        )
 
 
 def unexportable(model: Any) -> str | None:
@@ -54,6 +55,10 @@ def unexportable(model: Any) -> str | None:
         reason = unsupported_method(adapter, getattr(config.peft_type, "value", config.peft_type))
         if reason:
             return reason
+        if changes_base(getattr(config, "init_lora_weights", True)):
+            return (
+                f"adapter {adapter!r} has changed the base model (init_lora_weights = {config.init_lora_weights!r})"
+            )
         partly = [name for name, parts in layers.items() if parts == {True, False}]
         if partly:
             return f"there is a frozen part of adapter {adapter!r} in {partly[0]}, which a checkpoint does not hold"

@@ -11,6 +11,7 @@ from typing import Any
 
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.model import Float32
+from anabranch.workers.model.adapter_guards import changes_base
 
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
@@ -20,7 +21,6 @@ _LORA = re.compile(
     r"|lora_(?P<embedding>embedding_[AB])\.(?P<adapter_of_embedding>[^.]+)"
     r"|modules_to_save\.(?P<adapter_of_whole>[^.]+)\.(?P<whole>.+))"
 )
-_INITS = (True, False, "gaussian", "eva", "orthogonal")  # `init_lora_weights` values that keep the base unchanged
 
 
 def is_adapter(tensors: Mapping[str, Float32]) -> bool:
@@ -36,27 +36,6 @@ def is_plain_lora(names: Iterable[str]) -> bool:
 
 def _adapter_name(match: Mapping[str, str]) -> str:
     return match["adapter"] or match["adapter_of_embedding"] or match["adapter_of_whole"]
-
-
-def check_adapters(model: Any) -> None:
-    """Reject adapter initializations that modify the frozen weights, which would then differ between members and from
-    the original base model."""
-    configs = getattr(model, "peft_config", None)
-    if isinstance(configs, dict):
-        for name, config in configs.items():
-            init = _changes_base(getattr(config, "init_lora_weights", True))
-            if init is not None:
-                raise UsageError(
-                    f"adapter {name!r} has init_lora_weights = {init!r}, which may leave every member with other "
-                    f"frozen weights. Allowed: {', '.join(map(repr, _INITS))}; or save the base as it changed, and "
-                    "give every member that folder with a plain adapter"
-                )
-
-
-def _changes_base(init: Any) -> Any | None:
-    if any(init is plain or init == plain for plain in _INITS):
-        return None
-    return init
 
 
 def adapter_of(
@@ -153,8 +132,8 @@ def _check_described(
     kind = described["peft_type"]
     if kind != "LORA":
         raise CheckpointError(f"{ADAPTER_CONFIG}: peft_type is {kind!r}, the checkpoint has LoRA adapters")
-    init = _changes_base(declared.get("init_lora_weights", True))
-    if init is not None:
+    init = declared.get("init_lora_weights", True)
+    if changes_base(init):
         raise CheckpointError(
             f"{ADAPTER_CONFIG}: init_lora_weights = {init!r} changed the base model, so these adapters are invalid "
             "on the original one: use --format safetensors, beside the base as it was trained on"

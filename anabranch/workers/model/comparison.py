@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from anabranch.errors import LayoutMismatch, UsageError
+from anabranch.workers.model.adapter_guards import has_changed_base
 from anabranch.workers.model.fingerprint import beyond_quantization, distances, other_tokens
 from anabranch.workers.model.revision import pinned_revision
 from anabranch.workers.model.tensors import Selection, persistent_buffers, plain_name, unwrapped
@@ -156,7 +157,8 @@ def _frozen(selection: Selection, ours: Mapping[str, Any], run: Mapping[str, Any
     if shared:
         yield ModelDifference(f"the frozen tensor {shared[0]!r} has other values, and takes the run's", certain=False)
     other = [name for name in found if name not in selection.extra]
-    certain = [name for name in other if beyond_quantization(named[name], found[name])]
+    is_derived = has_changed_base(selection)  # The run's adapter then fits only the first worker's weights.
+    certain = [name for name in other if is_derived or beyond_quantization(named[name], found[name])]
     for name in (certain or other)[:1]:
         yield ModelDifference(
             f"the frozen tensor {name!r} has other values (one of {len(other)}, off by {100 * found[name]:.1f} %). "

@@ -46,8 +46,10 @@ def frozen_tensors(model: torch.nn.Module) -> dict[str, torch.Tensor]:
     average or the target network of self-supervised learning.
     """
     inner = unwrapped(model)
-    unused = {"original_module"}.union(*(vars(module).get("peft_config") or () for module in inner.modules()))
     named = {plain_name(name): p for name, p in inner.named_parameters() if is_readable(p)}
+    adapters = set[str]().union(*(vars(module).get("peft_config") or () for module in inner.modules()))
+    inactive = adapters.difference(*(name.split(".") for name, p in named.items() if p.requires_grad))
+    unused = {"original_module", *inactive}
     frozen = {n: p for n, p in named.items() if not p.requires_grad and unused.isdisjoint(n.split("."))}
     shapes = {parameter.shape for parameter in frozen.values()}
     trained = {_identity(p) for p in named.values() if p.requires_grad and p.shape in shapes} - {None}

@@ -55,6 +55,7 @@ class LocalModel:
     step: int | None = None  # of the checkpoint that the script has loaded
     wants_exact_tensors: bool = False  # in a run whose model this worker supplies
     wants_float32_base: bool = False  # likewise
+    is_of_task: bool = False  # No script then saves the model.
     initial_step: int | None = None  # `step` of the worker whose model became the run's
     adopter: Adopter = field(default_factory=Adopter)
     # `prepare` fills this in place before the client reads it.
@@ -77,7 +78,7 @@ class LocalModel:
         layout = layout_of(record.spec, selection, self.buffers, exact, self._base_codec(record, exact))
         if record.layout is not None and (difference := layout.first_difference(record.layout)) is not None:
             raise LayoutMismatch(f"this model differs from the run's: {difference}")
-        check_exportable(unwrapped(selection), new_run=record.layout is None)
+        check_exportable(unwrapped(selection), is_required=self.is_of_task and record.layout is None)
         self.layout = layout
         self.description.clear()
         self.description |= full_description(selection, self.processor, self.buffers)

@@ -43,13 +43,13 @@ from anabranch.workers.common.arguments import STEP_TOKENS, one_value, real, who
 from anabranch.workers.common.notice import ShutdownNotice
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.data.trace import Diary
-from anabranch.workers.export.adapters import check_adapters
 from anabranch.workers.member.client import DRAINED_LEAVE_S, LEAVE_S, Client
 from anabranch.workers.member.registration import Identity, name_for
 from anabranch.workers.member.steps.data_ranges import DataFeed
 from anabranch.workers.member.updates.packed import PackedParameters
 from anabranch.workers.member.versions.adoption import ParameterStore
 from anabranch.workers.member.versions.final_model import FINAL_S
+from anabranch.workers.model.adapter_guards import guard_adapters
 from anabranch.workers.model.comparison import allowed
 from anabranch.workers.model.optimizer_copies import OnAdopt, Optimizers, adopter_for, as_one, optimizers_of
 from anabranch.workers.model.selection import AlsoSync, report, select
@@ -149,6 +149,7 @@ class Session(Participation):
         local = LocalModel(
             selection, optimizers, companion, offload_base, processor, lenient, step, exact_tensors, float32_base
         )
+        local.is_of_task = bool(task)
         self._local = local
 
         if not isinstance(url, RunUrl):
@@ -209,7 +210,7 @@ class Session(Participation):
             log.info("no optimizer was given: any parameter copies that it keeps will not receive global updates")
         parameters = {name: p for name, p in trainable(local.selection) if p.requires_grad}
         local.adopter = local.companion.adopter or adopter_for(parameters, local.optimizers, self._on_adopt)
-        check_adapters(self._model)
+        guard_adapters(self._model)
 
         self.cold = True  # It is reset below if the run has not trained yet.
         self._await_admission(deadline)

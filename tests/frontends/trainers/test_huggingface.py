@@ -567,8 +567,8 @@ def test_where_a_model_returns_no_loss_what_was_logged_counts(nobody: str) -> No
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({"deepspeed": "zero.json"}, r"deepspeed = 'zero\.json': it must be empty, .* set fsdp = True \(FSDP2\)"),
-        ({"deepspeed_plugin": object()}, "distributed_type: DEEPSPEED, .* choose FSDP with fsdp_version: 2"),
+        ({"deepspeed": "zero.json"}, r"deepspeed = 'zero\.json': it must be empty, .* Leave it out.* use FSDP2"),
+        ({"deepspeed_plugin": object()}, "distributed_type: DEEPSPEED, .* Choose NO or MULTI_GPU"),
         ({"n_gpu": 3}, "n_gpu = 3: .* start it with `torchrun --nproc-per-node 3`"),
     ],
 )

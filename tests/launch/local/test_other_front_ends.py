@@ -10,9 +10,10 @@ from anabranch.hook.startup.sitecustomize import TRAINERS
 
 @pytest.fixture
 def is_used(monkeypatch):
-    def search(*sources, imported=(), path="/project/train.py"):
+    def search(*sources, imported=(), path="/project/train.py", names=None):
         run = {f"{path}{number}": source.encode() for number, source in enumerate(sources)}
-        process = SimpleNamespace(anabranch_files=SimpleNamespace(run=run), modules=imported)
+        modules = dict.fromkeys(imported) | {"__main__": SimpleNamespace(__file__=f"{path}0", **names or {})}
+        process = SimpleNamespace(anabranch_files=SimpleNamespace(run=run), modules=modules)
         monkeypatch.setattr(other_front_ends, "sys", process)
         return other_front_ends.is_used_by_project()
 
@@ -43,13 +44,19 @@ def test_a_trainer_counts_only_if_it_is_imported_and_called(is_used, library):
     assert is_used("SFTTrainer(model).train()", imported=[library])
     assert not is_used("SFTTrainer(model).train()")
     assert not is_used("# SFTTrainer(model).train()", imported=[library])
+    assert not is_used("'Unlike Trainer(model), this is a loop.'", imported=[library])
 
 
-@pytest.mark.parametrize(
-    ("bases", "counts"), [("", False), ("(object)", False), ("(ABC)", False), ("(Trainer)", True)]
-)
+@pytest.mark.parametrize(("bases", "counts"), [("", False), ("(nn.Module)", False), ("(pl.Trainer)", True)])
 def test_a_projects_own_trainer_counts_only_if_it_extends_another(is_used, bases, counts):
-    assert is_used(f"class MyTrainer{bases}:", "MyTrainer().train()", imported=TRAINERS) is counts
+    assert is_used(f"class MyTrainer{bases}: pass\nMyTrainer().train()", imported=TRAINERS) is counts
+
+
+@pytest.mark.parametrize(("module", "counts"), [(TRAINERS[0], True), ("project.engine", False)])
+def test_a_name_counts_by_the_class_that_it_stands_for(is_used, module, counts):
+    kind = type("MyTrainer", (type("Trainer", (), {"__module__": module}),), {})
+    names = {"engine": SimpleNamespace(MyTrainer=kind)}
+    assert is_used("engine.MyTrainer().train()", imported=TRAINERS, names=names) is counts
 
 
 def test_anabranchs_own_modules_do_not_count(is_used):

@@ -1,16 +1,19 @@
 """Every PEFT method either exports to the trained model's logits or is refused before training."""
 
+from contextlib import nullcontext
+
 import peft
 import pytest
 import torch
 import transformers
 
-from anabranch.errors import CheckpointError, UsageError
+from anabranch.errors import CheckpointError, LayoutMismatch, UsageError
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.workers.export.adapter_checks import METHODS, check_exportable
 from anabranch.workers.export.model_folder import ExportOptions, export_checkpoint
+from anabranch.workers.model.adapter_guards import guard_adapters
 from anabranch.workers.model.description import described
-from anabranch.workers.model.tensors import layout_of, trainable
+from anabranch.workers.model.tensors import trainable
 from anabranch.workers.session import Session
 from tests.support.checkpoints import save_model
 from tests.support.harness import make_spec
@@ -45,7 +48,7 @@ def adapted(model, method, name="default", **more):
 
 async def trained(model, tmp_path):
     """Change the trainable weights, and return a function that exports them in a format."""
-    check_exportable(model, new_run=True)
+    check_exportable(model, is_required=True)
     tensors = {name: p.detach().add_(0.1 * torch.randn_like(p)).numpy() for name, p in trainable(model)}
     where = await save_model(tmp_path / "c", SPEC, tensors, description=described(model))
 
@@ -74,14 +77,70 @@ async def test_an_accepted_method_exports_to_the_same_logits(base, tmp_path, mon
         assert_same(load(export("merged")), model)
 
 
-@pytest.mark.parametrize(("method", "reason"), [("ADALORA", "peft_type = 'ADALORA'"), ("LORA", "is a frozen part")])
-def test_other_adapters_cannot_start_a_run_but_can_continue_one(base, nobody, caplog, method, reason):
-    model = adapted(load(base), method)
-    trainable(model)[0][1].requires_grad_(False)
-    with pytest.raises(UsageError, match=reason):
-        Session(nobody, model)._prepare(RunRecord(SPEC, None))
-    Session(nobody, model)._prepare(RunRecord(SPEC, layout_of(SPEC, model, {})))
+def record_of(nobody, model):
+    """Return the record of a run that this model has begun."""
+    first = Session(nobody, model)
+    _, layout = first._prepare(RunRecord(SPEC, None))
+    return RunRecord(SPEC, layout, description=first._local.description)
+
+
+def with_frozen_half(model):
+    for name, parameter in model.named_parameters():
+        if "lora_A" in name:
+            parameter.requires_grad_(False)
+    return model
+
+
+@pytest.mark.parametrize(
+    ("adapt", "reason"),
+    [
+        (lambda model: adapted(model, "ADALORA"), "peft_type = 'ADALORA'"),
+        (lambda model: with_frozen_half(adapted(model, "LORA")), "is a frozen part"),
+        (lambda model: adapted(model, "LORA", init_lora_weights="pissa"), "has changed the base model"),
+    ],
+)
+def test_other_adapters_train_with_a_warning(base, nobody, caplog, adapt, reason):
+    Session(nobody, adapt(load(base)))._prepare(record_of(nobody, adapt(load(base))))
+    assert reason in caplog.text
     assert "only with --format safetensors" in caplog.text
+    with pytest.raises(UsageError, match=reason):  # A task has no script that would save the model.
+        Session(nobody, adapt(load(base)), task="project:Task")._prepare(RunRecord(SPEC, None))
+
+
+def test_a_base_that_pissa_has_changed_a_little_differently_is_refused(base, nobody):
+    first, other = (adapted(load(base), "LORA", init_lora_weights="pissa") for _ in range(2))
+    dict(other.named_parameters())[next(name for name, _ in other.named_parameters() if "base_layer" in name)].mul_(
+        1.05
+    )
+    with pytest.raises(LayoutMismatch, match=r"base_layer\.weight' has other values"):
+        Session(nobody, other)._prepare(record_of(nobody, first))
+
+
+def test_a_quantized_base_that_pissa_has_changed_is_refused(base, nobody):
+    model = adapted(load(base), "LORA", init_lora_weights="pissa")
+    next(model.parameters()).quant_state = None  # as bitsandbytes marks its weights
+    with pytest.raises(UsageError, match="changed this model's quantized weights"):
+        Session(nobody, model).start()
+
+
+@pytest.mark.parametrize("is_small", [True, False])
+def test_the_frozen_half_of_an_adapter_is_shared_or_compared(base, nobody, monkeypatch, is_small):
+    if not is_small:
+        monkeypatch.setattr("anabranch.workers.model.selection.MAX_SHARED", 0)
+    first, other = (with_frozen_half(adapted(load(base), "LORA")) for _ in range(2))
+    name, half = next((name, one) for name, one in other.named_parameters() if "lora_A" in name)
+    half.neg_()
+    record = record_of(nobody, first)
+    assert (name in {tensor.name for tensor in record.layout.tensors}) is is_small
+    with nullcontext() if is_small else pytest.raises(LayoutMismatch, match=r"lora_A.* has other values"):
+        Session(nobody, other)._prepare(record)
+
+
+def test_adalora_may_not_reallocate_its_ranks(base):
+    model = adapted(load(base), "ADALORA")
+    guard_adapters(torch.nn.Sequential(model))
+    with pytest.raises(UsageError, match="would prune other ranks on each worker"):
+        model.base_model.update_and_allocate(1)
 
 
 @pytest.mark.slow

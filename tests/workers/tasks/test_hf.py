@@ -30,7 +30,6 @@ from anabranch.queue.protocol.records import RunRecord
 from anabranch.spec import parse_spec
 from anabranch.workers.data.conversations import Conversations
 from anabranch.workers.evaluator import heldout_loss
-from anabranch.workers.export.adapters import check_adapters
 from anabranch.workers.export.model_folder import ExportOptions, export_checkpoint
 from anabranch.workers.export.sample import load_checkpoint_model, sample_checkpoint
 from anabranch.workers.model.description import described
@@ -628,7 +627,6 @@ async def test_what_decides_an_adapters_effect_survives_export(
     base = transformers.AutoModelForCausalLM.from_pretrained(folder)
     chosen = {"r": 2, "lora_alpha": 7, "target_modules": ["q_proj", "v_proj"], **settings}
     model: Any = peft.get_peft_model(base, peft.LoraConfig(task_type="CAUSAL_LM", **chosen)).eval()
-    check_adapters(model)
     with torch.no_grad():
         for _, parameter in trainable(model):
             parameter.add_(torch.randn_like(parameter) * 0.1)
@@ -679,16 +677,6 @@ async def test_a_config_of_other_adapters_is_refused(
     config = write_config(tmp_path / "peft", **changes)
     with pytest.raises(CheckpointError, match=words):
         export_checkpoint(where, tmp_path / "out", ExportOptions(config=config))
-
-
-@pytest.mark.parametrize("init", ["pissa", "olora"])
-def test_adapters_that_change_the_base_are_refused_when_they_join(nobody: str, folder: Path, init: str) -> None:
-    import peft
-
-    base = transformers.AutoModelForCausalLM.from_pretrained(folder)
-    settings = peft.LoraConfig(task_type="CAUSAL_LM", r=2, target_modules=["q_proj"], init_lora_weights=init)
-    with pytest.raises(UsageError, match=f"init_lora_weights = '{init}', which may leave every member with other"):
-        Session(nobody, peft.get_peft_model(base, settings)).start()
 
 
 def test_adapters_of_another_scale_are_refused(nobody, folder, text):
