@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal
 from pathlib import Path
 
@@ -142,10 +142,18 @@ def brief(number: float, digits: int = 2) -> str:
 
 
 def count_text(count: int, noun: str) -> str:
-    """Return "1 worker" or "2 workers"."""
+    """Return a text such as "1 file" or "1,200 files"."""
     if count == 1:
         return f"1 {noun}"
-    return f"{count} {noun}s"
+    return f"{count:,} {noun}s"
+
+
+def list_some(names: Sequence[str], limit: int = 5) -> str:
+    """Return a text such as "a, b and 3 more"."""
+    text = ", ".join(names[:limit])
+    if len(names) > limit:
+        text += f" and {len(names) - limit:,} more"
+    return text
 
 
 def size_text(value: float) -> str:
@@ -163,6 +171,8 @@ def rate_text(bytes_per_s: float) -> str:
 
 
 def duration_text(seconds: float) -> str:
+    if seconds >= 2 * 3600:
+        return f"{brief(seconds / 3600)} h"
     if seconds >= 120:
         return f"{seconds / 60:.0f} min"
     if seconds >= 0.1:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 import typer
 
+from anabranch._util.values import list_some
 from anabranch.errors import UsageError
 from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.ssh import user_state
@@ -64,7 +65,7 @@ class Approval:
         machines may have it, or the script may not need it.
         """
         from anabranch.launch.ssh.inputs import preview
-        from anabranch.launch.ssh.phrases import list_some, printable
+        from anabranch.launch.ssh.phrases import printable
 
         if inputs.cut_short:
             typer.echo(

@@ -22,6 +22,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from anabranch._util.values import list_some
 from anabranch.hook import timeline
 from anabranch.hook.file_stamps import stamp
 from anabranch.hook.options import launched
@@ -186,7 +187,4 @@ def _shown(path: str) -> str:
 
 
 def _listed(paths: list[str]) -> str:
-    names = ", ".join(map(_shown, paths[:8]))
-    if len(paths) > 8:
-        return f"{names} and {len(paths) - 8} more"
-    return names
+    return list_some([_shown(path) for path in paths], 8)

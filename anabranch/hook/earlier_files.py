@@ -18,6 +18,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from anabranch._util.files import write_atomically
 from anabranch.hook import marks
 from anabranch.hook.file_layout import FileLayout
 from anabranch.hook.file_stamps import files_in, is_unchanged
@@ -50,9 +51,8 @@ def may_set_aside(own_folder: str) -> bool:
 def set_aside(own_folder: str, names: Iterable[str], originals: Mapping[str, list[list[int]]]) -> None:
     """Move files out of the tree. `originals` has the stamps of those that may then get their places."""
     layout = FileLayout.read(own_folder)
-    new = Path(own_folder, f"{_ORIGINALS}.new")
-    new.write_text(json.dumps({layout.path_of(name): stamps for name, stamps in originals.items()}))
-    new.replace(Path(own_folder, _ORIGINALS))
+    by_path = {layout.path_of(name): stamps for name, stamps in originals.items()}
+    write_atomically(Path(own_folder, _ORIGINALS), json.dumps(by_path))
     for path in map(layout.path_of, names):
         _move(path, f"{own_folder}/{_FOLDER}{path.removeprefix(layout.tree)}")
 

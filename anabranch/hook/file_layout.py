@@ -18,6 +18,7 @@ from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
+from anabranch._util.files import write_atomically
 from anabranch.hook.file_stamps import PROJECT, files_in
 
 TREE = "files"
@@ -53,9 +54,7 @@ class FileLayout:
             return cls(tree="", root=os.path.join(own_folder, PROJECT))
 
     def store(self, own_folder: str) -> None:
-        partial = Path(own_folder, f"{_FILE}.new")
-        partial.write_text(json.dumps(asdict(self)))
-        partial.replace(Path(own_folder, _FILE))
+        write_atomically(Path(own_folder, _FILE), json.dumps(asdict(self)))
 
     @property
     def project(self) -> str:

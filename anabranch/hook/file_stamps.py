@@ -64,3 +64,15 @@ def files_in(root: str | Path, project: str = "", since_ns: int = 0) -> Iterator
                 yield prefix + entry.name, status
             elif S_ISDIR(status.st_mode) and entry.name != "__pycache__":
                 prefixes.append(f"{prefix}{entry.name}/")
+
+
+def unshare(path: str) -> None:
+    """Replace a file by a copy if it has further hard links, so that writing it changes no other worker's."""
+    try:
+        status = os.lstat(path)
+    except (OSError, ValueError):  # The script gets its own error, if any.
+        return
+    if S_ISREG(status.st_mode) and status.st_nlink > 1:
+        copy = os.path.join(os.path.dirname(path), f".anabranch-copy-{os.urandom(4).hex()}")
+        copy_with_time(path, copy)
+        os.replace(copy, path)

@@ -23,8 +23,9 @@ from contextlib import AbstractContextManager, nullcontext
 from types import ModuleType
 from typing import Any
 
-from anabranch.hook import marks, path_functions, saves
+from anabranch.hook import marks, path_functions
 from anabranch.hook.file_layout import TREE, FileLayout, is_within
+from anabranch.hook.file_stamps import unshare
 from anabranch.hook.lookups import LISTED, MADE, MISSED, OF_IMPORTS, READ, UNSET, WROTE, Notes, path_of
 from anabranch.hook.machine_paths import is_weights
 from anabranch.hook.path_functions import READS, WRITES, PathFunction
@@ -55,7 +56,7 @@ class FileWrappers:
         self._own_folder = own_folder
         self._layout = layout
         self._notes = Notes(own_folder, layout)
-        self._save_folders = saves.SaveFolders(own_folder)
+        self._save_folders: set[str] = set()
         self._context = _Context()
 
     def watch(self) -> None:
@@ -183,7 +184,7 @@ class FileWrappers:
         """Give this worker its own copy of a file that it shares with the machine's store."""
         path = path_of(file)
         if self._notes.is_own(path) and not self._context.only_maps:
-            saves.unshare(os.path.realpath(path) if os.path.islink(path) else path)
+            unshare(os.path.realpath(path) if os.path.islink(path) else path)
 
     def _check_link(self, path: str) -> None:
         """Two scripts must not save to one file, as they would through a borrowed link (`ssh/remote/links.py`)."""
@@ -229,9 +230,11 @@ class FileWrappers:
         file = entry.path_in(args, named)
         use = entry.use_in(args, named)
         if entry.saves_model:
-            self._save_folders.note(file)
+            path = path_of(file) or path_of(getattr(file, "name", None))
+            if path and "://" not in str(file):
+                self._note_save_folder(os.path.dirname(os.path.realpath(path)))
             self.before_write(file)
-            with self._writing(path_of(file) or path_of(getattr(file, "name", None)), is_by_saver=True):
+            with self._writing(path, is_by_saver=True):
                 return function(*args, **named)
         if use == WRITES:
             self.before_write(file)
@@ -241,6 +244,12 @@ class FileWrappers:
         elif use == READS and os.path.isdir(path_of(file)):
             list(os.walk(file))  # This notes each folder.
         return function(*args, **named)
+
+    def _note_save_folder(self, folder: str) -> None:
+        """Keep `--at-end` from switching off a machine with the only copy. A save before the training is a cache."""
+        if folder not in self._save_folders and marks.JOINED in marks.read(self._own_folder):
+            self._save_folders.add(folder)
+            marks.add_save_folder(self._own_folder, folder)
 
     def _make(self, make: Any, path: Any, *args: Any, **named: Any) -> Any:
         self._notes.add(MADE, path)

@@ -9,10 +9,11 @@ Each further host has a higher number. This module needs only the standard libra
 from __future__ import annotations
 
 import json
-import os
 import shutil
 from pathlib import Path
 from typing import Any, NamedTuple
+
+from anabranch._util.files import write_atomically
 
 _FOLDER = "host-move"  # It is private, because the URL has a password.
 _QUESTION = "question"
@@ -86,9 +87,7 @@ def destination(own_folder: str) -> Destination | None:
 def _write(own_folder: str, name: str, fields: tuple[Any, ...]) -> None:
     folder = Path(own_folder, _FOLDER)
     folder.mkdir(mode=0o700, exist_ok=True)
-    new = folder / f"{name}.{os.getpid()}"
-    new.write_text(json.dumps(fields), encoding="ascii")
-    new.replace(folder / name)
+    write_atomically(folder / name, json.dumps(fields))
 
 
 def _read(own_folder: str, name: str) -> list[Any]:

@@ -52,8 +52,9 @@ def _calls_a_trainer(path: str, source: bytes) -> bool:
 
 def _resolved(path: str, name: str) -> Any:
     """Return what a dotted name means in the module of that file, or None. No lazy attribute is imported."""
-    for found in list(sys.modules.values()):
-        if os.path.abspath(getattr(found, "__dict__", {}).get("__file__") or "") == path:
+    for module in list(sys.modules.values()):
+        if os.path.abspath(getattr(module, "__dict__", {}).get("__file__") or "") == path:
+            found: Any = module
             for part in name.split("."):
                 found = getattr(found, "__dict__", {}).get(part)
             return found

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import torch
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from anabranch._util.values import count_text
 from anabranch.job.loss_checks import LossChecks
 from anabranch.queue.protocol.messages import JobRecipe
 from anabranch.workers.common.notes import rank_and_size
@@ -53,10 +54,8 @@ class Splitting:
         else:
             batch = f"of {recipe.batch:,} {unit}s"
         company = ""
-        if others == 1:
-            company = ", together with 1 other worker"
-        elif others:
-            company = f", together with {others} other workers"
+        if others:
+            company = f", together with {count_text(others, 'other worker')}"
         useful = recipe.batch // self.least
         why = f" ({self.why})" if self.why else ""
         if useful > 1:

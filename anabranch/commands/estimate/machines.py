@@ -12,6 +12,7 @@ from shlex import quote
 
 from anabranch._util.loops import end_tasks, run_beside
 from anabranch._util.system.signals import calling_in_loop
+from anabranch._util.values import list_some
 from anabranch.commands.estimate import profile
 from anabranch.commands.estimate.profile import ScriptProfile
 from anabranch.commands.estimate.report import MeasuredMachine
@@ -26,7 +27,6 @@ from anabranch.launch.ssh.job_watcher import JobWatcher
 from anabranch.launch.ssh.launch_folder import ESTIMATE
 from anabranch.launch.ssh.machines.address import LOCAL
 from anabranch.launch.ssh.machines.machine import Machine
-from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.workers.pool import POLL_INTERVAL_S, WorkerPool
 from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState
 from anabranch.queue.client.url import RunUrl

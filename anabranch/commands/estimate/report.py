@@ -7,7 +7,7 @@ import textwrap
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from anabranch._util.values import brief, count_text, duration_text, rate_text, size_text
+from anabranch._util.values import count_text, duration_text, rate_text, size_text
 from anabranch.commands.estimate import forecast
 from anabranch.commands.estimate.forecast import FleetForecast, PlacedGpu
 from anabranch.commands.estimate.profile import ScriptProfile
@@ -89,8 +89,6 @@ def _table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
 
 
 def _duration(seconds: float) -> str:
-    if seconds >= 2 * 3600:
-        return f"{brief(seconds / 3600)} h"
     return duration_text(seconds) if seconds >= 1 else "under 1 s"
 
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping
+import logging
+import math
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any
@@ -13,7 +15,6 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 
 from anabranch.errors import UsageError
 from anabranch.frontends.huggingface import shared_training
-from anabranch.frontends.huggingface.group_rates import rate_factors
 from anabranch.frontends.huggingface.problem_type import predicted_problem_type
 from anabranch.frontends.huggingface.step_counter import StepCounter
 from anabranch.frontends.trainers.callback_base import CallbackBase
@@ -23,6 +24,8 @@ from anabranch.workers.common.notes import show
 from anabranch.workers.common.patching import wrap
 from anabranch.workers.model.token_count import Count, is_countable_on_host, predictions
 from anabranch.workers.session.participation import Participation
+
+log = logging.getLogger("anabranch.worker")
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
@@ -228,3 +231,19 @@ def _check(args: TrainingArguments) -> None:
             f"`torchrun --nproc-per-node {args.n_gpu}` or `anabranch launch --per-gpu`, or let it see one device "
             "(CUDA_VISIBLE_DEVICES=0)"
         )
+
+
+def rate_factors(groups: Sequence[Mapping[str, Any]], nominal: float) -> list[float]:
+    """Return each group's multiple of the schedule, for groups with different rates, as in LoRA+.
+
+    The schedule is that of the groups with the `nominal` rate, or else of those with the highest rate.
+    """
+    rates = [float(group.get("initial_lr", group["lr"]) or 0) for group in groups]  # A scheduler has changed `lr`.
+    if len(set(rates)) <= 1:
+        return [1.0] * len(rates)
+    if nominal and any(math.isclose(rate, nominal) for rate in rates):
+        reference = nominal
+    else:
+        reference = max(rates)
+    log.info("learning_rate= replaces the rate %g, and the other parameter groups keep their ratios to it", reference)
+    return [rate / reference for rate in rates]

@@ -7,19 +7,21 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, nullcontext
 from typing import Any
 
+import torch
+
 from anabranch.errors import UsageError
 from anabranch.frontends.share_loop.accumulation import AccelerateLoader, GradientWatch
 from anabranch.frontends.share_loop.data import same_draws
 from anabranch.frontends.share_loop.guards.optimizers import OptimizerGuard
 from anabranch.frontends.share_loop.guards.settings import SettingsGuard
 from anabranch.frontends.share_loop.guards.weights import WeightsGuard
-from anabranch.frontends.share_loop.losses import LossRecorder
 from anabranch.frontends.share_loop.normalization import NormalizationProbe
 from anabranch.frontends.share_loop.plan import LoopPlan
 from anabranch.frontends.share_loop.samples import preserved
 from anabranch.frontends.share_loop.schedules import Schedules
 from anabranch.frontends.share_loop.state.inventory import TensorInventory
 from anabranch.frontends.share_loop.step import LoopStep
+from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass, watch_passes
 from anabranch.frontends.unchanged_loop.stepping.gradient_edits import GradientEdits
 from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notes import rank_and_size
@@ -221,3 +223,37 @@ class StepMonitor:
         if step.advances and (step.follows or self._has_set_rates):
             self._worker.compare_rates(step.number)
         self._session.step(max(1, self._worker.step_items // rank_and_size()[1]), self._losses.total())
+
+
+class LossRecorder:
+    """Reads the training loss from the backward passes. Call `begin` before each step, and `total` after it."""
+
+    def __init__(self, after_pass: Callable[[], None], stack: ExitStack) -> None:
+        self._after_pass = after_pass
+        self._losses: list[torch.Tensor] = []
+        self._expected = 0
+        self._factor = 1.0
+        watch_passes(self, stack)
+
+    def before_backward(self, backward: BackwardPass) -> float:
+        if len(self._losses) < self._expected and len(backward.roots) == 1 and type(backward.loss) is torch.Tensor:
+            self._losses.append(backward.loss)
+        return 1.0
+
+    def after_backward(self, backward: BackwardPass) -> None:
+        self._after_pass()
+
+    def begin(self, micro_batches: int, factor: float) -> None:
+        """Further backward passes, such as the second one of SAM, are ignored."""
+        self._losses = []
+        self._expected = micro_batches
+        self._factor = factor
+
+    def total(self) -> torch.Tensor | None:
+        """Return the step's loss, without waiting for its device."""
+        losses = self._losses
+        if not losses:
+            return None
+        if len(losses) == 1 and self._factor == 1:
+            return losses[0]
+        return torch.stack([loss.to(losses[0]).view(()) for loss in losses]).sum() * self._factor

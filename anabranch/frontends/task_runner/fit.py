@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from anabranch._util.values import brief
+from anabranch._util.values import brief, size_text
 from anabranch.errors import UsageError
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.spec import WorkersSpec
@@ -139,14 +139,10 @@ def memory_needed(
     else:
         kept = ""
     return (
-        f"{trained:,} parameters are synchronized: model {_mb(model_bytes)}, gradients {_mb(gradients)}, "
-        f"optimizer about {_mb(state)}; Anabranch adds {extra} bytes per parameter "
-        f"({_mb(extra * trained)}): the base of adoption {settings.adoption!r} is {where}{kept}"
+        f"{trained:,} parameters are synchronized: model {size_text(model_bytes)}, gradients {size_text(gradients)}, "
+        f"optimizer about {size_text(state)}; Anabranch adds {extra} bytes per parameter "
+        f"({size_text(extra * trained)}): the base of adoption {settings.adoption!r} is {where}{kept}"
     )
-
-
-def _mb(size: int) -> str:
-    return f"{size / 1e6:,.1f} MB"
 
 
 class Speedometer:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
+import os
+import sys
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
@@ -10,7 +13,7 @@ from functools import cache, partial
 from types import ModuleType
 from typing import Any
 
-from anabranch.hook.trackers.program_place import place_in_program
+from anabranch.hook.options import files_seen, launched
 from anabranch.hook.trackers.runs import MAX_HELD_CALLS, TrackerRun, script_runs
 from anabranch.hook.wrapping import wrap_function
 
@@ -156,7 +159,7 @@ def _create_run(
 ) -> Any:
     if tags and _PARENT_TAG in tags:
         tags = {**tags, _PARENT_TAG: _job_id(tags[_PARENT_TAG])}
-    place = place_in_program(script_runs.count("MLflow")) if script_runs.count("MLflow") < _MAX_SOUGHT_RUNS else ""
+    place = _place_in_program(script_runs.count("MLflow"))
     if place:
         tags = {**(tags or {}), _PLACE_TAG: place}
     created = None
@@ -172,6 +175,22 @@ def _create_run(
         client.delete_run(created.info.run_id)
     _add(client, found.info.run_id, is_resumed=False, is_writing=is_own).is_tagged = bool(place)
     return created if is_own else found
+
+
+def _place_in_program(number: int) -> str:
+    """Return a digest for the program's `number`th run, or "" if the workers share no seed.
+
+    The seed stands for the host, the script and its arguments, and stays the same until their job is finished.
+    """
+    options = launched()
+    claim = vars(sys).get("anabranch_claim")
+    if options is None or not claim or number >= _MAX_SOUGHT_RUNS:
+        return ""
+    parts: list[object] = [options.draw, claim.removeprefix(options.started), number]
+    if not options.own_folder:  # The user may have edited the settings since an interrupted job.
+        read = files_seen().read
+        parts += sorted(read[path] for path in read if os.path.basename(path) != "meta.yaml")  # That is MLflow's.
+    return hashlib.sha256(repr(parts).encode()).hexdigest()[:16]
 
 
 def _runs_at(client: Any, experiment_id: str, place: str) -> list[Any]:

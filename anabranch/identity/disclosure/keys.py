@@ -19,6 +19,7 @@ from pathlib import Path
 
 import numpy as np
 
+from anabranch._util.files import write_atomically
 from anabranch._util.values import folder
 from anabranch.identity.source_code import digest_of, script_file
 
@@ -83,10 +84,7 @@ def machine_key() -> Key:
         file = folder(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "anabranch" / "machine-key"
         if not file.exists():
             file.parent.mkdir(parents=True, exist_ok=True)
-            new = file.with_suffix(f".{secrets.token_hex(4)}")
-            new.touch(0o600)
-            new.write_bytes(secret)
-            new.replace(file)
+            write_atomically(file, secret, is_private=True)
         stored = file.read_bytes()
         if len(stored) == len(secret):
             return Key(stored)

@@ -24,10 +24,12 @@ from torch.overrides import TorchFunctionMode
 from anabranch.identity.captured_values import GENERATORS, CapturedValues, is_own_class
 from anabranch.identity.trials.fixed_noise import FixedNoise, training_without_dropout
 from anabranch.identity.trials.probe import HasOutput, can_probe, without_trace
-from anabranch.identity.trials.recurrent_memory import MemoryTrial
 from anabranch.identity.trials.snapshot import StateSnapshot
 from anabranch.identity.trials.state_restore import has_other_threads
 from anabranch.workers.common.torch_versions import without_compilation
+from anabranch.workers.model.dataflow import Dataflow
+from anabranch.workers.model.kept_tensors import Versions, kept_tensors
+from anabranch.workers.sampling.examples import leaves
 from anabranch.workers.sampling.generators import seeded
 
 TOLERANCE = 1e-4  # relative, for float32 on a CPU
@@ -259,3 +261,25 @@ def _draws(captured: CapturedValues) -> list[Any]:
         elif isinstance(value, GENERATORS) and not isinstance(value, random.SystemRandom):
             states.append(pickle.dumps(value))
     return states
+
+
+class MemoryTrial:
+    """Finds a recurrent memory, with which a batch must stay whole. Create it before the loss is computed."""
+
+    def __init__(self, model: torch.nn.Module, trainer: object) -> None:
+        self._model = model
+        self._trainer = trainer
+        self._versions = Versions(kept_tensors(model, trainer))
+
+    def memories(self, loss: Callable[[Any], Any], batch: Any) -> list[str]:
+        """Name the memories. If the loss has changed any tensor, it is computed once more."""
+        kept = kept_tensors(self._model, self._trainer)
+        changed = self._versions.changed(kept)
+        if not changed:
+            return []
+        tensors = [leaf for leaf in leaves(batch) if isinstance(leaf, torch.Tensor)]
+        dataflow = Dataflow(kept, changed, tensors)
+        with dataflow:
+            result = loss(copy.copy(batch))
+        dataflow.note_loss(result)
+        return dataflow.memories(kept_tensors(self._model, self._trainer))

@@ -26,6 +26,7 @@ from typing import Any
 from anabranch._util.loops import end_tasks, run_beside
 from anabranch._util.system import processes
 from anabranch._util.system.signals import calling_in_loop
+from anabranch._util.values import list_some
 from anabranch.errors import AnabranchError, ServerError, UsageError
 from anabranch.launch.ssh import data_deletion, ending, requests
 from anabranch.launch.ssh.context import LaunchContext, opened
@@ -43,7 +44,6 @@ from anabranch.launch.ssh.launch_folder import LaunchFolder
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.outputs.mirror import Mirror
 from anabranch.launch.ssh.outputs.retrieval import Retrieval
-from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.removal import Removal
 from anabranch.launch.ssh.requests import AttachRequest
 from anabranch.launch.ssh.workers.pool import WorkerPool

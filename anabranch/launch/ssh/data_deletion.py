@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from anabranch._util.values import count_text, list_some
 from anabranch.errors import MachineFailed
 from anabranch.launch.ssh import ownership
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines.address import LOCAL
 from anabranch.launch.ssh.machines.machine import Machine
-from anabranch.launch.ssh.phrases import counted, list_some
 from anabranch.launch.ssh.remote import deletion
 
 
@@ -40,7 +40,7 @@ async def delete(launch: LaunchContext, machine: Machine, notify: Callable[[str]
         )
     elif left["shared_files"]:
         notify(
-            f"{machine.name}: it keeps {counted(left['shared_files'], 'file')} that another project has sent too. "
+            f"{machine.name}: it keeps {count_text(left['shared_files'], 'file')} that another project has sent too. "
             "--delete-data in that project deletes them"
         )
     else:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from anabranch._util.values import list_some
 from anabranch.hook.machine_paths import is_weights
 from anabranch.launch.ssh import holdings
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.outputs import arrivals, at_end, mirror_order
-from anabranch.launch.ssh.phrases import list_some
 
 EXIT_ERROR = 2
 EXIT_INTERRUPTED = 130

@@ -20,7 +20,7 @@ from typing import Literal
 
 from pydantic import BaseModel
 
-from anabranch.launch.ssh.phrases import list_some
+from anabranch._util.values import list_some
 
 HOST_FOLDER = "the-host"
 

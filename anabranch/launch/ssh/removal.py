@@ -17,6 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from anabranch._util import compat
+from anabranch._util.values import list_some
 from anabranch.errors import AnabranchError, MachineFailed, UsageError
 from anabranch.hook import marks
 from anabranch.launch.ssh import data_deletion, holdings, requests
@@ -26,7 +27,6 @@ from anabranch.launch.ssh.host import survivors
 from anabranch.launch.ssh.host.hosting import Hosting
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.outputs.retrieval import Retrieval
-from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.requests import AttachRequest
 from anabranch.launch.ssh.workers.pool import WorkerPool
 from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState

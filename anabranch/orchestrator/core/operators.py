@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from anabranch._util.values import count_text, list_some
 from anabranch.errors import SpecError
 from anabranch.orchestrator.core import ending
 from anabranch.orchestrator.core.events import Received
@@ -11,7 +12,7 @@ from anabranch.orchestrator.core.instructions import Checkpoint, Consume, Instru
 from anabranch.orchestrator.core.members import agreement, joining
 from anabranch.orchestrator.core.rounds import closing, judgement
 from anabranch.orchestrator.core.state import COMMANDS_KEPT, DROPPED_KEPT, State, keep
-from anabranch.orchestrator.core.status.findings import plural, several
+from anabranch.orchestrator.core.status.findings import several
 from anabranch.queue.protocol.messages import Command, Leave, Pause, Resume, Setting
 from anabranch.spec import SCHEDULE
 
@@ -57,7 +58,7 @@ def _set(state: State, message: Command, by: str, now: float) -> Iterator[Instru
     quorum = state.spec.rounds.quorum
     live = sum(m.live and m.is_worker for m in state.members.values())
     if message.key == "rounds.quorum" and quorum != "all" and quorum > live:
-        reason += f"; only {live} live {plural(live, 'worker')}: no round opens until there are {quorum}"
+        reason += f"; only {count_text(live, 'live worker')}: no round opens until there are {quorum}"
     if message.key in SCHEDULE and (deaf := _own_schedule(state)):
         reason += f"; no effect on {several(deaf)}: custom training loops and older releases keep their own schedule"
     yield Send(reason, Setting(key=message.key, value=message.value), "set", {"command": message.id})
@@ -122,12 +123,8 @@ def _nobody(state: State, message: Command) -> Note:
     live = [member.name for member in state.members.values() if member.live]
     aside = {member.name for member in state.members.values() if member.standing.aside}
     names = sorted({*state.dropped, *state.doubted, *aside} if message.action == "admit" else live)
-    if len(names) > MAX_MEMBERS_LISTED:
-        more = f" and {len(names) - MAX_MEMBERS_LISTED} more"
-    else:
-        more = ""
     if names:
-        choice = f"choose one of {', '.join(names[:MAX_MEMBERS_LISTED])}{more}"
+        choice = f"choose one of {list_some(names, MAX_MEMBERS_LISTED)}"
     else:
         choice = "there are no candidates"
     reason = f"{message.action}: no member named {message.key!r}; {choice}"

@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 
 from anabranch._util.recordings import ReplayResult, read_frames
+from anabranch._util.values import count_text
 from anabranch.errors import UsageError
 from anabranch.orchestrator.core.events import Event
 from anabranch.orchestrator.core.instructions import Instruction
 from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.state import State
-from anabranch.orchestrator.core.status.findings import plural
 from anabranch.orchestrator.core.stored_state import pack_record
 from anabranch.orchestrator.replay import journal
 from anabranch.orchestrator.replay.rules import RevisionRules, revision_of, rules_of
@@ -43,7 +43,7 @@ class Replayed(ReplayResult):
             note = f" (wording was not compared: it differs in {self.reworded:,} of the reasons)"
         else:
             note = ""
-        return f"{what}, {self.terms} {plural(self.terms, 'term')}{note}"
+        return f"{what}, {count_text(self.terms, 'term')}{note}"
 
 
 Watch = Callable[[Core, Event | Decisions, float], None]

@@ -9,13 +9,19 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 
+from anabranch._util.loops import in_daemon_thread
+from anabranch.checkpoints.reading import read_checkpoint
+from anabranch.errors import CheckpointError, PayloadError, ServerError
+from anabranch.merge.codecs import encode
 from anabranch.orchestrator.context import Context
-from anabranch.orchestrator.core.events import Event, Saved
+from anabranch.orchestrator.core.events import BestPublished, Event, Saved
 from anabranch.orchestrator.core.job import scores
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.model.global_model import GlobalModel
-from anabranch.orchestrator.storage.best_model import publish_best
 from anabranch.orchestrator.storage.checkpoints import Checkpoints, RunSnapshot
+from anabranch.queue.payloads.blobs import RedisBlobs
+from anabranch.queue.protocol.keys import SYNCHRONIZER
+from anabranch.queue.protocol.messages import Claim, pack
 from anabranch.queue.protocol.refusals import NO_LOCATION, NO_MODEL
 from anabranch.spec import RunSpec
 
@@ -23,6 +29,7 @@ log = logging.getLogger("anabranch.checkpoint")
 
 DAY_S = 86_400
 BUDGET_SHARE = 0.8  # of the write budget, at most
+BEST_TTL_S = 3600.0  # longer than a finished job waits for its workers
 
 
 def checkpoint_bytes(spec: RunSpec, size: int) -> int:
@@ -150,3 +157,28 @@ class CheckpointSchedule:
 async def _write(checkpoints: Checkpoints, snapshot: RunSnapshot, needed: AbstractAsyncContextManager[None]) -> str:
     async with needed:
         return str(await checkpoints.write(snapshot))
+
+
+async def publish_best(context: Context, blobs: RedisBlobs, answer: Callable[[BestPublished], None]) -> None:
+    """Upload the best checkpoint for the scripts that load it. Call this once the checkpoints' scores are stored."""
+    if context.checkpoints is not None:
+        listed = context.checkpoints.listed
+    else:
+        listed = []
+    best = next((checkpoint for checkpoint in listed if checkpoint.best), None)
+    if best is None:
+        answer(BestPublished(None, "the run has no evaluated checkpoint"))
+        return
+
+    async def upload(data: memoryview, codec: str) -> Claim:
+        put = partial(blobs.put, SYNCHRONIZER, data, codec, BEST_TTL_S)
+        return await context.persist(put, "upload the best checkpoint", bounded=False)
+
+    try:
+        restored = await in_daemon_thread(partial(read_checkpoint, best.location, momenta=False))
+        claims = [await upload(encode("fp32", theta), "fp32") for theta in restored.thetas]
+        answer(BestPublished(await upload(memoryview(pack([claim.model_dump() for claim in claims])), "msgpack")))
+    except (OSError, CheckpointError, PayloadError, ServerError) as error:
+        # The error may name the host's folders, which an invited worker need not know.
+        log.warning("the best checkpoint could not be sent to the workers: %s", error)
+        answer(BestPublished(None, f"{type(error).__name__}; see the synchronizer's log"))

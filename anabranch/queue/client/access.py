@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import hashlib
 import logging
-import os
 import secrets
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from anabranch._util.files import write_atomically
 from anabranch.errors import CommandRefused, ServerError
 from anabranch.queue.client.durability import NotStored
 from anabranch.queue.client.url import Invitation
@@ -163,12 +163,6 @@ def write_users(directory: Path, password: str) -> Path:
     else:
         lines = []
     default = f"user default on #{hashlib.sha256(password.encode()).hexdigest()} ~* &* +@all"
-    new = file.with_suffix(".new")
-    new.unlink(missing_ok=True)
-    new.touch(0o600)
-    with new.open("w", encoding="utf-8") as out:
-        out.write("\n".join([default, *(line for line in lines if not line.startswith("user default "))]) + "\n")
-        out.flush()
-        os.fsync(out.fileno())
-    new.replace(file)
+    others = [line for line in lines if not line.startswith("user default ")]
+    write_atomically(file, "\n".join([default, *others]) + "\n", is_private=True)
     return file

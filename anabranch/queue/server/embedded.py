@@ -33,6 +33,7 @@ from redis.exceptions import TimeoutError as RedisTimeoutError
 from redis.retry import Retry
 
 from anabranch._util import compat
+from anabranch._util.files import write_atomically
 from anabranch._util.system import locks
 from anabranch.errors import ServerError
 from anabranch.queue.client import access
@@ -330,7 +331,7 @@ class EmbeddedServer:
             else:
                 self._socket = None
             config = directory / "valkey.conf"
-            _write_private(config, self._config(directory))
+            write_atomically(config, self._config(directory), is_private=True)
             self.appending = self.options.appendfsync != "off"
             if self.appending:
                 snapshot.adopt(directory)
@@ -536,12 +537,6 @@ def _quoted(value: str) -> str:
         chr(byte) if 32 <= byte < 127 and byte not in b'"\\' else f"\\x{byte:02x}" for byte in os.fsencode(value)
     )
     return f'"{"".join(plain)}"'
-
-
-def _write_private(path: Path, text: str) -> None:
-    path.unlink(missing_ok=True)  # an older file may be readable to others
-    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="ascii") as file:
-        file.write(text)
 
 
 def _lock(directory: Path, timeout_s: float) -> int:

@@ -16,6 +16,7 @@ import subprocess
 from pathlib import Path
 from typing import NamedTuple
 
+from anabranch._util.files import write_atomically
 from anabranch.errors import ServerError
 from anabranch.queue.server import aof
 
@@ -67,9 +68,7 @@ def remember(data: Path, program: ServerProgram) -> None:
     if record.exists() and record.read_text(encoding="utf-8", errors="replace").strip() == program.version:
         return
     record.parent.mkdir(exist_ok=True)
-    new = record.with_suffix(".new")
-    new.write_text(f"{program.version}\n", encoding="utf-8")
-    new.replace(record)
+    write_atomically(record, f"{program.version}\n")
 
 
 def _wrote_last(data: Path) -> tuple[int, int] | None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import datetime
 import hashlib
-import os
 import socket
 import ssl
 import sys
@@ -18,6 +17,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
+from anabranch._util.files import write_atomically
 from anabranch._util.loops import run_async
 from anabranch.queue.server import open_files
 
@@ -85,13 +85,7 @@ def certificate(folder: Path) -> str:
     """SHA-256 of the certificate in the folder, which is made with its key at the first call."""
     file = folder / CERTIFICATE
     if not file.exists():
-        new = file.with_suffix(".new")
-        new.unlink(missing_ok=True)
-        with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as out:
-            out.write(_made())
-            out.flush()
-            os.fsync(out.fileno())
-        new.replace(file)
+        write_atomically(file, _made(), is_private=True)
     public = file.read_text(encoding="ascii").partition(_KEY_END)[2]
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(public)).hexdigest()
 

@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from rich.console import Console
 from rich.progress import Progress
 
+from anabranch._util.files import replacing
 from anabranch._version import VERSION
 from anabranch.errors import UsageError
 from anabranch.workers.data.chat_formats import EXPECTED, example_of, layout_of, parse_mapping, renamed
@@ -28,7 +29,7 @@ from anabranch.workers.data.chat_templates import Rendered, Renderer
 from anabranch.workers.data.records import BadRow, BadRows, columns_of_each, folded, rows, without_copies
 from anabranch.workers.data.tables import Row
 from anabranch.workers.data.text_files import is_heldout, record_files
-from anabranch.workers.data.tokens import cache_folder, vocabulary_of, writing
+from anabranch.workers.data.tokens import cache_folder, vocabulary_of
 from anabranch.workers.member.log_lines import Waiting
 
 log = logging.getLogger("anabranch.worker")
@@ -69,7 +70,8 @@ def tokenize(source: ChatSource, tokenizer: Any) -> Tokenized:
     if found is None:
         found = _tokenize(source, files, renderer, tokenizer)
         try:
-            with writing(cache_folder() / name) as file:
+            cache_folder().mkdir(parents=True, exist_ok=True)
+            with replacing(cache_folder() / name) as file:
                 np.savez(file, **found._asdict())
         except (OSError, UsageError) as error:
             log.warning("the tokens are not cached (%s); set XDG_CACHE_HOME to a writable folder", error)

@@ -8,11 +8,12 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from anabranch._util.files import replacing
 from anabranch._util.values import folder
 from anabranch.errors import UsageError
 from anabranch.workers.data.records import RECORDS, without_nulls
 from anabranch.workers.data.text_files import TEXT_SUFFIXES
-from anabranch.workers.data.tokens import cache_folder, writing
+from anabranch.workers.data.tokens import cache_folder
 
 HUB_NAME = re.compile(r"[\w.-]+/[\w.-]+")
 
@@ -71,7 +72,8 @@ def _declares_configs(card: Path) -> bool:
 def _copy(dataset: Any, max_bytes: int) -> Path:
     path = cache_folder() / f"{dataset._fingerprint}-{max_bytes}" / "rows.jsonl"
     if not path.is_file():
-        with writing(path) as file:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with replacing(path) as file:
             for record in dataset:
                 beyond = file.tell() > max_bytes  # one more row lets the reader report the limit
                 file.write(json.dumps(without_nulls(record), ensure_ascii=False, default=str).encode() + b"\n")

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from unicodedata import normalize
 
+from anabranch._util.values import size_text
 from anabranch.errors import UsageError
 from anabranch.workers.data.records import RECORDS, columns_of, columns_of_each, spelled, without_copies
 
@@ -122,8 +123,8 @@ class Beyond:
         if not self.files:
             return ""
         return (
-            f"{place_of(directory)}: skipped {_mb(self.size)} in {self.files:,} files, starting at {self.first}: "
-            f"the limit is task.options.max_mb = {max_bytes / 1e6:g} (5 % of it for held-out text)"
+            f"{place_of(directory)}: skipped {size_text(self.size)} in {self.files:,} files, starting at "
+            f"{self.first}: the limit is task.options.max_mb = {max_bytes / 1e6:g} (5 % of it for held-out text)"
         )
 
 
@@ -203,7 +204,7 @@ class _Folder:
             remedy = "give text files a .txt extension or their own folder"
         log.warning(
             "%s: reading %s as text; skipped %s, such as %s: %s%s; %s",
-            self.root, _mb(_size(found)), _mb(_size(left)), left[0].name, listed, more, remedy,
+            self.root, size_text(_size(found)), size_text(_size(left)), left[0].name, listed, more, remedy,
         )  # fmt: skip
 
 
@@ -295,12 +296,6 @@ def _warn_unreadable(root: Path) -> Callable[[OSError], None]:
 
 def _size(files: Iterable[Path]) -> int:
     return sum(path.stat().st_size for path in files)
-
-
-def _mb(size: int) -> str:
-    if size > 1e6:
-        return f"{size / 1e6:,.1f} MB"
-    return f"{size / 1e3:,.1f} kB"
 
 
 def _stdlib() -> Path:

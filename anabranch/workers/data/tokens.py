@@ -14,11 +14,10 @@ import os
 import secrets
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -95,19 +94,6 @@ def cache_folder() -> Path:
     except RuntimeError:  # a user without a home, as containers may have
         raise UsageError("no home directory for the token cache: set XDG_CACHE_HOME to a folder") from None
     return folder(base) / "anabranch" / "tokens"
-
-
-@contextmanager
-def writing(path: Path) -> Iterator[BinaryIO]:
-    """Write a cache file that other processes see either complete or not at all."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}")
-    try:
-        with temporary.open("wb") as file:
-            yield file
-        temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)
 
 
 def vocabulary_of(tokenizer: Any) -> str:

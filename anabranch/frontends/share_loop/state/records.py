@@ -10,6 +10,7 @@ import logging
 import zlib
 from typing import Any
 
+from anabranch._util.values import list_some
 from anabranch.frontends.share_loop.guards.settings import SettingsGuard
 from anabranch.frontends.share_loop.plan import LoopPlan
 from anabranch.frontends.share_loop.schedules import Schedules
@@ -257,9 +258,7 @@ class StepRecords:
             self._layout = self._settings.layout()
         names = [name for name in self._taken if name != "_"]
         if names:
-            listed = ", ".join(names[:MAX_NAMED_VARIABLES])
-            if len(names) > MAX_NAMED_VARIABLES:
-                listed += f" and {len(names) - MAX_NAMED_VARIABLES} more"
+            listed = list_some(names, MAX_NAMED_VARIABLES)
             show(f"this worker has taken values from the steps that it skipped: {listed}")
         self._taken.clear()
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from anabranch._util.values import list_some
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines.environment import OTHER_WAYS
-from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.remote.foreign_output import Cause, likely_causes
 from anabranch.launch.ssh.workers.worker import RemoteWorker
 

@@ -6,10 +6,10 @@ import asyncio
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 
+from anabranch._util.values import count_text
 from anabranch.hook import marks
 from anabranch.launch.ssh.display.screen import Screen
 from anabranch.launch.ssh.machines.machine import Machine
-from anabranch.launch.ssh.phrases import counted
 from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState
 from anabranch.queue.client.url import without_passwords
 from anabranch.queue.protocol.host import LaunchHeading, MachineStage, MachineState
@@ -97,7 +97,7 @@ def _of_workers(
     current = [worker for worker in members if marks.CATCHING_UP not in worker.inputs.marks]
     training = [worker for worker in current if joined[worker.name] not in _WAITS]
     if training and len(workers) > 1:
-        return "training", f"on {len(training)} of {counted(len(workers), 'GPU')}"
+        return "training", f"on {len(training)} of {count_text(len(workers), 'GPU')}"
     if training:
         return "training", ""
     for worker in members:

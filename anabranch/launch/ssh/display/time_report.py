@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from anabranch._util.values import duration_text
-from anabranch.launch.ssh.phrases import list_some
+from anabranch._util.values import duration_text, list_some
 
 
 @dataclass(frozen=True)

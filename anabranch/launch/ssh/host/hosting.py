@@ -6,12 +6,12 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any
 
+from anabranch._util.values import duration_text
 from anabranch.host.run_setup.run_directory import LOOPBACK
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.host import host_process, routes
 from anabranch.launch.ssh.machines.address import bracketed
 from anabranch.launch.ssh.machines.machine import Machine
-from anabranch.launch.ssh.phrases import time_limit
 from anabranch.launch.ssh.remote import relay
 from anabranch.queue.client.url import RELAY_ADDRESS, RunUrl
 
@@ -119,7 +119,7 @@ class Hosting:
         if machine.shell.is_local:
             return
         away = "no launcher is attached" if plan.is_detached else "this machine sleeps or is offline"
-        waiting = f"keep their state and wait for up to {time_limit(plan.away_s)}"
+        waiting = f"keep their state and wait for up to {duration_text(plan.away_s)}"
         if not route.needs_launcher:
             self._notify_once(f"while {away}, the machines that reach the host directly keep training")
         elif plan.url or plan.host_on:

@@ -16,13 +16,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from anabranch._util.loops import in_daemon_thread
+from anabranch._util.values import count_text, list_some
 from anabranch.errors import MachineFailed, UsageError
 from anabranch.hook.file_layout import is_within
 from anabranch.hook.file_stamps import stamp
 from anabranch.launch.ssh import user_state
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines.machine import Machine
-from anabranch.launch.ssh.phrases import counted, list_some, option
+from anabranch.launch.ssh.phrases import option
 from anabranch.launch.ssh.remote import sought
 from anabranch.launch.ssh.remote.store import digest_of
 
@@ -61,7 +62,7 @@ async def differing(machine: Machine, pairs: Mapping[str, Counterpart]) -> list[
     with suppress(UsageError):
         if (user_state.folder("equal-copies") / record).exists():
             return []
-    with machine.activity.doing("checking", f"its own copy of {counted(len(sizes), 'file')}"):
+    with machine.activity.doing("checking", f"its own copy of {count_text(len(sizes), 'file')}"):
         ours, theirs = await asyncio.gather(
             in_daemon_thread(lambda: {path: digest_of(path, stamps[path][0]) for path in doubtful}),
             machine.call_remote("digests", sought.__name__, sizes=sizes),

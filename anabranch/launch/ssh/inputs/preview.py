@@ -8,12 +8,12 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from anabranch._util.values import size_text
+from anabranch._util.values import count_text, list_some, size_text
 from anabranch.hook.file_layout import is_within
 from anabranch.hook.file_stamps import files_in
 from anabranch.launch.ssh.inputs.named_paths import NamedPath, topmost
 from anabranch.launch.ssh.launch_folder import LaunchPlan
-from anabranch.launch.ssh.phrases import counted, list_some, printable
+from anabranch.launch.ssh.phrases import printable
 from anabranch.launch.ssh.plan.project import Project
 from anabranch.launch.ssh.remote.folder import ancestry
 
@@ -40,7 +40,7 @@ def _describe(root: Path, named: NamedPath) -> str:
     shown = os.path.relpath(named.path) if Path(named.path).is_relative_to(root) else named.path
     if os.path.realpath(named.path) != named.path:
         shown += f", which is {os.path.realpath(named.path)}"
-    amount = f"{counted(len(sizes), 'file')}, {size_text(sum(sizes))}" if sizes else "no files yet"
+    amount = f"{count_text(len(sizes), 'file')}, {size_text(sum(sizes))}" if sizes else "no files yet"
     beyond = [path for path in topmost(list(targets)) if not is_within(path, [os.path.realpath(named.path)])]
     if beyond:
         amount += f", with links to {list_some(beyond, 3)}"
@@ -93,6 +93,6 @@ def _by_top(project: Project, names: set[str]) -> list[str]:
         paths = ancestry(name)
         groups[next(filter(outside.__contains__, paths), paths[0])].append(name)
     return [
-        f"{project.as_typed(top)} ({counted(len(group), 'file')}, {size_text(project.size(group))})"
+        f"{project.as_typed(top)} ({count_text(len(group), 'file')}, {size_text(project.size(group))})"
         for top, group in sorted(groups.items())
     ]

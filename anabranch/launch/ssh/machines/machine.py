@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from anabranch._util.loops import run_beside
+from anabranch._util.values import duration_text
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.launch.local import gpus
 from anabranch.launch.ssh.context import LaunchContext
@@ -23,7 +24,6 @@ from anabranch.launch.ssh.machines import login, probe
 from anabranch.launch.ssh.machines.environment import Installation, Installer
 from anabranch.launch.ssh.machines.shell import MachineShell
 from anabranch.launch.ssh.machines.subprocesses import last_line
-from anabranch.launch.ssh.phrases import time_limit
 from anabranch.launch.ssh.remote import folder, store
 
 T = TypeVar("T")
@@ -139,8 +139,8 @@ class Machine:
         left_s = self._launch.plan.wait_s
         if self._is_awaited() and left_s and not self._absent_s:
             self.notify(
-                f"the connection is lost; trying again for {time_limit(left_s)} (--wait-s). If the machine is gone, "
-                f"`anabranch attach --remove {self.name}` gives it up"
+                f"the connection is lost; trying again for {duration_text(left_s)} (--wait-s). If the machine is "
+                f"gone, `anabranch attach --remove {self.name}` gives it up"
             )
         pause_s = 0.0
         with self.activity.doing("checking", "the connection"):

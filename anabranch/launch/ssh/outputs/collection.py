@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from shlex import quote
 
-from anabranch._util.values import size_text
+from anabranch._util.values import count_text, size_text
 from anabranch.errors import MachineFailed
 from anabranch.hook import marks
 from anabranch.hook.catch_up_files import STALE_SUFFIX
@@ -20,7 +20,6 @@ from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.subprocesses import last_line
 from anabranch.launch.ssh.outputs.arrivals import FileVersion, versions_of
 from anabranch.launch.ssh.outputs.room import NoRoomHere
-from anabranch.launch.ssh.phrases import counted
 from anabranch.launch.ssh.plan.command import paths_in
 from anabranch.launch.ssh.remote import inventory
 
@@ -128,7 +127,7 @@ async def fetch(
     free = shutil.disk_usage(target).free
     if needed > free:
         raise NoRoomHere(needed, free, target)
-    subject = counted(len(sizes), "file")
+    subject = count_text(len(sizes), "file")
     machine.notify(f"fetching {subject} ({size_text(size)})", label)
     try:
         async with machine.activity.transferring("fetching", subject, size, arrived_bytes):

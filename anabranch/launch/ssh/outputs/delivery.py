@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
+from anabranch._util.values import list_some
 from anabranch.errors import UsageError
 from anabranch.hook.file_layout import is_within
 from anabranch.hook.file_stamps import copy_with_time, stamp
@@ -17,7 +18,6 @@ from anabranch.hook.machine_paths import is_weights
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.outputs import arrivals, results, room, swap
 from anabranch.launch.ssh.outputs.arrivals import ArrivalRecord, FileVersion
-from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.plan.project import MAX_COPIED_FILE_BYTES, Project
 from anabranch.launch.ssh.remote.store import digest_of
 

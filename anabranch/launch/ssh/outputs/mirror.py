@@ -16,6 +16,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from anabranch._util.values import list_some
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.hook import marks
 from anabranch.hook.catch_up_files import EARLIER_SUFFIX
@@ -26,7 +27,7 @@ from anabranch.launch.ssh.machines.subprocesses import read_report, write
 from anabranch.launch.ssh.outputs import arrivals, delivery, mirror_order, results, swap
 from anabranch.launch.ssh.outputs.arrivals import FileVersion
 from anabranch.launch.ssh.outputs.room import Staging
-from anabranch.launch.ssh.phrases import list_some, printable
+from anabranch.launch.ssh.phrases import printable
 from anabranch.launch.ssh.remote import finished_files
 from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState
 from anabranch.queue.protocol.host import ScriptFile

@@ -15,7 +15,7 @@ from pathlib import Path
 from shlex import quote
 
 from anabranch._util import compat
-from anabranch._util.values import size_text
+from anabranch._util.values import list_some, size_text
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.hook import marks
 from anabranch.hook.file_layout import TREE, is_within
@@ -31,7 +31,6 @@ from anabranch.launch.ssh.outputs import arrivals, collection, delivery, results
 from anabranch.launch.ssh.outputs.arrivals import SAME_SAVE_S, Choice, FileVersion
 from anabranch.launch.ssh.outputs.collection import Inventory
 from anabranch.launch.ssh.outputs.room import NoRoomHere, Staging
-from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.plan.project import OUTSIDE
 from anabranch.launch.ssh.remote import host_files, inventory
 

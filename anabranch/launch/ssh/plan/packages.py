@@ -20,10 +20,10 @@ from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 from pydantic import BaseModel
 
+from anabranch._util.values import list_some
 from anabranch._version import OLDEST_PYTHON
 from anabranch.errors import UsageError
 from anabranch.launch.ssh import release
-from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.plan import requirements
 from anabranch.launch.ssh.plan.local_environment import PythonEnvironment
 from anabranch.launch.ssh.plan.project_folders import ProjectFolders

@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from anabranch._util.system import locks
+from anabranch._util.values import list_some
 from anabranch.errors import UsageError
 from anabranch.hook.file_stamps import stamp
 from anabranch.host.run_setup.run_directory import RunDirectory
@@ -15,7 +16,7 @@ from anabranch.launch.ssh import release
 from anabranch.launch.ssh.inputs.named_paths import Inputs
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.machines.address import LOCAL, Address
-from anabranch.launch.ssh.phrases import list_some, option
+from anabranch.launch.ssh.phrases import option
 from anabranch.launch.ssh.plan import (
     command,
     file_choice,

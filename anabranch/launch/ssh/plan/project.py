@@ -10,12 +10,11 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from anabranch._util.values import size_text
+from anabranch._util.values import count_text, list_some, size_text
 from anabranch.hook.file_layout import is_within
 from anabranch.hook.startup.sitecustomize import SETTINGS
 from anabranch.launch.ssh.inputs.named_paths import Inputs
 from anabranch.launch.ssh.outputs.returned import OURS as OURS
-from anabranch.launch.ssh.phrases import counted, list_some
 from anabranch.launch.ssh.plan import git_files, repository, variables
 from anabranch.launch.ssh.remote.folder import ancestry
 
@@ -93,7 +92,7 @@ class Project(BaseModel):
         placeholders = set(self.placeholders)
         names = [name for name in self.files if name not in placeholders]
         inside = [name for name in names if name[0] != "/" and not _belongs_to_git(name)]
-        lines = [f"the project has {counted(len(inside), 'file')} ({size_text(self.size(inside))})"]
+        lines = [f"the project has {count_text(len(inside), 'file')} ({size_text(self.size(inside))})"]
         if self.subfolder:
             lines[0] += (
                 f": {self.subfolder}/, where the script starts, and the tracked files of the rest of its repository. "
@@ -102,7 +101,7 @@ class Project(BaseModel):
         approved = [named.path for named in self.inputs.paths if named.is_approved and not named.is_output]
         if self.outside:
             further = [name for name in names if name[0] == "/"]
-            count = counted(len(further), "file")
+            count = count_text(len(further), "file")
             size = size_text(self.size(further))
             lines.append(f"the script also gets {count} ({size}) in {list_some(self.outside)}")
         elif approved:

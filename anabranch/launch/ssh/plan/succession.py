@@ -14,13 +14,13 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from anabranch._util.values import list_some
 from anabranch.errors import UsageError
 from anabranch.hook.file_layout import is_within
 from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.ssh import holdings, ownership
 from anabranch.launch.ssh.launch_folder import ESTIMATE, LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.outputs import returned
-from anabranch.launch.ssh.phrases import list_some
 from anabranch.launch.ssh.plan import project
 
 #: An interrupted launch is continued only if these fields are the same. The values name them for the user.

@@ -35,6 +35,7 @@ from pathlib import Path
 from stat import S_ISLNK
 from typing import Any
 
+from anabranch._util.files import write_atomically
 from anabranch.hook import earlier_files, marks, timeline
 from anabranch.hook.file_layout import TREE, FileLayout, is_within
 from anabranch.hook.file_stamps import PROJECT, is_unchanged, stamp
@@ -375,9 +376,7 @@ def seal(place: str, launch: str) -> None:
 
 
 def _store_state(folder: Path, state: dict[str, Any]) -> None:
-    partial = folder / f"{SENT}.new"
-    partial.write_text(json.dumps(state))
-    partial.replace(folder / SENT)
+    write_atomically(folder / SENT, json.dumps(state))
 
 
 # --- the route to the host --------------------------------------------------------------------------------

@@ -14,6 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from anabranch._util.files import write_atomically
+
 _PROJECT = "manifest.json"
 _DATA = "manifest-data"
 
@@ -37,8 +39,7 @@ def store(place: str, project: dict[str, Any], packed: str) -> bool:
             if digest_of(text) == project["data_digest"]:
                 packed = text
     if packed:
-        own.with_suffix(".new").write_text(packed)
-        own.with_suffix(".new").replace(own)
+        write_atomically(own, packed)
         Path(place, _PROJECT).write_text(json.dumps(project))
     return bool(packed)
 

@@ -6,7 +6,7 @@ from contextlib import suppress
 from shlex import quote
 from typing import Any
 
-from anabranch._util.values import size_text
+from anabranch._util.values import count_text, list_some, size_text
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.hook.file_layout import TREE
 from anabranch.launch.ssh.context import LaunchContext
@@ -14,7 +14,7 @@ from anabranch.launch.ssh.inputs import link_check
 from anabranch.launch.ssh.inputs.supply import Manifest, Supply
 from anabranch.launch.ssh.machines import probe
 from anabranch.launch.ssh.machines.machine import Machine
-from anabranch.launch.ssh.phrases import counted, list_some, option
+from anabranch.launch.ssh.phrases import option
 from anabranch.launch.ssh.plan import command, variables
 from anabranch.launch.ssh.remote import placing, restart, view
 from anabranch.launch.ssh.remote.overlay import ENVIRONMENT
@@ -170,7 +170,7 @@ class WorkerFolder:
         if answer["size"] > answer["free"]:
             raise probe.no_room(self._machine.facts.folder, answer["free"], answer["size"])
         count = len([name for name in names if not name.startswith(".git/")])
-        subject = counted(count, "file") if count else "the git commit"
+        subject = count_text(count, "file") if count else "the git commit"
         if names:
             self._notify(f"sending {subject} ({size_text(self._launch.project.size(names))})")
         await self._supply.distribution.fill(

@@ -5,14 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 
-from anabranch._util.values import brief
+from anabranch._util.values import brief, count_text
 from anabranch.merge.names import COARSE
 from anabranch.orchestrator.core import evaluations
 from anabranch.orchestrator.core.ledger import weighted
 from anabranch.orchestrator.core.rounds import eligibility, link_waits, short_interval, standstill
 from anabranch.orchestrator.core.state import Departed, Member, State
 from anabranch.orchestrator.core.status import data_findings, goodput, job_findings
-from anabranch.orchestrator.core.status.findings import FINISHED, JOIN_WITH_SCRIPT, KINDS, Finding, plural, several
+from anabranch.orchestrator.core.status.findings import FINISHED, JOIN_WITH_SCRIPT, KINDS, Finding, several
 from anabranch.spec import SYNTHETIC, TaskSpec
 
 PATIENCE_S = 60.0  # a first step may compile the model
@@ -142,7 +142,7 @@ def _lacks_workers(state: State, now: float) -> Finding | None:
         return Finding(
             "below quorum",
             f"quorum {advancing}/{quorum}",
-            f"needs {few} more {plural(few, 'worker')} to merge: start {'some' if few > 1 else 'one'}, "
+            f"needs {count_text(few, 'more worker')} to merge: start {'some' if few > 1 else 'one'}, "
             f"or anabranch set URL rounds.quorum={advancing}",
         )
     return None
@@ -385,7 +385,7 @@ def _and_others(count: int) -> str:
     """Return the end of a message that names only the first of several workers."""
     if not count:
         return ""
-    return f" (and {count} {plural(count, 'other')})"
+    return f" (and {count_text(count, 'other')})"
 
 
 def unsettled(member: Member, state: State) -> tuple[str, str] | None:

@@ -9,6 +9,8 @@ import re
 from collections.abc import Sequence
 from typing import Any, Literal, NamedTuple
 
+from anabranch._util.values import count_text
+
 Tone = Literal["bad", "warn", "quiet"]
 
 FINISHED = "the job is finished"
@@ -177,19 +179,12 @@ def at(text: str, address: str) -> str:
     return re.sub(r"( ?)\bURL\b", lambda found: address and found[1] + address, text)
 
 
-def plural(count: int, noun: str) -> str:
-    """Return the form of a regular noun that follows this number."""
-    if count == 1:
-        return noun
-    return f"{noun}s"
-
-
 def several(names: Sequence[str], most: int = 3) -> str:
     """List names in a sentence, as in "a, b, c and 4 others"."""
     shown = list(names[:most])
     more = len(names) - most
     if more > 0:
-        return f"{', '.join(shown)} and {more} {plural(more, 'other')}"
+        return f"{', '.join(shown)} and {count_text(more, 'other')}"
     if len(shown) > 1:
         return f"{', '.join(shown[:-1])} and {shown[-1]}"
     return "".join(shown)
