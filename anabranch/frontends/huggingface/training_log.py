@@ -33,8 +33,9 @@ class TrainingLog:
         self._others_entry = None
         if covered_steps > 0 and not self._loss.is_new:
             self._others_entry = self._history.get(step)
-            if self._others_entry is None and worker.has_trained and worker.step - step < covered_steps:
-                self._others_entry = {}  # The others are only about to log it, so this worker's last loss is recent.
+            if self._others_entry is None and worker.step - step < covered_steps:
+                # The others are only about to log it, so this worker's last loss, or else theirs, is recent.
+                self._others_entry = {} if worker.has_trained else self._history.get(step - covered_steps)
         can_log = covered_steps > 0 and (self._loss.is_new or self._others_entry is not None)
         self._step = step
         self._covered_steps = covered_steps if can_log else 0

@@ -60,6 +60,11 @@ def train_with_trainer(training, held_out):
             keep_pace(self.state.global_step, len(inputs["x"]))
             return super().training_step(model, inputs, *more)
 
+        def _push_from_checkpoint(self, folder):
+            """A push in the background is lost, also alone, if it lists a checkpoint that is just being deleted."""
+            super()._push_from_checkpoint(folder)
+            self._finish_current_push()
+
     last = get_last_checkpoint("out") if os.path.isdir("out") else None
     if last is None and os.path.exists("out"):
         raise ValueError("the output folder is in use")
