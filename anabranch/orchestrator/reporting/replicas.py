@@ -20,10 +20,6 @@ class Replicas:
         self._counted: int | None = None
         self._copies = deque[float]()  # when they began
 
-    @property
-    def looked(self) -> bool:
-        return self._counted is not None
-
     def look(self, info: dict[str, Any], now: float) -> None:
         """Read the INFO sections `stats` and `replication` at the monotonic time `now`."""
         counted = int(info.get("sync_full", 0))

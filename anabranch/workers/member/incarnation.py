@@ -411,7 +411,7 @@ class Incarnation:
 
     def farewell(self, reason: str) -> messages.Farewell:
         """Build the leave message with the final counters. Unsent work counts as discarded."""
-        figures = self.ledger.farewell()
+        figures = self.ledger.farewell(has_sent_last=self.learner.has_sent_last)
         leases = self.ledger.final_range_progress() if self.has_model else []
         return messages.Farewell(
             incarnation=self.number, figures=figures, reason=reason[: messages.REASON_LIMIT], leases=leases

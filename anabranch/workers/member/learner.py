@@ -80,6 +80,7 @@ class Learner:
         if codec == "int4" and isinstance(adoption, Rebase) and isinstance(store, PackedParameters) and store.packs:
             self.packed = store
         self.ledger = ledger
+        self.has_sent_last = False
         self._adoption = adoption
         self._codec: Codec = codec
         self._clock = clock
@@ -431,6 +432,7 @@ class Learner:
 
     def farewell(self) -> Iterator[Outgoing]:
         """Lazily yield a last contribution for each fragment that has tokens and nothing in flight."""
+        self.has_sent_last = True
         for fragment in range(len(self.ledger)):
             last = self._last_contribution(fragment)
             if last is not None:

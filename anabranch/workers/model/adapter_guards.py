@@ -23,9 +23,7 @@ def has_changed_base(model: Any) -> bool:
 
 def guard_adapters(model: Any) -> None:
     """Raise `UsageError` now, or once the script reallocates AdaLoRA's ranks."""
-    is_quantized = any(
-        hasattr(parameter, "quant_state") or hasattr(parameter, "SCB") for parameter in model.parameters()
-    )
+    is_quantized = any(hasattr(one, "quant_state") or hasattr(one, "SCB") for one in model.parameters())
     if is_quantized and has_changed_base(model):
         raise UsageError(
             "init_lora_weights has changed this model's quantized weights, which cannot be compared between workers: "

@@ -26,7 +26,7 @@ STEPS = 240
 BEST_STEP = 80
 # A step moves the weights by 0.01, so two checkpoints are 0.2 apart.
 UNMERGED = 0.09  # An evaluation may lack another worker's steps of one sync interval.
-LAG = 0.25 + UNMERGED  # Each of three starts also warms a new optimizer up, which costs about eight steps.
+LAG = 0.25 + UNMERGED  # Steps also count for less while a worker warms up, or its pace changes thirtyfold.
 
 
 def prepare(project, outside):
@@ -80,6 +80,7 @@ class InterruptedJob:
         self._kind = kind
         self._machines = "gpu1"
         self.launch = None
+        self.earlier_output = ""
 
     def start(self):
         options = ["--host-on", "gpu1", "--wait-s", "3"]
@@ -102,7 +103,7 @@ class InterruptedJob:
 
     def press_ctrl_c(self):
         self.launch.process.send_signal(signal.SIGINT)
-        self.launch.ends(130)
+        self.earlier_output += self.launch.ends(130)
         self.start()
         for machine in self._machines.split(","):
             self._await_new_script(machine)
@@ -144,6 +145,7 @@ def assert_as_alone(job, tmp_path, *, has_gone_back=False):
     best = float((laptop.project / "bias.txt").read_text())
     assert best == pytest.approx(biases[BEST_STEP // 20 - 1], abs=UNMERGED), "the script ends with its best weights"
 
+    assert len(tracked(laptop.pace)) == 1, job.earlier_output + said
     [(status, losses)] = tracked(laptop.pace)
     [(status_alone, losses_alone)] = tracked(its_outside)
     assert status == status_alone
@@ -189,6 +191,17 @@ def test_the_outputs_are_those_of_a_run_alone(job, seed, tmp_path):
     assert int(re.search(r"the job continues at step (\d+)", job.launch.said)[1]) >= reached - 0.02 * STEPS
     assert_as_alone(job, tmp_path)
     assert job.steps_on("gpu2")[-1][0] == survivor, "the script has kept running"
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("job", ["trainer"], indirect=True)
+def test_the_steps_that_ctrl_c_discards_are_trained_again(job):
+    job.start()
+    job.train_until(7)
+    job.press_ctrl_c()
+    (job.laptop.pace / "limit").write_text(str(STEPS))
+    job.launch.ends()
+    assert logged(job.laptop.project, "eval_loss")[-1] == (STEPS, pytest.approx(0.01 * STEPS, abs=0.02))
 
 
 @pytest.mark.release

@@ -53,7 +53,7 @@ async def test_page_status_and_health_say_it(server_factory: ServerFactory, run_
 
     async with bench(f"{first.url}?run={run_name}", make_spec(run_name)) as run:
         await run.redis.config_set("repl-diskless-sync-delay", 0)
-        await wait_until(lambda: run.synchronizer.replicas.looked, "it looked at the server")
+        await wait_until(lambda: run.synchronizer.replicas._counted is not None, "it looked at the server")
         for _ in range(3):  # once it was no replica it cannot go on where it was
             await replica.replicaof("127.0.0.1", first.port)
             await wait_until(in_sync, "it is in sync")

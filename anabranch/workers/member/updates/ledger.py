@@ -491,9 +491,13 @@ class Ledger:
                 for number, lease in self._leases.items()
             ]
 
-    def farewell(self) -> list[Figures]:
-        """Discard unsent work and return each fragment's final counters."""
+    def farewell(self, *, has_sent_last: bool = True) -> list[Figures]:
+        """Discard unsent work and return each fragment's final counters. After an error, its data is redone."""
         with self._lock:
+            unsent = 0 if has_sent_last else max(account.tokens - account.kept for account in self._accounts)
+            for lease in self._leases.values():
+                lease.marks = deque(mark for mark in lease.marks if mark[0] <= self.processed - unsent)
+                lease.stepped = lease.marks[-1][1] if lease.marks else lease.settled
             for account in self._accounts:
                 account.discarded += account.tokens - account.kept
                 account.tokens = account.kept

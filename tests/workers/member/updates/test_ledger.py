@@ -502,6 +502,19 @@ def test_what_is_read_of_the_broadcast_goes_back_under_a_new_timeline_only(ledge
     assert ledger.last_read == ledger.report()["read"] == 3
 
 
+@pytest.mark.parametrize(("has_sent_last", "settled"), [(True, 6), (False, 4)])
+def test_steps_that_an_error_leaves_unsent_are_not_settled(ledger: Ledger, has_sent_last, settled) -> None:
+    ledger.lease(lease())
+    ledger.deliver(1, 4)
+    ledger.step(100)
+    work = ledger.take_push(0)
+    ledger.record_outcome(Verdict(incarnation=1, fragment=0, base=0, applied=True, tokens=100, parcel=work.push))
+    ledger.deliver(1, 6)
+    ledger.step(50)
+    ledger.farewell(has_sent_last=has_sent_last)
+    assert held(ledger) == ledger.final_range_progress() == [RangeProgress(number=1, delivered=6, settled=settled)]
+
+
 def test_data_of_a_parcel_is_settled_with_its_outcome(ledger: Ledger) -> None:
     ledger.lease(lease())
     ledger.deliver(1, 4)
