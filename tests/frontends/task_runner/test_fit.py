@@ -54,18 +54,19 @@ def test_what_a_policy_adds_is_said(
     settings = parse_spec({"workers": {"adoption": adoption, "codec": codec, "broadcast": broadcast}}).workers
     line = memory_needed(model, settings, offload_base=offload)
     base, where = (0, "host") if offload else (4, "device")
-    adds = f"{base} bytes per parameter ({base}.0 MB): the base of adoption {adoption!r} is on the {where}"
+    size = "4 MB" if base else "0 kB"
+    adds = f"{base} bytes per parameter ({size}): the base of adoption {adoption!r} is on the {where}"
     adds += f", and {held} on the host for transfers" if held else ""
-    sizes = "model 4.0 MB, gradients 4.0 MB, optimizer about 8.0 MB"
+    sizes = "model 4 MB, gradients 4 MB, optimizer about 8 MB"
     assert line == f"1,000,000 parameters are synchronized: {sizes}; Anabranch adds {adds}"
 
 
 def test_muon_keeps_one_buffer_of_a_matrix() -> None:
     model = torch.nn.Linear(1000, 1000)
     settings = parse_spec({}).workers
-    assert "optimizer about 4.0 MB" in memory_needed(model, settings, Muon.of(model))
+    assert "optimizer about 4.01 MB" in memory_needed(model, settings, Muon.of(model))
     model.bias.requires_grad_(False)
-    assert "optimizer about 8.0 MB" in memory_needed(model, settings, torch.optim.AdamW([model.weight]))
+    assert "optimizer about 8 MB" in memory_needed(model, settings, torch.optim.AdamW([model.weight]))
 
 
 def test_a_number_or_what_the_task_says(task: GPTTask) -> None:

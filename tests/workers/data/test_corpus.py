@@ -344,7 +344,7 @@ def test_text_without_a_known_ending_is_read_if_it_is_the_larger_part(tmp_path, 
     (tmp_path / "README.md").write_text("about " * 1000)
     caplog.clear()
     assert names(text_files(tmp_path)) == ["README.md"]
-    assert "reading 6.0 kB as text; skipped 1.5 kB, such as picture: 2 without extension; give text" in caplog.text
+    assert "reading 6 kB as text; skipped 1.5 kB, such as picture: 2 without extension; give text" in caplog.text
 
 
 def test_one_line_names_what_is_left_out_by_its_endings(tmp_path, caplog):
@@ -354,7 +354,7 @@ def test_one_line_names_what_is_left_out_by_its_endings(tmp_path, caplog):
         (tmp_path / name).write_bytes(bytes(100))
     text_files(tmp_path)
     assert caplog.messages == [
-        f"{tmp_path}: reading 6.0 kB as text; skipped 1.0 kB, such as a.gz: 3 .png, 2 .gz, 1 .so, 1 .o, 1 .pyc, "
+        f"{tmp_path}: reading 6 kB as text; skipped 1 kB, such as a.gz: 3 .png, 2 .gz, 1 .so, 1 .o, 1 .pyc, "
         "2 other kinds; give text files a .txt extension or their own folder"
     ]
 
@@ -404,7 +404,7 @@ def test_what_is_beyond_the_limit_is_told(folder, caplog):
     ByteCorpus.load(folder, max_bytes=10_000)
     [line] = [record.message for record in caplog.records if "max_mb" in record.message]
     assert re.search(
-        r"skipped 3\d\.\d kB in 1\d\d files, starting at .* limit is task\.options\.max_mb = 0\.01 ", line
+        r"skipped 3\d(\.\d)? kB in 1\d\d files, starting at .* limit is task\.options\.max_mb = 0\.01 ", line
     )
 
 
@@ -412,7 +412,7 @@ def test_of_a_file_that_is_read_in_part_the_rest_is_left_out(tmp_path):
     (path := tmp_path / "a.txt").write_text("x" * 5000)
     beyond = Beyond()
     beyond.add(path, 2000)
-    assert beyond.line(tmp_path, 2000).startswith(f"{tmp_path}: skipped 3.0 kB in 1 files, starting at {path}")
+    assert beyond.line(tmp_path, 2000).startswith(f"{tmp_path}: skipped 3 kB in 1 files, starting at {path}")
 
 
 def test_a_single_file_will_do(tmp_path):

@@ -47,7 +47,7 @@ def test_what_a_limit_leaves_out_is_told_each_time(tmp_path, monkeypatch, caplog
     read = sum(int((part != reads.eos_token_id).sum()) for part in (found.train, found.heldout))
     [once, again] = [message for message in caplog.messages if "max_mb" in message]
     assert once == again
-    left = f"skipped {(40_000 - read) / 1000:.1f} kB in"
+    left = f"skipped {(40_000 - read) / 1000:.3g} kB in"
     assert re.match(rf"{re.escape(f'{text}: {left}')} \d+ files, starting .* task\.options\.max_mb = 0\.01 ", once)
 
 
