@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any
 from anabranch._version import VERSION as __version__
 
 if TYPE_CHECKING:
+    from anabranch.engines.job_worker.job import Job
     from anabranch.frontends.notebook import connect
     from anabranch.frontends.share_loop.interface import Loop
     from anabranch.frontends.share_loop.share import share
     from anabranch.hook.trackers.hub_pushes import is_sender
-    from anabranch.job.job import Job
     from anabranch.workers.evaluator import evaluator
     from anabranch.workers.joining import Session, join
     from anabranch.workers.muon import Muon
@@ -39,7 +39,7 @@ __all__ = [
 ]
 
 _MODULES = {
-    "Job": "anabranch.job.job",
+    "Job": "anabranch.engines.job_worker.job",
     "Loop": "anabranch.frontends.share_loop.interface",
     "Muon": "anabranch.workers.muon",
     "Participation": "anabranch.workers.session.participation",

@@ -317,7 +317,7 @@ class JobSpec(Section):
     scale_clipping: bool = True  # a higher limit on the gradient norm of such a part (`optimizer/clipping.py`)
     min_inner_steps: Annotated[int, Field(ge=1, le=8)] = 1  # the lowest automatic H (`rounds/short_interval.py`)
     spares: bool = True  # use fewer workers where more are no faster, or harm the model (`orchestrator/planning/`)
-    divide_evaluation: bool = True  # `job/evaluation/`
+    divide_evaluation: bool = True  # `engines/job_worker/evaluation/`
     stop_on_divergence: bool = True  # `core/job/strides.py`
 
 

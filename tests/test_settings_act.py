@@ -328,11 +328,11 @@ ACTS: dict[str, tuple[Observe, Any, Any, dict[str, Any]]] = {
 ELSEWHERE = {"leader.lease_s", "checkpoint.every_s", "checkpoint.keep", "task.name"}
 ELSEWHERE |= {"limits.quarantine", "merge.weighting"}  # orchestrator/test_own_data.py
 ELSEWHERE |= {"evaluation.by", "evaluation.patience", "evaluation.prompt"}  # test_evaluations.py, test_job.py
-ELSEWHERE |= {"job.exact_epochs", "job.global_batch", "job.micro_batch"}  # the tests of core/job/ and job/
-ELSEWHERE |= {"job.measured_rates"}  # job/test_scaling.py
-ELSEWHERE |= {"job.rate_boost", "job.scale_clipping"}  # job/test_rate_boost.py and test_clipping.py
+ELSEWHERE |= {"job.exact_epochs", "job.global_batch", "job.micro_batch"}  # the tests of core/job/ and engines/
+ELSEWHERE |= {"job.measured_rates"}  # engines/test_scaling.py
+ELSEWHERE |= {"job.rate_boost", "job.scale_clipping"}  # engines/test_rate_boost.py and test_clipping.py
 ELSEWHERE |= {"job.min_inner_steps", "job.spares"}  # core/job/test_short_interval.py and test_spares.py
-ELSEWHERE |= {"job.divide_evaluation"}  # job/evaluation/test_division.py
+ELSEWHERE |= {"job.divide_evaluation"}  # engines/evaluation/test_division.py
 ELSEWHERE |= {"job.stop_on_divergence"}  # orchestrator/core/job/test_strides.py
 
 

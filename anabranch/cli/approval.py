@@ -24,8 +24,8 @@ from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.ssh import user_state
 
 if TYPE_CHECKING:
-    from anabranch.launch.ssh.inputs.named_paths import Inputs, NamedPath
     from anabranch.launch.ssh.launch_folder import LaunchFolder
+    from anabranch.launch.ssh.plan.named_paths import Inputs, NamedPath
 
 #: A password with any other character could be a command for the shell, and must stay visible.
 _PLAIN_PASSWORD = re.compile(r"(://[\w.%+-]*:)[\w.%+~-]+(?=@)", re.ASCII)
@@ -105,7 +105,7 @@ class Approval:
 
         Raises `UsageError` without an approval, because every worker of a job needs the same inputs.
         """
-        from anabranch.launch.ssh.machines.address import LOCAL
+        from anabranch.launch.ssh.connection.address import LOCAL
         from anabranch.launch.ssh.phrases import printable
 
         machines = sorted(set(addresses) - {LOCAL, *launch_folder.plan().machines.values()})
@@ -150,7 +150,7 @@ class Approval:
 
 def _private_inputs(launch_folder: LaunchFolder) -> dict[str, list[object]]:
     """Return what a launch sends only with the user's consent. Each description maps to what is approved."""
-    from anabranch.launch.ssh.machines.address import LOCAL
+    from anabranch.launch.ssh.connection.address import LOCAL
 
     plan = launch_folder.plan()
     project = launch_folder.project()

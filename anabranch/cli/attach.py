@@ -47,9 +47,8 @@ def attach(
 
     If the launch was interrupted, fetch the checkpoints that its machines still have.
     """
-    from anabranch.launch.ssh import recovery, requests
+    from anabranch.launch.ssh import planning, recovery, requests
     from anabranch.launch.ssh.display.screen import Screen
-    from anabranch.launch.ssh.plan import planning
 
     options = {"--add": add, "--stop": stop, "--remove": remove, "--delete-data": delete_data and not remove}
     given = [name for name, value in options.items() if value]

@@ -87,7 +87,8 @@ def _choose_gpu(command: list[str]) -> None:
 
 
 def _project_bytes(command: list[str]) -> int | None:
-    from anabranch.launch.ssh.plan import file_choice, planning
+    from anabranch.launch.ssh import planning
+    from anabranch.launch.ssh.plan import file_choice
 
     with suppress(UsageError):  # A folder such as the home is no project.
         folders = planning.locate(Path.cwd(), is_only_this_folder=False)

@@ -195,10 +195,10 @@ def launch(
     if system.IS_WINDOWS:
         return _launch_on_this_pc(where, command, passed_on + as_arguments({"--again": again}), wait_s)
     start_up.load("anabranch.launch.ssh.controller")
-    from anabranch.launch.ssh import controller, recovery
+    from anabranch.launch.ssh import controller, planning, recovery
     from anabranch.launch.ssh.display.screen import Screen
     from anabranch.launch.ssh.inputs import preview, proposal
-    from anabranch.launch.ssh.plan import planning, variables
+    from anabranch.launch.ssh.plan import variables
     from anabranch.launch.ssh.plan.packages import PackageOptions
 
     start_up.collect_rarely()
@@ -256,9 +256,10 @@ def _launch_on_this_pc(where: str, command: list[str], options: list[str], wait_
 
 
 def _plan_from(options: MachineOptions, command: list[str], *, has_run: bool) -> LaunchPlan:
+    from anabranch.launch.ssh import planning
+    from anabranch.launch.ssh.connection.address import LOCAL
     from anabranch.launch.ssh.launch_folder import DEFAULT_REMOTE_DIR, LaunchPlan
-    from anabranch.launch.ssh.machines.address import LOCAL
-    from anabranch.launch.ssh.plan import planning, variables
+    from anabranch.launch.ssh.plan import variables
 
     plan = LaunchPlan(command=command)
     plan.machines = planning.machines_in(options.on or [LOCAL])
@@ -279,7 +280,7 @@ def _plan_from(options: MachineOptions, command: list[str], *, has_run: bool) ->
 
 def _machine_for_host(host_on: str, machines: Mapping[str, str]) -> str:
     """Return the name of the machine that --host-on means, or "" for the launching machine."""
-    from anabranch.launch.ssh.machines.address import LOCAL
+    from anabranch.launch.ssh.connection.address import LOCAL
 
     for name, address in machines.items():
         if host_on in (name, address):

@@ -98,7 +98,7 @@ def jobs(
 ) -> None:
     """List the jobs of a run directory, with their results and export commands."""
     from anabranch.admin.operate import posted_jobs
-    from anabranch.host.jobs.records import read_all
+    from anabranch.host.scheduler.records import read_all
     from anabranch.terminal.tables import job_lines
 
     directory = directory or default_folder() or str(RUN_DIR)
@@ -119,8 +119,8 @@ def scrub(directory: Annotated[Path, typer.Argument(help="Run directory.", metav
 
     Stop `up` first. The models and jobs stay, but the journals of `replay decisions` are deleted.
     """
-    from anabranch.host.jobs.scrub import scrub as remove
     from anabranch.host.run_setup.definition import run_in
+    from anabranch.host.scheduler.scrub import scrub as remove
 
     found = folder_of(str(directory))
     if found is None or (run := run_in(found)) is None:

@@ -43,7 +43,7 @@ from anabranch.spec import ID_PATTERN, JOB
 from anabranch.terminal.console import plain_console
 
 if TYPE_CHECKING:
-    from anabranch.host.jobs.host import Host
+    from anabranch.host.scheduler.host import Host
     from anabranch.host.up import Up
     from anabranch.orchestrator.options import LeadOptions
     from anabranch.spec import RunSpec
@@ -180,7 +180,7 @@ def up(
     The run directory remembers the options, except --init, --stay, --linger-s and --verbose. `none` resets
     --alert-url, --sink and --page-name.
     """
-    start_up.load("anabranch.host.up", "anabranch.host.jobs.host")
+    start_up.load("anabranch.host.up", "anabranch.host.scheduler.host")
     from anabranch.host.run_setup.definition import named, run_in, warn_ignored
     from anabranch.host.run_setup.job_options import JobOptions, changes
     from anabranch.host.run_setup.remembered import Remembered
@@ -239,8 +239,8 @@ class _UpArguments:
 async def _keep_up(arguments: _UpArguments) -> None:
     """Run until a signal arrives or the run stops, and the model is on disk. Raises `ServerError` if the embedded
     server exits."""
-    from anabranch.host.jobs.host import Host
     from anabranch.host.run_setup.job_options import store_result
+    from anabranch.host.scheduler.host import Host
     from anabranch.host.services.local_socket import answering
     from anabranch.host.services.safekeeping import Safekeeping
     from anabranch.host.up import bring_up

@@ -68,7 +68,7 @@ def _overruled(typed: Mapping[str, Any], saved_host: str, *, has_run: bool) -> s
 
 def _loses_host(typed: Mapping[str, Any], saved_host: str) -> bool:
     """Whether the command line switches the saved host off, or names machines among which it is missing."""
-    from anabranch.launch.ssh.plan.planning import machines_in
+    from anabranch.launch.ssh.planning import machines_in
 
     if "host_on" in typed:
         return not typed["host_on"]

@@ -8,13 +8,13 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from anabranch.engines.selection import forget_jobs
 from anabranch.errors import UsageError
 from anabranch.frontends import ATTACH
 from anabranch.frontends.attach import attach
 from anabranch.frontends.share_loop.launched import abandon_open_loops
 from anabranch.hook.options import VARIABLE, LaunchOptions, connected
 from anabranch.hook.startup.sitecustomize import TRAINERS, Finder
-from anabranch.job.selection import forget_jobs
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 from anabranch.workers.member.registration import Identity, name_for
 

@@ -14,7 +14,7 @@ PACKAGE = Path(__file__).parents[2] / "anabranch"
 DECISIVE = (
     "spec.py", "merge", "orchestrator/core/rounds", "orchestrator/core/job", "orchestrator/core/members",
     "workers/member/versions/adoption.py", "workers/member/learner.py", "workers/member/steps",
-    "orchestrator/planning", "job/optimizer", "simulate/merge_time.py", "simulate/world.py",
+    "orchestrator/planning", "engines/optimizer", "simulate/merge_time.py", "simulate/world.py",
 )  # fmt: skip
 
 

@@ -17,12 +17,12 @@ import torch
 from torch.utils.data import DataLoader
 
 from anabranch._util.shuffle import Indices
-from anabranch.job.optimizer.fixed_scaling import can_boost
-from anabranch.job.optimizer.response import RESPONSE_SCHEMA, response_of, summarize
-from anabranch.job.optimizer.scaling import Scaling, noise_of, shortened_warmup
-from anabranch.job.optimizer.step import BatchPart, OptimizerStep
-from anabranch.job.splitting import choose_splitting
-from anabranch.job.token_weights import TokenWeights
+from anabranch.engines.job_worker.token_weights import TokenWeights
+from anabranch.engines.optimizer.fixed_scaling import can_boost
+from anabranch.engines.optimizer.response import RESPONSE_SCHEMA, response_of, summarize
+from anabranch.engines.optimizer.scaling import Scaling, noise_of, shortened_warmup
+from anabranch.engines.optimizer.step import BatchPart, OptimizerStep
+from anabranch.engines.splitting import choose_splitting
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.model import merger_for
 from anabranch.queue.protocol.messages import JobRecipe

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from anabranch.job.optimizer.step_norm import StepNorm
+from anabranch.engines.optimizer.step_norm import StepNorm
 from anabranch.merge.average import MergeRules
 from benchmarks.quality.same_model import comparison, report, runs
 from benchmarks.quality.same_model.__main__ import PAGE, RESULTS

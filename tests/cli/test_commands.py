@@ -230,7 +230,7 @@ def test_up(monkeypatch, stand_in, spec, caplog):
             host.done.set()
         yield asyncio.get_running_loop().create_future()
 
-    monkeypatch.setattr("anabranch.host.jobs.host.Host.serving", serving)
+    monkeypatch.setattr("anabranch.host.scheduler.host.Host.serving", serving)
     stand_in("anabranch.admin.operate.has_task", later(True))
     left = stand_in("anabranch.host.up.members_left", later())
     stand_in("anabranch.host.services.safekeeping.Safekeeping", SimpleNamespace(finish=later(), move=None))

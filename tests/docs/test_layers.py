@@ -103,10 +103,23 @@ def test_modules_import_what_their_layers_may() -> None:
     assert not wrong, "\n".join(wrong)
 
 
-def test_a_part_of_the_workers_imports_only_from_earlier_levels() -> None:
-    rows = re.findall(r"^\| (\d+) \| (.*?) \|", (ROOT / "ARCHITECTURE.md").read_text(), re.MULTILINE)
+def section(heading: str) -> str:
+    text = (ROOT / "ARCHITECTURE.md").read_text()
+    return text.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+
+
+@pytest.mark.parametrize(
+    ("package", "heading"),
+    [
+        ("anabranch.workers.", "Inside the workers"),
+        ("anabranch.launch.ssh.", "Inside the launcher"),
+        ("anabranch.frontends.unchanged_loop.", "An unchanged loop"),
+    ],
+)
+def test_a_part_of_a_package_imports_only_from_earlier_levels(package: str, heading: str) -> None:
+    rows = re.findall(r"^\| (\d+) \| (.*?) \|", section(heading), re.MULTILINE)
     levels = {part: int(level) for level, cell in rows for part in re.findall(r"`(\w+)(?:/|\.py)`", cell)}
-    parts = {name: name.split(".")[2] for name in MODULES if name.startswith("anabranch.workers.")}
+    parts = {name: name.removeprefix(package).split(".")[0] for name in MODULES if name.startswith(package)}
     assert set(parts.values()) == set(levels)
     assert not [
         f"{module} imports {name}"
@@ -114,6 +127,14 @@ def test_a_part_of_the_workers_imports_only_from_earlier_levels() -> None:
         for name in imports(MODULES[module])
         if parts.get(name, part) != part and levels[parts[name]] >= levels[part]
     ]
+
+
+def test_an_unchanged_loop_and_the_shared_parts_of_the_engines_need_no_job_worker() -> None:
+    job_worker = "anabranch.engines.job_worker"
+    for module, path in MODULES.items():
+        is_shared = module.startswith("anabranch.engines") and not module.startswith(job_worker)
+        if is_shared or module.startswith("anabranch.frontends.unchanged_loop"):
+            assert not [name for name in imports(path) if name.startswith(job_worker)], module
 
 
 def test_the_core_takes_only_messages_of_the_queue() -> None:

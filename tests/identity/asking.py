@@ -8,10 +8,10 @@ from pathlib import Path
 import pytorch_lightning.trainer.trainer
 import transformers.trainer
 
+from anabranch.engines import selection
 from anabranch.frontends.attach import attach
 from anabranch.hook.startup.sitecustomize import FilesSeen
 from anabranch.identity.disclosure.outlines import Sealer
-from anabranch.job import selection
 
 
 def ask(url, name, choice, *, again):

@@ -18,8 +18,8 @@ import torch
 
 from anabranch.frontends import ATTACH
 from anabranch.hook.options import LaunchOptions
-from anabranch.host.jobs.assignment import HostSituation, decide
-from anabranch.host.jobs.records import JobRecord
+from anabranch.host.scheduler.assignment import HostSituation, decide
+from anabranch.host.scheduler.records import JobRecord
 from anabranch.queue.protocol.host import AssignmentRequest, Outline
 from tests.support.zygote import ForkedTrainer
 

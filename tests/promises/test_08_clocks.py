@@ -43,7 +43,7 @@ REMARKS = {
     ("cli/operators.py", "_watch"),  # beside each line, for people
     ("cli/studies.py", "chaos"),  # the same
     ("cli/studies.py", "show"),  # an event's own time, as people read it
-    ("host/jobs/summary.py", "_update_workers_and_time"),  # when a job began and how long it took, for people
+    ("host/scheduler/summary.py", "_update_workers_and_time"),  # when a job began and how long it took, for people
     ("hook/file_stamps.py", "stamp"),  # whether a file has changed; compared on its own machine only
     ("launch/ssh/host/host_copy.py", "_has"),  # likewise
     ("launch/ssh/host/host_copy.py", "upload"),  # likewise
@@ -52,7 +52,7 @@ REMARKS = {
     ("launch/ssh/host/host_copy.py", "age_s"),  # of a link on this machine, which may have slept since
     ("launch/ssh/launch_folder.py", "all_around"),  # which of two launches on this machine is the newer
     ("launch/ssh/host/own_hosting.py", "_run_here_or_give_way"),  # when this machine has measured its links
-    ("launch/ssh/plan/succession.py", "_prefer_recent_host"),  # that measurement's age, by the same clock
+    ("launch/ssh/succession.py", "_prefer_recent_host"),  # that measurement's age, by the same clock
     ("launch/ssh/remote/folder.py", "seal"),  # when a script began; compared with files on its own machine only
     ("launch/ssh/remote/inventory.py", "_changed"),  # that comparison
     ("commands/doctor.py", "_clock"),  # how far the server's is from it

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.host.jobs.machines import command, jobs_in
+from tests.host.scheduler.machines import command, jobs_in
 from tests.released import record
 from tests.support.canaries import found_below
 from tests.support.up import up

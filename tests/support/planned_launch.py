@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from unittest.mock import patch
 
-from anabranch.launch.ssh import release
+from anabranch.launch.ssh import planning, release
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
-from anabranch.launch.ssh.plan import local_environment, planning
+from anabranch.launch.ssh.plan import local_environment
 from anabranch.launch.ssh.plan.packages import PackageOptions
 from tests.support.local_environments import environment
 

@@ -52,7 +52,7 @@ TRAINS = {
     "worker",
 }
 # The modules that a zygote imports for its children. The first are for programs without torch.
-LIGHT = "uvloop anabranch.cli anabranch.admin.operate anabranch.host.up anabranch.host.jobs.host"
+LIGHT = "uvloop anabranch.cli anabranch.admin.operate anabranch.host.up anabranch.host.scheduler.host"
 HEAVY = f"""{LIGHT} torch._dynamo anabranch.workers.evaluator anabranch.frontends.task_runner.run
     anabranch.workers.export.sample anabranch.frontends.share_loop.launched"""
 WITH_TRAINERS = f"""{HEAVY} transformers.trainer pytorch_lightning anabranch.frontends.attach

@@ -17,18 +17,18 @@ from anabranch.commands.estimate import profile
 from anabranch.commands.estimate.profile import ScriptProfile
 from anabranch.commands.estimate.report import MeasuredMachine
 from anabranch.errors import UsageError
+from anabranch.launch.ssh.connection.address import LOCAL
 from anabranch.launch.ssh.context import LaunchContext
-from anabranch.launch.ssh.display.machine_states import MachineStates, keep_showing
-from anabranch.launch.ssh.display.worker_output import WorkerOutput
 from anabranch.launch.ssh.host import placement, routes
 from anabranch.launch.ssh.host.hosting import Hosting, Route
 from anabranch.launch.ssh.host.placement import Link
-from anabranch.launch.ssh.job_watcher import JobWatcher
 from anabranch.launch.ssh.launch_folder import ESTIMATE
-from anabranch.launch.ssh.machines.address import LOCAL
 from anabranch.launch.ssh.machines.machine import Machine
+from anabranch.launch.ssh.workers.job_watcher import JobWatcher
+from anabranch.launch.ssh.workers.machine_states import MachineStates, keep_showing
 from anabranch.launch.ssh.workers.pool import POLL_INTERVAL_S, WorkerPool
 from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState
+from anabranch.launch.ssh.workers.worker_output import WorkerOutput
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.host import MachineState
 

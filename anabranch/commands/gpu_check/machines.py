@@ -14,13 +14,12 @@ from pathlib import Path
 
 from anabranch._util import compat
 from anabranch.errors import MachineFailed
-from anabranch.launch.ssh import release, user_state
+from anabranch.launch.ssh import planning, release, user_state
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.display.screen import Screen
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.remote_process import RemoteProcess, StartRequest
-from anabranch.launch.ssh.plan import planning
 from anabranch.launch.ssh.plan.project import Project
 from anabranch.launch.ssh.workers.worker_command import LEAVE_S
 

@@ -20,11 +20,11 @@ from weakref import WeakSet
 from filelock import BaseFileLock, FileLock, SoftFileLock, Timeout
 
 from anabranch._util.system import locks
+from anabranch.engines.history import own_folder
+from anabranch.engines.job_worker.result import LOST_WITH_HOST
+from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.errors import CheckpointError
 from anabranch.hook import marks
-from anabranch.job.history import own_folder
-from anabranch.job.result import LOST_WITH_HOST
-from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notes import is_rank_0, show
 from anabranch.workers.common.patching import wrap, wrap_class
 

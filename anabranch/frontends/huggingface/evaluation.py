@@ -16,12 +16,12 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from typing import Any, NamedTuple
 
+from anabranch.engines.job_worker.metrics import shareable
+from anabranch.engines.job_worker.worker import JobWorker
+from anabranch.engines.merge_wait import ResultUse
 from anabranch.frontends.huggingface.own_code import has_plain_methods, is_of_library
 from anabranch.frontends.huggingface.predictions import divide_predictions
 from anabranch.identity.disclosure.schema import is_needed_metric
-from anabranch.job.evaluation.merge_wait import ResultUse
-from anabranch.job.metrics import shareable
-from anabranch.job.worker import JobWorker
 from anabranch.workers.common.patching import replace, wrap
 
 log = logging.getLogger("anabranch.worker")

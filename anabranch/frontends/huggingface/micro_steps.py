@@ -3,7 +3,7 @@
 The Trainer asks for `gradient_accumulation_steps` micro-batches in every step. A step with fewer is padded with
 entries that cost nothing. Its losses are normalized as in a whole step, and its gradient is then scaled up for the
 missing micro-batches. With an accumulation of 4, a worker that has one micro-batch gets three entries of padding,
-and its gradient is multiplied by 4. The tokens of the missing ones are estimated (`job/token_weights.py`).
+and its gradient is multiplied by 4. The tokens of the missing ones are estimated (`token_weights.py`).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Any
 
 import torch
 
-from anabranch.job.worker import JobWorker
+from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.common.patching import wrap
 

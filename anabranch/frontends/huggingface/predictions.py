@@ -13,8 +13,8 @@ from weakref import WeakKeyDictionary
 
 import torch
 
-from anabranch.job.evaluation.dataset import Unevaluated
-from anabranch.job.evaluation.division import EvaluationDivider
+from anabranch.engines.job_worker.evaluation.dataset import Unevaluated
+from anabranch.engines.job_worker.evaluation.division import EvaluationDivider
 from anabranch.workers.common.library_types import is_a
 from anabranch.workers.common.patching import replace, wrap_class
 

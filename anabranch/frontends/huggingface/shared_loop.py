@@ -18,6 +18,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import Any
 
+from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.errors import UsageError
 from anabranch.frontends.huggingface.checkpoints import TrainerCheckpoints
 from anabranch.frontends.huggingface.evaluation import Evaluations
@@ -27,7 +28,6 @@ from anabranch.frontends.huggingface.step_effects import watch_steps
 from anabranch.frontends.huggingface.totals import Totals
 from anabranch.frontends.huggingface.training_log import TrainingLog
 from anabranch.frontends.huggingface.trl_generation import Generations
-from anabranch.job.worker import JobWorker
 from anabranch.workers.common.library_types import is_a
 from anabranch.workers.common.patching import replace, wrap
 

@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
+from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.errors import UsageError
 from anabranch.frontends.huggingface.checkpoints import resuming, save_in_turn
 from anabranch.frontends.huggingface.script import script_of
@@ -15,7 +16,6 @@ from anabranch.frontends.huggingface.trl_generation import check_trainer
 from anabranch.frontends.trainers.callback_base import CallbackBase
 from anabranch.frontends.trainers.supported import check_library, refuse_deepspeed
 from anabranch.identity.script import Script
-from anabranch.job.worker import JobWorker
 from anabranch.workers.common.patching import replace, wrap, wrap_class
 from anabranch.workers.session.generators import training_draws
 

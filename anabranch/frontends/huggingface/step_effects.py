@@ -6,9 +6,9 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
+from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.frontends.huggingface.own_code import has_plain_steps
 from anabranch.frontends.trainers import step_checks
-from anabranch.job.worker import JobWorker
 from anabranch.workers.common.patching import wrap
 
 

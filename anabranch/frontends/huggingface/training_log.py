@@ -6,9 +6,9 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
+from anabranch.engines.job_worker.log_history import LogHistory
+from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.frontends.huggingface.micro_steps import LoggedLoss
-from anabranch.job.log_history import LogHistory
-from anabranch.job.worker import JobWorker
 from anabranch.workers.common.patching import wrap
 
 

@@ -13,9 +13,9 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
+from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.hook import marks
 from anabranch.hook.options import launched
-from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notes import is_rank_0
 from anabranch.workers.common.patching import wrap
 

@@ -6,7 +6,7 @@ import copy
 from dataclasses import dataclass, is_dataclass
 from typing import Any
 
-from anabranch.job.progress import EpochPosition
+from anabranch.engines.job_worker.progress import EpochPosition
 
 _SCHEDULED = {"lr", "momentum", "betas"}
 

@@ -17,16 +17,16 @@ from weakref import WeakKeyDictionary
 import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from anabranch.engines.job_worker.metrics import shareable
+from anabranch.engines.job_worker.result import LOST_WITH_HOST
+from anabranch.engines.job_worker.worker import JobWorker
+from anabranch.engines.merge_wait import ResultUse
 from anabranch.errors import CheckpointError
 from anabranch.frontends.lightning.checkpoint_names import CheckpointNames
 from anabranch.frontends.lightning.checkpoints import progress_of, read_checkpoint
 from anabranch.frontends.lightning.checks import callbacks_of_kind
 from anabranch.frontends.lightning.validation import divide_validation
 from anabranch.identity.disclosure.schema import is_needed_metric
-from anabranch.job.evaluation.merge_wait import ResultUse
-from anabranch.job.metrics import shareable
-from anabranch.job.result import LOST_WITH_HOST
-from anabranch.job.worker import JobWorker
 from anabranch.workers.common.patching import replace, wrap, wrap_class
 
 log = logging.getLogger("anabranch.worker")

@@ -23,6 +23,8 @@ from typing import Any
 
 import torch
 
+from anabranch.engines.job_worker.progress import EpochPosition
+from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.errors import UsageError
 from anabranch.frontends.lightning.checks import callbacks_of_kind
 from anabranch.frontends.lightning.counters import Counters, SavedCounters
@@ -32,8 +34,6 @@ from anabranch.frontends.lightning.script import optimizer_steps, steps_done
 from anabranch.frontends.lightning.step_effects import watch_steps
 from anabranch.frontends.lightning.training_log import TrainingLog
 from anabranch.identity.script import Script
-from anabranch.job.progress import EpochPosition
-from anabranch.job.worker import JobWorker
 from anabranch.workers.common.patching import replace, wrap
 from anabranch.workers.session.generators import training_draws
 

@@ -10,9 +10,9 @@ from contextlib import ExitStack
 from functools import partialmethod
 from typing import Any
 
+from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.frontends.lightning.checks import callbacks_of_kind
 from anabranch.frontends.trainers import step_checks
-from anabranch.job.worker import JobWorker
 from anabranch.workers.common.library_types import is_a
 from anabranch.workers.common.patching import replace, wrap
 

@@ -16,11 +16,11 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_map_only
 
+from anabranch.engines.job_worker.evaluation.costs import MAX_RESULT_BYTES
+from anabranch.engines.job_worker.evaluation.dataset import CannotDivide, Unevaluated
+from anabranch.engines.job_worker.evaluation.division import EvaluationDivider
 from anabranch.identity.disclosure.predictions import on_device, tensor_bytes
 from anabranch.identity.trials.reachable import IfNamed
-from anabranch.job.evaluation.costs import MAX_RESULT_BYTES
-from anabranch.job.evaluation.dataset import CannotDivide, Unevaluated
-from anabranch.job.evaluation.division import EvaluationDivider
 from anabranch.workers.common.library_types import is_a
 from anabranch.workers.common.patching import replace, wrap
 

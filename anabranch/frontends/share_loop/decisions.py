@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
+from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.identity.disclosure.values import storable
-from anabranch.job.worker import JobWorker
 
 
 class SharedDecisions:

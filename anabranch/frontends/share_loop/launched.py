@@ -10,6 +10,9 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any, NoReturn, TypeVar, cast
 
+from anabranch.engines.job_worker.worker import JobWorker
+from anabranch.engines.refusal import refuse
+from anabranch.engines.selection import join_job
 from anabranch.errors import UsageError
 from anabranch.frontends.share_loop.accumulation import accelerate_steps, check_accelerate
 from anabranch.frontends.share_loop.data import LoopData
@@ -35,9 +38,6 @@ from anabranch.hook.options import connected, launched, writes_for_its_machine
 from anabranch.identity.disclosure.keys import script_key
 from anabranch.identity.disclosure.references import References
 from anabranch.identity.script import Script
-from anabranch.job.refusal import refuse
-from anabranch.job.selection import join_job
-from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notes import show
 from anabranch.workers.session.generators import training_draws
 

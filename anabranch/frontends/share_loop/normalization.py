@@ -21,8 +21,8 @@ from typing import Any, NamedTuple
 
 import torch
 
+from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.frontends.share_loop.step import LoopStep
-from anabranch.job.worker import JobWorker
 
 FACT = "fewer micro-batches"
 MAX_UNCLEAR_STEPS = 40  # After so many filled steps without an answer, the steps stay whole.

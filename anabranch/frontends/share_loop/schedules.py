@@ -21,13 +21,13 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.errors import UsageError
 from anabranch.frontends.share_loop.decisions import SharedDecisions
 from anabranch.frontends.share_loop.guards.settings import SettingsGuard
 from anabranch.frontends.share_loop.plan import LoopPlan
 from anabranch.frontends.share_loop.state.variables import Found
 from anabranch.frontends.share_loop.step import LoopStep
-from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.common.patching import replace
 from anabranch.workers.model.optimizer_copies import inner

@@ -8,6 +8,7 @@ from typing import Any, cast
 
 import torch
 
+from anabranch.engines.job_worker.job import total_steps
 from anabranch.errors import UsageError
 from anabranch.frontends.share_loop.accumulation import accelerate_steps
 from anabranch.frontends.share_loop.interface import Loop
@@ -16,7 +17,6 @@ from anabranch.frontends.share_loop.plan import LoopPlan, is_function, length_of
 from anabranch.frontends.share_loop.standalone import StandaloneLoop
 from anabranch.hook.options import launched
 from anabranch.identity.disclosure.values import is_stateful
-from anabranch.job.job import total_steps
 from anabranch.queue.client.url import URL_VARIABLE
 from anabranch.workers.common.arguments import whole
 from anabranch.workers.common.notes import show

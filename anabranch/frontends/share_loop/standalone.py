@@ -7,11 +7,11 @@ from contextlib import ExitStack, contextmanager
 from itertools import count
 from typing import Any, TypeVar
 
+from anabranch.engines.optimizer.step import OptimizerStep
 from anabranch.errors import UsageError
 from anabranch.frontends.share_loop.accumulation import accelerate_steps
 from anabranch.frontends.share_loop.interface import Loop
 from anabranch.frontends.share_loop.plan import LoopPlan, length_of
-from anabranch.job.optimizer.step import OptimizerStep
 
 T = TypeVar("T")
 

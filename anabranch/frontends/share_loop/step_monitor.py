@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.errors import UsageError
 from anabranch.frontends.share_loop.accumulation import AccelerateLoader, GradientWatch
 from anabranch.frontends.share_loop.data import same_draws
@@ -23,7 +24,6 @@ from anabranch.frontends.share_loop.state.inventory import TensorInventory
 from anabranch.frontends.share_loop.step import LoopStep
 from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass, watch_passes
 from anabranch.frontends.unchanged_loop.stepping.gradient_edits import GradientEdits
-from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.session.participation import Participation
 

@@ -13,12 +13,12 @@ Where the job has no work left for such a point, the worker rehearses a step.
 
 from __future__ import annotations
 
+from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.frontends.share_loop.guards.settings import SettingsGuard
 from anabranch.frontends.share_loop.plan import LoopPlan
 from anabranch.frontends.share_loop.schedules import Schedules
 from anabranch.frontends.share_loop.state.records import StepRecords
 from anabranch.frontends.share_loop.step import LoopStep
-from anabranch.job.worker import JobWorker
 
 SLACK_STEPS = 2  # steps by which a marked step may be trained before or after the job's
 RECORDS_PER_JOB = 64  # in a loop that has neither epochs nor marked steps

@@ -27,7 +27,7 @@ from anabranch.workers.tasks.named import BUILT_IN, load_task
 if TYPE_CHECKING:
     import torch
 
-    from anabranch.job.task_job import TaskJob
+    from anabranch.engines.job_worker.task_job import TaskJob
     from anabranch.workers.session import Session
     from anabranch.workers.session.participation import Participation
     from anabranch.workers.tasks.base import Task
@@ -145,7 +145,7 @@ def _global_batch(
     session: Session, task: Task, batch: int, options: MemberOptions, diary: Diary | None
 ) -> TaskJob | None:
     """Share the task's batch with the other workers, if the run asks for that. `--batch` keeps a worker's own."""
-    from anabranch.job.task_job import TaskJob
+    from anabranch.engines.job_worker.task_job import TaskJob
     from anabranch.workers.tasks.base import SharedTask
 
     if (

@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy as np
 
+from anabranch.engines.job_worker.task_job import TaskJob
 from anabranch.frontends.task_runner.member_options import MemberOptions
-from anabranch.job.task_job import TaskJob
 from anabranch.spec import RunSpec
 from anabranch.workers.session import Session
 from anabranch.workers.tasks.base import Recipe, SharedTask, Task

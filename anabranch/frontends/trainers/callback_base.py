@@ -13,14 +13,14 @@ from typing import Any, NoReturn
 import torch
 
 from anabranch._util.compat import Self
+from anabranch.engines.history import own_folder
+from anabranch.engines.job_worker.worker import JobWorker
+from anabranch.engines.selection import join_job
 from anabranch.errors import UsageError
 from anabranch.hook import earlier_files
 from anabranch.hook.options import with_launch_options
 from anabranch.identity.disclosure.schema import is_needed_metric
 from anabranch.identity.script import Script
-from anabranch.job.history import own_folder
-from anabranch.job.selection import join_job
-from anabranch.job.worker import JobWorker
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.messages import DATASET_SIZE
 from anabranch.workers.common.arguments import real

@@ -12,10 +12,10 @@ from typing import Any
 
 import torch
 
+from anabranch.engines.job_worker.worker import JobWorker
+from anabranch.engines.optimizer.stride_evidence import StrideEvidence
 from anabranch.frontends.unchanged_loop.evidence.module_state import ModuleState
 from anabranch.identity.trials.snapshot import StateSnapshot
-from anabranch.job.optimizer.stride_evidence import StrideEvidence
-from anabranch.job.worker import JobWorker
 
 log = logging.getLogger("anabranch.worker")
 

@@ -7,7 +7,7 @@ import time
 from contextlib import ExitStack, suppress
 
 from anabranch._util.system import locks
-from anabranch.frontends.unchanged_loop.membership.link import LoopStatus
+from anabranch.frontends.unchanged_loop.link import LoopStatus
 from anabranch.frontends.unchanged_loop.membership.speed import BatchTimes
 from anabranch.frontends.unchanged_loop.slicing.slices import SliceLimits
 from anabranch.hook.brief import brief_run

@@ -5,12 +5,12 @@ What one worker finds stops all of them.
 
 from __future__ import annotations
 
+from anabranch.engines.facts import JobFacts
+from anabranch.engines.refusal import refuse
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Obstacle
-from anabranch.frontends.unchanged_loop.membership.link import LoopStatus
+from anabranch.frontends.unchanged_loop.link import LoopStatus
 from anabranch.frontends.unchanged_loop.slicing.schedule import ScheduleCheck
 from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
-from anabranch.job.facts import JobFacts
-from anabranch.job.refusal import refuse
 
 MAX_SKIPPED_SLICES = 8  # A script may skip so many slices or copies in a row, as for a loss that is not finite.
 MAX_STORED_COPIES = 5

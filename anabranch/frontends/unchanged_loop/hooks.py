@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from anabranch._util.system import processes
+from anabranch.engines.departure import UNFINISHED
 from anabranch.errors import AnabranchError, UsageError
-from anabranch.frontends.unchanged_loop.membership.catching_up import CatchUp
+from anabranch.frontends.unchanged_loop.catching_up import CatchUp
 from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass, script_thread, watch_backward
 from anabranch.frontends.unchanged_loop.patches.eager import outside_graphs
 from anabranch.frontends.unchanged_loop.patches.loaders import LoaderPass, watch_loaders
@@ -34,7 +35,6 @@ from anabranch.frontends.unchanged_loop.tracking.failures import ScriptFailures
 from anabranch.frontends.unchanged_loop.tracking.registry import Registry
 from anabranch.hook import other_front_ends, trainers
 from anabranch.hook.options import launched, starts_again
-from anabranch.job.departure import UNFINISHED
 from anabranch.workers.common.notes import show
 
 if TYPE_CHECKING:

@@ -8,13 +8,14 @@ from typing import NamedTuple
 
 import torch
 
+from anabranch.frontends.unchanged_loop.catching_up import CatchUp
 from anabranch.frontends.unchanged_loop.evidence.examination import Examination
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence, Obstacle
 from anabranch.frontends.unchanged_loop.evidence.optimizer_checks import OptimizerChecks
 from anabranch.frontends.unchanged_loop.guards import Guards
 from anabranch.frontends.unchanged_loop.membership.admission import Admitted
-from anabranch.frontends.unchanged_loop.membership.catching_up import CatchUp
 from anabranch.frontends.unchanged_loop.patches.memory_errors import MemoryErrors
+from anabranch.frontends.unchanged_loop.repetition.draws import RandomStates
 from anabranch.frontends.unchanged_loop.repetition.replay import Replay
 from anabranch.frontends.unchanged_loop.slicing.choice import SliceChoice
 from anabranch.frontends.unchanged_loop.slicing.slice_check import SliceCheck, SliceObstacle
@@ -25,7 +26,6 @@ from anabranch.frontends.unchanged_loop.stepping.steps import ScaledSteps
 from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
 from anabranch.frontends.unchanged_loop.tracking.modes import ScriptMode
 from anabranch.frontends.unchanged_loop.tracking.registry import Trained, parameters_of
-from anabranch.frontends.unchanged_loop.turns.draws import RandomStates
 from anabranch.frontends.unchanged_loop.turns.running_statistics import RunningStatistics
 from anabranch.frontends.unchanged_loop.turns.skipped_turns import SkippedTurns
 from anabranch.frontends.unchanged_loop.turns.turn_taking import TurnTaking

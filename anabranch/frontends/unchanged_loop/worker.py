@@ -10,8 +10,8 @@ from typing import Any
 
 import torch
 
+from anabranch.frontends.unchanged_loop.member import LoopMember
 from anabranch.frontends.unchanged_loop.membership.admission import Admitted
-from anabranch.frontends.unchanged_loop.membership.member import LoopMember
 from anabranch.frontends.unchanged_loop.membership.pauses import writing_weights
 from anabranch.frontends.unchanged_loop.membership.sync_triggers import (
     OUTSIDE_STEPS,

@@ -51,28 +51,28 @@ _OUTPUT = re.compile(r"_(dir|addr|host|url)$|^(run_name|project)$|^(hub|trackio)
 #: - `encrypted`: predictions that `predictions.py` has encrypted, or a reference to them.
 Content = Literal["numbers", "metrics", "declared", "record", "own", "encrypted"]
 
-#: The facts of a job (`job/facts.py`). Steps in their keys are those of the recipe.
+#: The facts of a job (`engines/facts.py`). Steps in their keys are those of the recipe.
 FACTS: dict[str, Content] = {
-    "settings": "own",  # of the first worker's optimizer and trainer (`job/verification.py`)
+    "settings": "own",  # of the first worker's optimizer and trainer (`engines/verification.py`)
     r"key|data \w+( on \d+ ranks)?|order": "own",  # the id of its key, digests of its data, and its kind of shuffle
     r"order \w+": "own",  # a keyed digest of the order of a sampler with state
     r"outline( \w+ at \d+)?": "own",  # its sealed outline, unless a host has compared the scripts
     "first step": "numbers",  # from which the job's evaluations are stored
     r"evaluation at \d+( \+ \d+ batches|, by callbacks)?": "metrics",
-    # By these transient facts, workers divide an evaluation (`job/evaluation/`):
+    # By these transient facts, workers divide an evaluation (`engines/job_worker/evaluation/`):
     r"evaluation at \d+( \+ \d+ batches)?, (arrival \d+|start|parts|evaluator|claim \w+ \d+)": "numbers",
     r"evaluation at \d+( \+ \d+ batches)?, part \w+ \d+": "encrypted",
     r"metrics of epoch \d+": "metrics",  # that Lightning's callbacks monitor
     r"monitored metric at \d+": "numbers",  # A Lightning script chooses its best checkpoint by this training metric.
     r"plateau \d+, call \d+": "numbers",  # what a plateau scheduler has got
-    "whole micro-batches": "numbers",  # A check has found that the loss is not a mean (`job/loss_checks.py`).
-    r"rates at \d+": "numbers",  # a sample of the learning rates (`job/optimizer/rate_checks.py`)
+    "whole micro-batches": "numbers",  # A check has found that the loss is not a mean (`engines/loss_checks.py`).
+    r"rates at \d+": "numbers",  # a sample of the learning rates (`engines/optimizer/rate_checks.py`)
     r"checkpoint at \d+": "numbers",  # A worker has saved a checkpoint of this job.
     "id of the job": "numbers",  # a random number
-    r"(step|epoch) log at \d+": "metrics",  # of the training (`job/log_history.py`)
+    r"(step|epoch) log at \d+": "metrics",  # of the training (`engines/job_worker/log_history.py`)
     r"start before the move|steps whose checkpoints are lost \d+|sender of the weights at \d+": "numbers",
-    r"weights at \d+": "own",  # a reference to the best ones, after the host has moved (`job/result.py`)
-    r"(last )?writer of (run \d+ in (W&B|MLflow)|uploads \w+)(, \d+)?": "own",  # a name (`job/tracked_worker.py`)
+    r"weights at \d+": "own",  # a reference to the best ones, after the host has moved (`job_worker/result.py`)
+    r"(last )?writer of (run \d+ in (W&B|MLflow)|uploads \w+)(, \d+)?": "own",  # a name (`engines/tracked_worker.py`)
     r"uploads( without worker \d+)?": "own",  # a keyed digest of a loop's options for the Hub
     r"end of epoch \d+|last step": "numbers",  # where the script has skipped the rest of an epoch, or has stopped
     "averaged model": "own",  # the weights that a script's own averaging gave
@@ -99,7 +99,7 @@ FACTS: dict[str, Content] = {
     r"name of worker \d+": "own",  # `unchanged_loop/past/exchange.py`
     "reason for whole batches|kind of loss is confirmed": "numbers",  # `unchanged_loop/slicing/slice_check.py`
     "checksum of the last weights": "numbers",  # `unchanged_loop/membership/ending.py`
-    r"(rates|skipped steps) at batch \d+": "numbers",  # of the lead worker (`job/optimizer/rate_checks.py`)
+    r"(rates|skipped steps) at batch \d+": "numbers",  # of the lead worker (`engines/optimizer/rate_checks.py`)
 }
 _EVENTS = frozenset({"on_log", "on_evaluate", "result"})  # of the `Trainer`, which come with its metrics
 

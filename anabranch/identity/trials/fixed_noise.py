@@ -15,7 +15,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
-#: In training mode, their modules only add noise or use batch statistics, for which `job/splitting.py` has a rule.
+#: In training mode, their modules only add noise or use batch statistics, for which `splitting.py` has a rule.
 _KNOWN = ("torch.nn.", "transformers.", "timm.", "torchvision.", "peft.")
 _DROPOUT = {functional.dropout, functional.dropout1d, functional.dropout2d, functional.dropout3d}
 

@@ -1,7 +1,7 @@
 """Compares the training loss of a batch with the losses of its parts, without a trace in the script's state.
 
-A batch may be divided if its loss is the mean of its parts' losses, by examples or by tokens. `job/loss_checks.py`
-decides which batches are compared, and when.
+A batch may be divided if its loss is the mean of its parts' losses, by examples or by tokens.
+`engines/loss_checks.py` decides which batches are compared, and when.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The seed depends on the host, the script, and those of its inputs that may not differ between machines. Runs such as
 `--repeat 1` and `--repeat 2` therefore stay independent, as they are alone. Each command has a sequence of seeds.
-It moves on to the next once the host calls the last one spent (`host/jobs/seeds.py`), or with `--again`.
+It moves on to the next once the host calls the last one spent (`host/scheduler/seeds.py`), or with `--again`.
 """
 
 from __future__ import annotations

@@ -13,10 +13,10 @@ from typing import Any
 from anabranch._util.values import list_some
 from anabranch.errors import MachineFailed, UsageError
 from anabranch.launch.ssh.background_transfers import MergeWaits
+from anabranch.launch.ssh.connection.shell import MachineShell
 from anabranch.launch.ssh.display.screen import Screen
 from anabranch.launch.ssh.holdings import HoldingKind, MachineHolding
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan, LaunchStage
-from anabranch.launch.ssh.machines.shell import MachineShell
 from anabranch.launch.ssh.plan import variables
 from anabranch.launch.ssh.plan.project import Project
 

@@ -31,23 +31,23 @@ from anabranch.errors import AnabranchError, ServerError, UsageError
 from anabranch.launch.ssh import data_deletion, ending, requests
 from anabranch.launch.ssh.context import LaunchContext, opened
 from anabranch.launch.ssh.display import time_report
-from anabranch.launch.ssh.display.machine_states import MachineStates, keep_showing
 from anabranch.launch.ssh.display.screen import Screen
 from anabranch.launch.ssh.display.script_curves import CurveReader
 from anabranch.launch.ssh.display.status_page import LaunchDescription, announce
-from anabranch.launch.ssh.display.worker_output import WorkerOutput
 from anabranch.launch.ssh.ending import EXIT_ERROR, EXIT_INTERRUPTED
 from anabranch.launch.ssh.host.hosting import Hosting
 from anabranch.launch.ssh.host.own_hosting import OwnHosting
-from anabranch.launch.ssh.job_watcher import JobWatcher
 from anabranch.launch.ssh.launch_folder import LaunchFolder
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.outputs.mirror import Mirror
 from anabranch.launch.ssh.outputs.retrieval import Retrieval
 from anabranch.launch.ssh.removal import Removal
 from anabranch.launch.ssh.requests import AttachRequest
+from anabranch.launch.ssh.workers.job_watcher import JobWatcher
+from anabranch.launch.ssh.workers.machine_states import MachineStates, keep_showing
 from anabranch.launch.ssh.workers.pool import WorkerPool
 from anabranch.launch.ssh.workers.worker import WorkerState
+from anabranch.launch.ssh.workers.worker_output import WorkerOutput
 from anabranch.queue.protocol.host import MachineState
 
 LATE_WORKERS_S = 60.0  # for the other workers that have trained, once one has finished

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from anabranch._util.values import count_text, list_some
 from anabranch.errors import MachineFailed
 from anabranch.launch.ssh import ownership
+from anabranch.launch.ssh.connection.address import LOCAL
 from anabranch.launch.ssh.context import LaunchContext
-from anabranch.launch.ssh.machines.address import LOCAL
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.remote import deletion
 

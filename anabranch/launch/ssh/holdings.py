@@ -6,7 +6,7 @@ launcher therefore leaves too many entries, and never too few.
 
 | who | what it does while an entry exists |
 | --- | --- |
-| `plan/succession.py` | gives no other launch that folder on the machines, and stops a launch that would start over |
+| `succession.py` | gives no other launch that folder on the machines, and stops a launch that would start over |
 | `outputs/at_end.py` | does not run the command on that machine |
 | `outputs/retrieval.py` | fetches the thing, and removes the entry |
 | `ending.py` | names it, and does not exit with 0, unless the user has chosen a place outside the project for it |

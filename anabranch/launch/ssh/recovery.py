@@ -14,12 +14,12 @@ from anabranch._util.loops import end_tasks
 from anabranch.errors import UsageError
 from anabranch.launch.ssh import data_deletion, ending, ownership, release
 from anabranch.launch.ssh.context import LaunchContext, opened
-from anabranch.launch.ssh.display.machine_states import MachineStates, keep_showing
 from anabranch.launch.ssh.display.screen import Screen
 from anabranch.launch.ssh.launch_folder import LaunchFolder
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.outputs import swap
 from anabranch.launch.ssh.outputs.retrieval import Retrieval
+from anabranch.launch.ssh.workers.machine_states import MachineStates, keep_showing
 
 
 async def attach(launch_folder: LaunchFolder, screen: Screen, *, stops: bool) -> int:

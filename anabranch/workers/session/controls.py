@@ -1,4 +1,4 @@
-"""The parts of a session that a job (`job/`) drives between two steps."""
+"""The parts of a session that a job (`engines/`) drives between two steps."""
 
 from __future__ import annotations
 

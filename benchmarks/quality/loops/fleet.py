@@ -16,10 +16,10 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
+from anabranch.engines.optimizer.response import RESPONSE_SCHEMA, response_of, summarize
+from anabranch.engines.optimizer.step import OptimizerStep
+from anabranch.frontends.unchanged_loop.dealing import Dealer, Turns, turns_of
 from anabranch.frontends.unchanged_loop.stepping.strides import Strides
-from anabranch.frontends.unchanged_loop.turns.dealing import Dealer, Turns, turns_of
-from anabranch.job.optimizer.response import RESPONSE_SCHEMA, response_of, summarize
-from anabranch.job.optimizer.step import OptimizerStep
 from anabranch.merge.fragments import Fragment
 from anabranch.model import flatten, merger_for
 from anabranch.orchestrator.core.job import strides

@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 
 from tests.frontends.comparison import runs
 from tests.frontends.comparison.scripts.with_generated import GeneratedOptions
-from tests.host.jobs.machines import command
+from tests.host.scheduler.machines import command
 from tests.support.training.generated_loops import BEST, SCORES, STEPS, foreign_steps, of
 from tests.support.wait import wait_until_sync
 

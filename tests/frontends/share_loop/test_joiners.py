@@ -14,8 +14,8 @@ import torch
 from torch.utils.data import DataLoader
 
 import anabranch
+from anabranch.engines.remedies import Suspects
 from anabranch.errors import UsageError
-from anabranch.job.remedies import Suspects
 from tests.support.canaries import found_in
 from tests.support.training.scripted_run import LeftError, parts, train
 

@@ -16,9 +16,9 @@ from pytorch_lightning.callbacks import EarlyStopping, ModelCheckpoint
 from pytorch_lightning.plugins import TorchCheckpointIO
 from torch.utils.data import DataLoader
 
+from anabranch.engines.job_worker.result import JobResult
 from anabranch.frontends import attach
 from anabranch.frontends.lightning.callback import AnabranchCallback
-from anabranch.job.result import JobResult
 from tests.support.harness import bench
 from tests.support.training.job_scripts import Net, dataset
 from tests.support.training.sessions import spec_of

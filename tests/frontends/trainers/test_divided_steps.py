@@ -9,14 +9,14 @@ import torch
 import transformers
 from torch.utils.data import DataLoader
 
+from anabranch.engines.job_worker.micro_batches import WHOLE_BATCHES
+from anabranch.engines.optimizer.step import OptimizerStep
+from anabranch.engines.remedies import Suspects
 from anabranch.errors import UsageError
 from anabranch.frontends.huggingface import callback as huggingface
 from anabranch.frontends.lightning import callback as lightning
 from anabranch.frontends.lightning.shared_training import SharedEpochLoop
 from anabranch.identity.source_code import is_project
-from anabranch.job.micro_batches import WHOLE_BATCHES
-from anabranch.job.optimizer.step import OptimizerStep
-from anabranch.job.remedies import Suspects
 from anabranch.workers.model.optimizer_copies import find_copies
 from anabranch.workers.model.placement import BasePlacement
 from tests.support.harness import bench
@@ -159,7 +159,7 @@ class LaterContrastive(pl.LightningModule):
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("is_told", [False, True], ids=["by its own check", "by another worker"])
 async def test_a_worker_stops_dividing_once_the_loss_is_no_mean(in_job, monkeypatch, is_told):
-    monkeypatch.setattr("anabranch.job.loss_checks.TIME_BUDGET", 0 if is_told else 1e6)
+    monkeypatch.setattr("anabranch.engines.loss_checks.TIME_BUDGET", 0 if is_told else 1e6)
     monkeypatch.setattr("anabranch.workers.member.steps.step_sizes.StepSizes._due_trial", lambda *_: None)
     monkeypatch.setattr(
         "anabranch.identity.trials.state_restore.has_other_threads", lambda: False

@@ -48,7 +48,7 @@ def gradients_of(run_url, run_name, monkeypatch):
         give_every_worker(monkeypatch, part=1)
         monkeypatch.setattr("anabranch.workers.member.steps.step_sizes.StepSizes._due_trial", lambda *_: None)
         # The first examples that are tried have equal losses, and further trials would depend on the clock.
-        monkeypatch.setattr("anabranch.job.loss_checks.LossChecks._affords_more_at_first", lambda _: True)
+        monkeypatch.setattr("anabranch.engines.loss_checks.LossChecks._affords_more_at_first", lambda _: True)
         async with bench(run_url, spec_of(run_name, job={"exact_epochs": True}, merge={"matrix": "auto"})) as run:
             await asyncio.to_thread(train, run.url, model, optimizer)
         return gradients

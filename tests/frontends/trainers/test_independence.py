@@ -13,10 +13,10 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from torch.nn import functional
 from torch.utils.data import DataLoader
 
+from anabranch.engines.splitting import choose_splitting
 from anabranch.frontends.huggingface import script as huggingface_script
 from anabranch.frontends.lightning import script as lightning_script
 from anabranch.frontends.trainers.independence import PAIRWISE, trainer_independence
-from anabranch.job.splitting import choose_splitting
 from anabranch.workers.sampling.order import BatchOrder
 from anabranch.workers.sampling.sources import DatasetSource
 from tests.support.training.loss_checks import checks_of, first_refusal

@@ -11,10 +11,10 @@ import pytest
 import pytorch_lightning as lightning
 import torch
 
+from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.errors import UsageError
 from anabranch.frontends.lightning.callback import AnabranchCallback, _by_name, _model_of
 from anabranch.frontends.trainers import callback_base
-from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notice import ShutdownNotice
 from tests.support.harness import bench, make_spec
 from tests.support.planned_launch import write

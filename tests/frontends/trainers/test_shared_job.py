@@ -1,4 +1,4 @@
-"""The Trainer's callback with `share_job=True`. Launched programs are in tests/job/."""
+"""The Trainer's callback with `share_job=True`. Launched programs are in tests/engines/."""
 
 import asyncio
 import logging

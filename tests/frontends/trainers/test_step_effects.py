@@ -8,10 +8,10 @@ import torch
 import torchmetrics
 import transformers
 
+from anabranch.engines.host_client import HostClient
+from anabranch.engines.optimizer import stride_evidence
 from anabranch.frontends.huggingface.callback import AnabranchCallback
 from anabranch.frontends.lightning.callback import AnabranchCallback as LightningCallback
-from anabranch.job.host_client import HostClient
-from anabranch.job.optimizer import stride_evidence
 from tests.support.harness import bench
 from tests.support.training.sessions import spec_of
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from anabranch.errors import MemberRefused
-from anabranch.frontends.unchanged_loop.membership.link import LoopStatus
+from anabranch.frontends.unchanged_loop.link import LoopStatus
 from anabranch.frontends.unchanged_loop.membership.moving import WeightsPosition, check_lost_batches
 from anabranch.hook import host_move, marks
 from anabranch.launch.ssh.remote import moving_scripts

@@ -5,15 +5,15 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 
+from anabranch.engines import step_clock
+from anabranch.engines.time_account import TimeAccount
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Obstacle
+from anabranch.frontends.unchanged_loop.link import LoopStatus, RunLink
 from anabranch.frontends.unchanged_loop.membership import course, pauses
 from anabranch.frontends.unchanged_loop.membership.course import Course
-from anabranch.frontends.unchanged_loop.membership.link import LoopStatus, RunLink
 from anabranch.frontends.unchanged_loop.membership.pacing import Pacing
 from anabranch.frontends.unchanged_loop.membership.speed import BatchTimes
 from anabranch.frontends.unchanged_loop.membership.step_timing import StepTiming
-from anabranch.job import step_clock
-from anabranch.job.time_account import TimeAccount
 
 SKIPS = {course._SKIPS_FACT: True}
 ENDED = {course._end_fact(2): 0}

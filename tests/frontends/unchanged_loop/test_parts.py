@@ -21,6 +21,7 @@ from anabranch.frontends.unchanged_loop.membership.speed import BatchTimes
 from anabranch.frontends.unchanged_loop.membership.sync_triggers import SyncTrigger, TriggerFilter
 from anabranch.frontends.unchanged_loop.patches.backward import watch_backward
 from anabranch.frontends.unchanged_loop.patches.loaders import watch_loaders
+from anabranch.frontends.unchanged_loop.repetition.draws import RandomStates
 from anabranch.frontends.unchanged_loop.slicing.declaration import DeclarationVerdict, LossCheck
 from anabranch.frontends.unchanged_loop.slicing.schedule import ScheduleCheck
 from anabranch.frontends.unchanged_loop.slicing.slices import Slicer, limits_for
@@ -28,7 +29,6 @@ from anabranch.frontends.unchanged_loop.slicing.tools import known_loss
 from anabranch.frontends.unchanged_loop.states import TrackedBatch
 from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
 from anabranch.frontends.unchanged_loop.tracking.registry import Registry
-from anabranch.frontends.unchanged_loop.turns.draws import RandomStates
 from anabranch.identity.outline import outline_of
 from anabranch.identity.script import Script
 from anabranch.workers.member.steps.shapes import MAX_SHAPES

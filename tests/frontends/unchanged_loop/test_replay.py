@@ -15,17 +15,17 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint, checkpoint_sequential
 from torch.utils.data import DataLoader
 
+from anabranch.engines.optimizer.transient_signal import MIN_SHARE, TransientSignal
+from anabranch.frontends.unchanged_loop.dealing import Dealer, further_indices, turns_of
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Obstacle
 from anabranch.frontends.unchanged_loop.patches.backward import watch_backward
 from anabranch.frontends.unchanged_loop.patches.loaders import watch_loaders
+from anabranch.frontends.unchanged_loop.patches.stand_ins import StandIn
 from anabranch.frontends.unchanged_loop.repetition.stand_in_gradients import StandInGradients
-from anabranch.frontends.unchanged_loop.repetition.stand_ins import StandIn
 from anabranch.frontends.unchanged_loop.states import BatchContent, TrackedBatch
 from anabranch.frontends.unchanged_loop.stepping.passes import BackwardPasses
 from anabranch.frontends.unchanged_loop.tracking.accumulation import AccumulationCheck
-from anabranch.frontends.unchanged_loop.turns.dealing import Dealer, further_indices, turns_of
 from anabranch.frontends.unchanged_loop.turns.running_statistics import RunningStatistics
-from anabranch.job.optimizer.transient_signal import MIN_SHARE, TransientSignal
 from tests.support.training.turn_taker import TURNS, Counted, TurnTaker
 
 

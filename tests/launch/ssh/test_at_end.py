@@ -10,8 +10,8 @@ import pytest
 
 from anabranch.hook import marks
 from anabranch.hook.file_wrappers import FileWrappers
+from anabranch.launch.ssh.connection.subprocesses import output_of
 from anabranch.launch.ssh.machines import occupation
-from anabranch.launch.ssh.machines.subprocesses import output_of
 from tests.support.network.stand_in_fleet import AT_END, EPOCHS, Fleet, newest_epoch
 
 

@@ -12,12 +12,12 @@ from typer.testing import CliRunner
 
 from anabranch.cli import app
 from anabranch.errors import UsageError
-from anabranch.launch.ssh import release
+from anabranch.launch.ssh import planning, release
 from anabranch.launch.ssh.display import status_page
 from anabranch.launch.ssh.holdings import MachineHolding
-from anabranch.launch.ssh.inputs.named_paths import Inputs, NamedPath
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
-from anabranch.launch.ssh.plan import local_environment, planning
+from anabranch.launch.ssh.plan import local_environment
+from anabranch.launch.ssh.plan.named_paths import Inputs, NamedPath
 from tests.support.local_environments import environment
 
 OLD_RELEASE = [("anabranch/__init__.py", b""), ("anabranch/__main__.py", b"print('the old release')")]

@@ -16,10 +16,10 @@ from uv import find_uv_bin
 
 from anabranch.errors import MachineFailed
 from anabranch.launch.ssh import release
+from anabranch.launch.ssh.connection.address import LOCAL
+from anabranch.launch.ssh.connection.shell import MachineShell
 from anabranch.launch.ssh.machines import login, probe
-from anabranch.launch.ssh.machines.address import LOCAL
 from anabranch.launch.ssh.machines.environment import Installer
-from anabranch.launch.ssh.machines.shell import MachineShell
 from anabranch.launch.ssh.plan import packages
 from anabranch.launch.ssh.remote import overlay, pip_settings
 from tests.support.local_environments import environment

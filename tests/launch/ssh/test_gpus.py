@@ -10,12 +10,12 @@ from rich.console import Console
 
 from anabranch.hook import guards, marks
 from anabranch.hook.options import LaunchOptions, note_start, writes_for_its_machine
-from anabranch.launch.ssh.display import machine_states, screen
+from anabranch.launch.ssh.display import screen
 from anabranch.launch.ssh.display.activity import MachineActivity
-from anabranch.launch.ssh.job_watcher import JobWatcher
 from anabranch.launch.ssh.launch_folder import LaunchPlan
 from anabranch.launch.ssh.machines import probe
-from anabranch.launch.ssh.workers import layout
+from anabranch.launch.ssh.workers import layout, machine_states
+from anabranch.launch.ssh.workers.job_watcher import JobWatcher
 from anabranch.launch.ssh.workers.worker_command import WorkerCommand
 
 SAID = "@folder /h\n@system Linux x86_64\n@connection \n@addresses \n@free 1000000\n@visible {}\n{}"

@@ -13,8 +13,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from anabranch.launch.ssh.connection.subprocesses import read_report, started, write
 from anabranch.launch.ssh.host import host_copy
-from anabranch.launch.ssh.machines.subprocesses import read_report, started, write
 from anabranch.launch.ssh.remote import filler
 from anabranch.launch.ssh.remote.host_files import PIECE_BYTES
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.launch.ssh.test_moving_host import WAYS, await_copy, lose
+from tests.support.network.lost_machines import WAYS, await_copy, lose
 from tests.support.training import hub_stand_in
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]

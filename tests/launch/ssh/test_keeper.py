@@ -13,10 +13,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from anabranch.launch.ssh.connection.subprocesses import started
 from anabranch.launch.ssh.display.screen import Screen
 from anabranch.launch.ssh.machines import remote_process
 from anabranch.launch.ssh.machines.remote_process import RemoteProcess, StartRequest
-from anabranch.launch.ssh.machines.subprocesses import started
 from anabranch.launch.ssh.remote import keeper, log_only, relay
 from anabranch.queue.client.url import RELAY_ADDRESS
 from tests.support.wait import wait_until_sync
@@ -139,7 +139,7 @@ def test_only_a_program_that_needs_its_launcher_ends_after_a_long_absence(tmp_pa
 
 KILLED_LAUNCHER = """
 import asyncio, os
-from anabranch.launch.ssh.machines.subprocesses import sending_at_death, started
+from anabranch.launch.ssh.connection.subprocesses import sending_at_death, started
 
 async def main():
     async with started("cat", stdout=None) as process:

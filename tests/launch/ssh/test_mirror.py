@@ -15,8 +15,8 @@ import torch
 from safetensors.torch import save_file
 
 from anabranch.hook import marks, save_tracker
-from anabranch.launch.ssh import ending
-from anabranch.launch.ssh.outputs import mirror, mirror_order, room, swap
+from anabranch.launch.ssh import ending, room
+from anabranch.launch.ssh.outputs import mirror, mirror_order, swap
 from anabranch.launch.ssh.remote import finished_files
 from anabranch.launch.ssh.remote.written_files import WrittenFile
 from tests.support.saving_workers import Job, SavingWorker

@@ -7,18 +7,15 @@ import re
 import shutil
 import signal
 import subprocess
-from contextlib import suppress
 
-import psutil
 import pytest
 
+from tests.support.network.lost_machines import WAYS, await_copy, lose
 from tests.support.tools import require, system_path
 from tests.support.training import counting_loop
 
 pytestmark = [pytest.mark.release, pytest.mark.long]
 
-#: The link through which the laptop reaches each machine, as seen from its nearer end.
-WAYS = {"gpu1": ("laptop", "gpu1"), "gpu2": ("jump", "gpu2")}
 RESTORED = "the job continues from the copied checkpoint"
 
 
@@ -34,21 +31,6 @@ def slow_laptop(laptop):
     yield laptop
     for way in WAYS.values():
         net.set_link(*way, "up")
-
-
-def lose(machines, name):
-    """Its connections are closed first, so that the launcher need not wait for their silence."""
-    own = {process.pid for process in machines.net.processes(name)}
-    for process in machines.leftovers():
-        if process.pid in own:
-            with suppress(psutil.Error):
-                process.kill()
-    machines.net.set_link(*WAYS[name], "down")
-
-
-def await_copy(laptop, launch):
-    copy = laptop.project / ".anabranch/1/host/copy"
-    launch.until(copy.exists, "the laptop has a checkpoint")
 
 
 def test_a_machine_gets_the_host_and_the_job_survives_its_loss(slow_laptop):

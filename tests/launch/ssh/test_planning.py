@@ -9,12 +9,12 @@ from typer.testing import CliRunner
 
 from anabranch.cli import app
 from anabranch.errors import MachineFailed, UsageError
-from anabranch.launch.ssh import release
+from anabranch.launch.ssh import planning, release
+from anabranch.launch.ssh.connection.address import Address
 from anabranch.launch.ssh.display.screen import LineSplitter
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.machines import probe
-from anabranch.launch.ssh.machines.address import Address
-from anabranch.launch.ssh.plan import local_environment, planning, variables
+from anabranch.launch.ssh.plan import local_environment, variables
 from tests.support.local_environments import environment
 
 

@@ -10,11 +10,11 @@ from anabranch._util import compat
 from anabranch.errors import UsageError
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
-from anabranch.launch.ssh.outputs import results, returned
+from anabranch.launch.ssh.outputs import results
 from anabranch.launch.ssh.outputs.arrivals import versions_of
 from anabranch.launch.ssh.outputs.delivery import Delivery
-from anabranch.launch.ssh.outputs.room import Staging
-from anabranch.launch.ssh.plan import file_choice, project
+from anabranch.launch.ssh.plan import file_choice, project, returned
+from anabranch.launch.ssh.room import Staging
 from tests.support.planned_launch import git, write
 
 PRIVATE_KEY = '{"private_key": "-----BEGIN PRIVATE KEY-----\\n' + "A" * 40 + '"}'

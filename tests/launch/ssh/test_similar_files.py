@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from anabranch.launch.ssh.connection.shell import MachineShell
 from anabranch.launch.ssh.launch_folder import LaunchFolder
-from anabranch.launch.ssh.machines.shell import MachineShell
 from anabranch.launch.ssh.outputs import similar_files
 from tests.support.tools import require, system_path
 

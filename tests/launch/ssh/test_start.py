@@ -9,12 +9,12 @@ import pytest
 
 from anabranch.errors import MachineFailed
 from anabranch.hook import late_url
+from anabranch.launch.ssh import succession
 from anabranch.launch.ssh.host import own_hosting, routes
 from anabranch.launch.ssh.host.placement import HostPlacement
 from anabranch.launch.ssh.launch_folder import LaunchFolder
 from anabranch.launch.ssh.machines import probe
 from anabranch.launch.ssh.machines.environment import Installation, Installer
-from anabranch.launch.ssh.plan import succession
 from anabranch.launch.ssh.plan.packages import Packages
 from anabranch.launch.ssh.workers import worker
 from tests.support.network.stand_in_fleet import EPOCHS, Fleet, newest_epoch

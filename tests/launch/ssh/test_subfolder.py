@@ -6,8 +6,8 @@ import pytest
 
 from anabranch.cli.approval import Approval
 from anabranch.cli.saved_options import with_saved_options
-from anabranch.launch.ssh.outputs import returned
-from anabranch.launch.ssh.plan import command, planning
+from anabranch.launch.ssh import planning
+from anabranch.launch.ssh.plan import command, returned
 from anabranch.launch.ssh.plan.project_folders import ProjectFolders
 from tests.support.planned_launch import commit, planned, write
 

@@ -7,7 +7,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from statistics import fmean
 
-from anabranch.job.time_account import TimeAccount
+from anabranch.engines.time_account import TimeAccount
 from anabranch.orchestrator.core.instructions import Merge
 from anabranch.orchestrator.core.job import progress
 from anabranch.queue.protocol.messages import (

@@ -13,15 +13,15 @@ from unittest.mock import patch
 
 import torch
 
+from anabranch.engines.optimizer.response import response_of
 from anabranch.errors import UsageError
-from anabranch.frontends.unchanged_loop import hooks
-from anabranch.frontends.unchanged_loop.membership import admission, member
-from anabranch.frontends.unchanged_loop.membership.link import LoopStatus
+from anabranch.frontends.unchanged_loop import hooks, member
+from anabranch.frontends.unchanged_loop.dealing import turns_of
+from anabranch.frontends.unchanged_loop.link import LoopStatus
+from anabranch.frontends.unchanged_loop.membership import admission
 from anabranch.frontends.unchanged_loop.patches.operations import unobserved
 from anabranch.frontends.unchanged_loop.slicing.slices import limits_for
-from anabranch.frontends.unchanged_loop.turns.dealing import turns_of
 from anabranch.identity.disclosure.schema import check_fact
-from anabranch.job.optimizer.response import response_of
 from anabranch.workers.common import notes
 from tests.support.generated_loops.script import Script
 

@@ -29,7 +29,8 @@ from anabranch._util import compat
 from anabranch.errors import AnabranchError, ConnectionLost, MachineFailed
 from anabranch.hook import earlier_files, late_url, marks
 from anabranch.host.run_setup.run_directory import RunDirectory
-from anabranch.launch.ssh import controller, job_watcher, recovery, release, removal
+from anabranch.launch.ssh import controller, planning, recovery, release, removal
+from anabranch.launch.ssh.connection.address import LOCAL
 from anabranch.launch.ssh.context import opened
 from anabranch.launch.ssh.display.activity import MachineActivity
 from anabranch.launch.ssh.host import host_backup, host_copy, host_process, own_hosting, relocation, routes, survivors
@@ -37,11 +38,10 @@ from anabranch.launch.ssh.inputs import distribution, proposal, transfers, watch
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
 from anabranch.launch.ssh.machines import machine as machine_module
 from anabranch.launch.ssh.machines import occupation, probe, remote_process
-from anabranch.launch.ssh.machines.address import LOCAL
 from anabranch.launch.ssh.machines.environment import Installation
 from anabranch.launch.ssh.machines.remote_process import ProcessExit, RemoteProcess
 from anabranch.launch.ssh.outputs import collection, mirror, results, retrieval
-from anabranch.launch.ssh.plan import local_environment, planning
+from anabranch.launch.ssh.plan import local_environment
 from anabranch.launch.ssh.plan.project_folders import ProjectFolders
 from anabranch.launch.ssh.remote import (
     deletion,
@@ -59,7 +59,7 @@ from anabranch.launch.ssh.remote import (
     view,
     written_files,
 )
-from anabranch.launch.ssh.workers import pool, worker, worker_route
+from anabranch.launch.ssh.workers import job_watcher, pool, worker, worker_route
 from anabranch.queue.client.url import RunUrl
 from tests.support.local_environments import environment
 

@@ -10,7 +10,8 @@ from types import SimpleNamespace
 
 import torch
 
-from anabranch.job.evaluation import costs, division, meeting, parts
+from anabranch.engines import meeting
+from anabranch.engines.job_worker.evaluation import costs, division, parts
 
 _PART = re.compile(r", (claim|part) \w+ (\d+)$")
 FIRST, SECOND = 1, 2

@@ -20,7 +20,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from anabranch.job import step_clock
+from anabranch.engines import step_clock
 from tests.support.training import standin
 
 DEVICE = "standin:0"

@@ -1,6 +1,6 @@
 """The checks of a loss, as a worker with one rank makes them."""
 
-from anabranch.job.loss_checks import LossChecks
+from anabranch.engines.loss_checks import LossChecks
 from anabranch.workers.sampling.order import BatchOrder
 
 

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import torch
 from torch.utils.data import DataLoader
 
+from anabranch.engines.job_worker.progress import EpochPosition
+from anabranch.engines.optimizer.step import OptimizerStep
 from anabranch.errors import BlobMissing
 from anabranch.identity.disclosure.schema import check_fact
-from anabranch.job.optimizer.step import OptimizerStep
-from anabranch.job.progress import EpochPosition
 from anabranch.queue.protocol.messages import pack, unpack
 from anabranch.workers.common.notice import ShutdownNotice
 

@@ -84,13 +84,13 @@ def give_every_worker(monkeypatch, *, part):
 def estimate_usual_norms(monkeypatch):
     """Give each part exactly the usual ratio to its step's norm, whatever the other parts are."""
     monkeypatch.setattr(
-        "anabranch.job.optimizer.step_norm.StepNorm.estimate", lambda _, norm, share, ratio: norm / ratio
+        "anabranch.engines.optimizer.step_norm.StepNorm.estimate", lambda _, norm, share, ratio: norm / ratio
     )
 
 
 def measure_pure_noise(monkeypatch):
     """Make each measurement find that gradients are all noise, so that half of a batch has √2 times the norm."""
     monkeypatch.setattr(
-        "anabranch.job.optimizer.gradient_noise.GradientNoise._measure",
+        "anabranch.engines.optimizer.gradient_noise.GradientNoise._measure",
         lambda noise, *_: setattr(noise, "scale", 1e9),
     )

@@ -9,10 +9,10 @@ from anabranch.frontends.unchanged_loop.evidence.examination import WINDOW_BATCH
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence
 from anabranch.frontends.unchanged_loop.patches.backward import watch_backward
 from anabranch.frontends.unchanged_loop.patches.operations import unobserved
+from anabranch.frontends.unchanged_loop.patches.stand_ins import StandIn
+from anabranch.frontends.unchanged_loop.repetition.draws import RandomStates
 from anabranch.frontends.unchanged_loop.repetition.replay import Replay
-from anabranch.frontends.unchanged_loop.repetition.stand_ins import StandIn
 from anabranch.frontends.unchanged_loop.states import TrackedBatch
-from anabranch.frontends.unchanged_loop.turns.draws import RandomStates
 
 BATCH = 3
 TURNS = [1] * WINDOW_BATCHES + [1, 0] * 12  # So many repetitions show whether they save anything.

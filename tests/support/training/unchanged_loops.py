@@ -21,8 +21,8 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
-from anabranch.frontends.unchanged_loop.membership import link
-from anabranch.job import step_clock
+from anabranch.engines import step_clock
+from anabranch.frontends.unchanged_loop import link
 
 BATCH = 32
 EXAMPLE_S = 0.0006
@@ -322,7 +322,7 @@ def average_in_a_state_dict():
 
 def ask_for_the_next_job_after(first):
     """Let the host answer that machine first. The script itself cannot wait, since the workers end a job together."""
-    from anabranch.job.selection import _HostInquiry
+    from anabranch.engines.selection import _HostInquiry
 
     ask = _HostInquiry.ask
 

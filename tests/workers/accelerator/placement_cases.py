@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from anabranch.job.step_clock import StepClock
+from anabranch.engines.step_clock import StepClock
 from anabranch.merge.codecs import encode
 from anabranch.workers.member.updates.packed import PackedVersion
 from anabranch.workers.model.packed_store import PackedStore

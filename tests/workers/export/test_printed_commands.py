@@ -11,7 +11,7 @@ from tests.frontends.comparison import runs
 from tests.frontends.comparison.scripts.options import Options
 from tests.frontends.comparison.scripts.recording import digest
 from tests.frontends.comparison.scripts.with_loop import LoopOptions
-from tests.host.jobs.machines import command
+from tests.host.scheduler.machines import command
 from tests.support.up import up
 from tests.support.wait import PATIENCE_S
 

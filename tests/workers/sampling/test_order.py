@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, WeightedRandomSampler
 
+from anabranch.engines.optimizer.fixed_scaling import fixed_factors
+from anabranch.engines.splitting import choose_splitting
 from anabranch.errors import UsageError
-from anabranch.job.optimizer.fixed_scaling import fixed_factors
-from anabranch.job.splitting import choose_splitting
 from anabranch.queue.protocol.messages import JobRecipe
 from anabranch.workers.sampling.order import BatchOrder
 from anabranch.workers.sampling.sources import DatasetSource

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, RandomSampler, Sampler
 
-from anabranch.job.verification import check_order
+from anabranch.engines.verification import check_order
 from anabranch.queue.protocol.messages import JobRecipe
 from anabranch.workers.sampling import passes
 from anabranch.workers.sampling.order import BatchOrder, is_stream

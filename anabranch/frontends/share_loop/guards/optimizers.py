@@ -10,10 +10,10 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from anabranch.engines.job_worker.worker import JobWorker
+from anabranch.engines.refusal import refuse
 from anabranch.frontends.share_loop.guards.script_line import script_line
 from anabranch.frontends.share_loop.step import LoopStep
-from anabranch.job.refusal import refuse
-from anabranch.job.worker import JobWorker
 from anabranch.workers.model.tensors import plain_name, reshard, unwrapped
 
 

@@ -12,11 +12,11 @@ from contextlib import contextmanager
 from operator import is_not
 from typing import Any, NamedTuple
 
+from anabranch.engines.job_worker.worker import JobWorker
+from anabranch.engines.refusal import refuse
 from anabranch.frontends.share_loop.plan import LoopPlan
 from anabranch.frontends.share_loop.step import LoopStep
 from anabranch.identity.disclosure.values import decoded, encoded
-from anabranch.job.refusal import refuse
-from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notes import is_rank_0
 
 Key = tuple[int, str]  # a group's index among those of all optimizers, and the name of its setting

@@ -11,10 +11,10 @@ from typing import Any
 
 import torch
 
+from anabranch.engines.optimizer.step import OptimizerStep
+from anabranch.engines.refusal import refuse
 from anabranch.frontends.share_loop.guards.script_line import script_line
 from anabranch.frontends.share_loop.samples import distance, is_dense, on_host, spread, view
-from anabranch.job.optimizer.step import OptimizerStep
-from anabranch.job.refusal import refuse
 from anabranch.workers.common.patching import replace
 from anabranch.workers.model.tensors import is_sharded
 

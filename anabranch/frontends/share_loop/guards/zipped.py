@@ -9,8 +9,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader, RandomSampler
 
+from anabranch.engines.refusal import refuse
 from anabranch.frontends.share_loop.guards.script_line import script_line
-from anabranch.job.refusal import refuse
 
 
 def partners(batches: object) -> list[Any]:

@@ -14,12 +14,12 @@ from dataclasses import dataclass, field
 
 import torch
 
+from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.frontends.share_loop.samples import on_host, sample
 from anabranch.frontends.share_loop.state.inventory import TensorInventory
 from anabranch.frontends.share_loop.state.variables import Path
 from anabranch.frontends.share_loop.step import LoopStep
 from anabranch.identity.disclosure.references import References
-from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notes import is_rank_0
 
 Pairs = dict[str, tuple[torch.Tensor, torch.Tensor]]  # each tensor of an average, with the model's

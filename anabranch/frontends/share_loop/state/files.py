@@ -17,11 +17,11 @@ from typing import Any
 
 import torch
 
+from anabranch.engines.job_worker.worker import JobWorker
+from anabranch.engines.refusal import refuse
 from anabranch.frontends.share_loop.guards.script_line import script_line
 from anabranch.hook.options import note_about_files
 from anabranch.identity.disclosure.references import References
-from anabranch.job.refusal import refuse
-from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notes import is_rank_0, show
 from anabranch.workers.common.patching import replace
 

@@ -13,14 +13,14 @@ from collections.abc import Callable, Iterable
 from threading import Thread
 from typing import Any
 
+from anabranch.engines.job_worker.result import AVERAGE_WAIT_S, MAX_MISSED_SHARE
+from anabranch.engines.job_worker.worker import JobWorker
+from anabranch.engines.refusal import refuse
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.frontends.share_loop.samples import overwrite
 from anabranch.frontends.share_loop.state.inventory import TensorInventory, VariableEntry
 from anabranch.frontends.share_loop.state.variables import LoopVariables, Path, path_text
 from anabranch.identity.disclosure.references import References
-from anabranch.job.refusal import refuse
-from anabranch.job.result import AVERAGE_WAIT_S, MAX_MISSED_SHARE
-from anabranch.job.worker import JobWorker
 from anabranch.workers.common.notes import is_rank_0, show
 
 log = logging.getLogger("anabranch.worker")

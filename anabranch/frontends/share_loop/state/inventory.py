@@ -11,12 +11,12 @@ from dataclasses import dataclass
 
 import torch
 
+from anabranch.engines.refusal import refuse
 from anabranch.errors import UsageError
 from anabranch.frontends.share_loop.plan import LoopPlan
 from anabranch.frontends.share_loop.samples import distance, on_host, overwrite, preserved, sample, spread
 from anabranch.frontends.share_loop.state.copies import SAMPLED_TENSORS, TensorContainer, WeightCopies
 from anabranch.frontends.share_loop.state.variables import Found, LoopVariables, Path, path_text
-from anabranch.job.refusal import refuse
 
 ROUNDING = 0.01  # the relative change that casting a frozen module, or merging an adapter into it, may leave
 

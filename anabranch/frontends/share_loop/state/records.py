@@ -11,6 +11,7 @@ import zlib
 from typing import Any
 
 from anabranch._util.values import list_some
+from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.frontends.share_loop.guards.settings import SettingsGuard
 from anabranch.frontends.share_loop.plan import LoopPlan
 from anabranch.frontends.share_loop.schedules import Schedules
@@ -23,7 +24,6 @@ from anabranch.frontends.share_loop.state.variables import Found, LoopVariables,
 from anabranch.frontends.share_loop.step import LoopStep
 from anabranch.identity.disclosure.references import References, is_reference
 from anabranch.identity.disclosure.values import described_state, restore_state
-from anabranch.job.worker import JobWorker
 from anabranch.queue.protocol.messages import FACT_LIMIT, pack, unpack
 from anabranch.workers.common.notes import show
 

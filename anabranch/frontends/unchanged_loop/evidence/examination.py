@@ -31,8 +31,8 @@ from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass
 from anabranch.frontends.unchanged_loop.patches.module_calls import Interceptor
 from anabranch.frontends.unchanged_loop.patches.operations import observe_operations, unobserved
 from anabranch.frontends.unchanged_loop.states import Shortcuts, TrackedBatch
+from anabranch.frontends.unchanged_loop.structures import is_dense, tensors_in
 from anabranch.frontends.unchanged_loop.tracking.graphs import leaves_of
-from anabranch.frontends.unchanged_loop.tracking.structures import is_dense, tensors_in
 from anabranch.workers.common.notes import show
 
 WINDOW_BATCHES = 5  # A window of watched batches has at least so many,

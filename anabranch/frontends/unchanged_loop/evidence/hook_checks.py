@@ -13,7 +13,7 @@ from anabranch.frontends.unchanged_loop.evidence.effects import READOUTS, Operat
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence
 from anabranch.frontends.unchanged_loop.patches.module_calls import Interceptor, wrap_hooks
 from anabranch.frontends.unchanged_loop.patches.operations import observed_by, unobserved
-from anabranch.frontends.unchanged_loop.tracking.structures import tensors_in
+from anabranch.frontends.unchanged_loop.structures import tensors_in
 
 
 class HookCheck:

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch.nn.parameter import is_lazy
 
-from anabranch.frontends.unchanged_loop.tracking.structures import PLAIN, is_dense, tensors_in, version_of
+from anabranch.frontends.unchanged_loop.structures import PLAIN, is_dense, tensors_in, version_of
 from anabranch.workers.model.kept_tensors import module_attributes
 
 MAX_ITEMS = 16  # of one container

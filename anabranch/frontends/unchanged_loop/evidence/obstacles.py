@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import Enum
 
+from anabranch.engines.facts import JobFacts
 from anabranch.frontends.unchanged_loop.states import LoopEvent, Shortcuts, after
 from anabranch.hook.brief import brief_run
-from anabranch.job.facts import JobFacts
 from anabranch.workers.common.notes import show
 
 log = logging.getLogger("anabranch.worker")

@@ -9,19 +9,19 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 from torch.utils.data import DataLoader
 
+from anabranch.engines.departure import UNFINISHED
+from anabranch.engines.facts import JobFacts
+from anabranch.engines.optimizer.response import PLAIN_SCHEMA, OptimizerResponse, response_of, summarize
+from anabranch.engines.selection import JobChoice, choice_of, join_job
+from anabranch.engines.verification import check_joined
 from anabranch.errors import UsageError
-from anabranch.frontends.unchanged_loop.membership.link import RunLink
+from anabranch.frontends.unchanged_loop.link import RunLink
 from anabranch.frontends.unchanged_loop.membership.pauses import writing_weights
 from anabranch.frontends.unchanged_loop.patches.loaders import LoaderPass
 from anabranch.frontends.unchanged_loop.slicing.slices import SliceLimits, limits_for
 from anabranch.frontends.unchanged_loop.tracking.registry import Trained, parameters_of
 from anabranch.hook.options import note_unfinished, with_launch_options
 from anabranch.identity.script import Script
-from anabranch.job.departure import UNFINISHED
-from anabranch.job.facts import JobFacts
-from anabranch.job.optimizer.response import PLAIN_SCHEMA, OptimizerResponse, response_of, summarize
-from anabranch.job.selection import JobChoice, choice_of, join_job
-from anabranch.job.verification import check_joined
 from anabranch.queue.protocol.messages import Capacity, JobRecipe, ScriptPace
 from anabranch.workers.common.notes import rank_and_size, show
 from anabranch.workers.model.selection import declared_names

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 
-from anabranch.frontends.unchanged_loop.membership.link import RunLink
+from anabranch.frontends.unchanged_loop.link import RunLink
 
 ARRIVAL_S = 15.0  # No pause waits for a newcomer once this worker has been in the job for so long.
 SPARES_S = 5.0  # All pauses together wait so long for spares that train every batch themselves,

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import math
 
-from anabranch.frontends.unchanged_loop.membership.link import RunLink
+from anabranch.engines.brief_parts import BriefPhases
+from anabranch.frontends.unchanged_loop.dealing import Turns
+from anabranch.frontends.unchanged_loop.link import RunLink
 from anabranch.frontends.unchanged_loop.slicing.slices import SliceLimits
-from anabranch.frontends.unchanged_loop.turns.dealing import Turns
 from anabranch.hook.brief import brief_run
-from anabranch.job.brief_parts import BriefPhases
 
 _PARTNER = -1
 _SLICED_PHASES = (1, 2)

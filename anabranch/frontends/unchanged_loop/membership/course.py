@@ -10,11 +10,11 @@ from __future__ import annotations
 import math
 import time
 
+from anabranch.engines.facts import JobFacts
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Obstacle
-from anabranch.frontends.unchanged_loop.membership.link import RunLink
+from anabranch.frontends.unchanged_loop.link import RunLink
 from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
 from anabranch.frontends.unchanged_loop.turns.skipped_turns import SKIPS_FACT
-from anabranch.job.facts import JobFacts
 
 YOUNG_S = 300.0  # Starting again costs at most so much training.
 SKIPPING_S = 10.0  # A worker that has skipped more batches gets so long to make up for them.

@@ -8,9 +8,11 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import NoReturn
 
+from anabranch.engines.departure import LEAVES_AS_ASKED, UNFINISHED
+from anabranch.engines.selection import note_finish
+from anabranch.frontends.unchanged_loop.catching_up import CatchUp
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Obstacle
 from anabranch.frontends.unchanged_loop.membership.admission import Admitted
-from anabranch.frontends.unchanged_loop.membership.catching_up import CatchUp
 from anabranch.frontends.unchanged_loop.membership.course import Course
 from anabranch.frontends.unchanged_loop.membership.pauses import Pauses
 from anabranch.frontends.unchanged_loop.membership.tracked_job import TrackedLoop
@@ -19,8 +21,6 @@ from anabranch.frontends.unchanged_loop.tracking.interruptions import Interrupti
 from anabranch.hook.brief import brief_run
 from anabranch.hook.options import ask_to_start_again, note_about_files, note_lead, note_unfinished
 from anabranch.hook.trackers.runs import script_runs
-from anabranch.job.departure import LEAVES_AS_ASKED, UNFINISHED
-from anabranch.job.selection import note_finish
 from anabranch.workers.common.notes import show
 from anabranch.workers.model.comparison import ALLOW_VARIABLE, allowed
 

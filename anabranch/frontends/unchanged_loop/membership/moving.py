@@ -11,14 +11,14 @@ import time
 from collections import deque
 from contextlib import ExitStack
 
+from anabranch.engines.move_listener import MoveListener
+from anabranch.engines.selection import ask_moved_host
 from anabranch.errors import MemberRefused
+from anabranch.frontends.unchanged_loop.link import POLL_S, LoopStatus, RunLink
 from anabranch.frontends.unchanged_loop.membership.admission import Admitted
 from anabranch.frontends.unchanged_loop.membership.course import WORKER_FACTS
 from anabranch.frontends.unchanged_loop.membership.ending import LEAD_FACTS
-from anabranch.frontends.unchanged_loop.membership.link import POLL_S, LoopStatus, RunLink
 from anabranch.hook.host_move import Destination, WeightsReport
-from anabranch.job.move_listener import MoveListener
-from anabranch.job.selection import ask_moved_host
 from anabranch.workers.common.notes import show
 from anabranch.workers.member.client import Client
 

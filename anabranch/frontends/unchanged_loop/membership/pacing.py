@@ -7,15 +7,15 @@ from collections.abc import Callable, Iterable
 
 import torch
 
+from anabranch.engines.time_account import TimeAccount
+from anabranch.frontends.unchanged_loop.catching_up import CatchUp
 from anabranch.frontends.unchanged_loop.length.estimate import LengthEstimate
-from anabranch.frontends.unchanged_loop.membership.catching_up import CatchUp
-from anabranch.frontends.unchanged_loop.membership.link import LoopStatus, RunLink
+from anabranch.frontends.unchanged_loop.link import LoopStatus, RunLink
 from anabranch.frontends.unchanged_loop.membership.speed import BatchTimes
 from anabranch.frontends.unchanged_loop.membership.step_timing import StepTiming
 from anabranch.frontends.unchanged_loop.slicing.slices import SliceLimits
 from anabranch.frontends.unchanged_loop.states import TrackedBatch
 from anabranch.frontends.unchanged_loop.stepping.steps import ScaledSteps
-from anabranch.job.time_account import TimeAccount
 from anabranch.queue.protocol.messages import Capacity, ScriptPace
 
 MIN_LEAD_STEPS = 4  # A worker may lead the others by so many of its own steps.

@@ -20,11 +20,11 @@ import torch
 from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.nn.parameter import is_lazy
 
+from anabranch.engines.host_client import RESULT_TIMEOUT_S
+from anabranch.engines.meeting import versions
+from anabranch.engines.time_account import TimeAccount
 from anabranch.errors import AnabranchError
-from anabranch.frontends.unchanged_loop.membership.link import RunLink
-from anabranch.job.evaluation.meeting import versions
-from anabranch.job.host_client import RESULT_TIMEOUT_S
-from anabranch.job.time_account import TimeAccount
+from anabranch.frontends.unchanged_loop.link import RunLink
 from anabranch.workers.common.torch_versions import has_torch
 from anabranch.workers.session.controls import Controls
 

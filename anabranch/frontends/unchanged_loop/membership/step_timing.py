@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 
 import torch
 
+from anabranch.engines.step_clock import StepClock
 from anabranch.frontends.unchanged_loop.membership.speed import BatchTimes
-from anabranch.job.step_clock import StepClock
 
 
 @dataclass

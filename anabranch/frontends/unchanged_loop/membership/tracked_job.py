@@ -6,8 +6,8 @@ import random
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from anabranch.engines.tracked_worker import upload_settings
 from anabranch.frontends.unchanged_loop.membership.admission import Admitted
-from anabranch.job.tracked_worker import upload_settings
 from anabranch.workers.common.notes import show
 
 

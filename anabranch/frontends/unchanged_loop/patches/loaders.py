@@ -20,7 +20,7 @@ from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter as Proces
 from torch.utils.data.dataloader import _SingleProcessDataLoaderIter as PlainIterator
 
 from anabranch.frontends.unchanged_loop.patches.operations import unobserved
-from anabranch.frontends.unchanged_loop.repetition.stand_ins import StandIn
+from anabranch.frontends.unchanged_loop.patches.stand_ins import StandIn
 from anabranch.frontends.unchanged_loop.states import TrackedBatch
 from anabranch.workers.common.patching import replace
 

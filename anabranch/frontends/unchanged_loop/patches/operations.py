@@ -17,7 +17,7 @@ from torch.overrides import TorchFunctionMode
 
 from anabranch.frontends.unchanged_loop.patches.eager import is_in_backward, outside_graphs
 from anabranch.frontends.unchanged_loop.patches.kernels import watch_kernels
-from anabranch.frontends.unchanged_loop.tracking.structures import version_of
+from anabranch.frontends.unchanged_loop.structures import version_of
 from anabranch.workers.model.dataflow import tensors_among
 
 #: It gets the function, its positional and its named arguments, and its result.

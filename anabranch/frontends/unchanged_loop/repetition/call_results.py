@@ -8,7 +8,7 @@ import torch
 from torch.utils._pytree import tree_map_only
 
 from anabranch.frontends.unchanged_loop.evidence.module_state import ModuleAttribute
-from anabranch.frontends.unchanged_loop.tracking.structures import dicts_in, tensors_in
+from anabranch.frontends.unchanged_loop.structures import dicts_in, tensors_in
 
 
 class CallResult(NamedTuple):

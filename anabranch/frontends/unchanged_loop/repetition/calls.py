@@ -15,13 +15,13 @@ from anabranch.frontends.unchanged_loop.evidence.savings import Savings
 from anabranch.frontends.unchanged_loop.evidence.state_reads import AttributeRole
 from anabranch.frontends.unchanged_loop.patches.module_calls import Interceptor
 from anabranch.frontends.unchanged_loop.repetition.call_results import BeforeCall, CallResult, cut_graphs
+from anabranch.frontends.unchanged_loop.repetition.draws import RandomStates
 from anabranch.frontends.unchanged_loop.repetition.other_data import OtherData
 from anabranch.frontends.unchanged_loop.repetition.recomputations import Recomputations
 from anabranch.frontends.unchanged_loop.repetition.recorded_calls import CallInputs, CallSignature, RecordedCall
 from anabranch.frontends.unchanged_loop.repetition.records import CallRecords
 from anabranch.frontends.unchanged_loop.repetition.summaries import Summaries
-from anabranch.frontends.unchanged_loop.tracking.structures import tensors_in
-from anabranch.frontends.unchanged_loop.turns.draws import RandomStates
+from anabranch.frontends.unchanged_loop.structures import tensors_in
 
 
 class ReplayMode(Enum):

@@ -14,7 +14,7 @@ from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence
 from anabranch.frontends.unchanged_loop.patches.eager import outside_graphs
 from anabranch.frontends.unchanged_loop.patches.module_calls import Interceptor
 from anabranch.frontends.unchanged_loop.repetition.recorded_calls import CallSignature, RecordedCall, inputs_of
-from anabranch.frontends.unchanged_loop.tracking.structures import tensors_in
+from anabranch.frontends.unchanged_loop.structures import tensors_in
 
 
 class Recomputations:

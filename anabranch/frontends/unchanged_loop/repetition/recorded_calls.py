@@ -10,8 +10,8 @@ import numpy as np
 import torch
 from torch.utils._pytree import tree_leaves
 
-from anabranch.frontends.unchanged_loop.tracking.structures import PLAIN, is_dense, tensors_in, with_tensors
-from anabranch.frontends.unchanged_loop.turns.draws import RandomState
+from anabranch.frontends.unchanged_loop.repetition.draws import RandomState
+from anabranch.frontends.unchanged_loop.structures import PLAIN, is_dense, tensors_in, with_tensors
 
 MAX_DEVICE_ELEMENTS = 128  # A GPU's smallest allocation holds so many.
 ANCHOR = "_anabranch_anchor"  # This attribute marks the leaf that stands for the weights behind a repeated output.

@@ -9,8 +9,8 @@ from typing import Any
 
 import torch
 
+from anabranch.frontends.unchanged_loop.repetition.draws import RandomState
 from anabranch.frontends.unchanged_loop.repetition.recorded_calls import CallSignature, RecordedCall
-from anabranch.frontends.unchanged_loop.turns.draws import RandomState
 
 MAX_RECORD_BYTES = 1 << 28  # Beyond this size, a record takes only the trained calls of the first forward pass.
 MAX_RECORDED_CALLS = 4096

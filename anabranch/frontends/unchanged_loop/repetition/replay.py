@@ -23,6 +23,7 @@ from anabranch.frontends.unchanged_loop.patches.eager import outside_graphs
 from anabranch.frontends.unchanged_loop.patches.module_calls import Interceptor, ModuleCalls
 from anabranch.frontends.unchanged_loop.repetition.call_results import CallResult
 from anabranch.frontends.unchanged_loop.repetition.calls import BatchCalls, RealCall, ReplayMode, ScriptCall
+from anabranch.frontends.unchanged_loop.repetition.draws import RandomStates
 from anabranch.frontends.unchanged_loop.repetition.recorded_calls import (
     ANCHOR,
     CallInputs,
@@ -31,9 +32,8 @@ from anabranch.frontends.unchanged_loop.repetition.recorded_calls import (
     link_to,
 )
 from anabranch.frontends.unchanged_loop.repetition.records import CallRecords
+from anabranch.frontends.unchanged_loop.structures import tensors_in
 from anabranch.frontends.unchanged_loop.tracking.graphs import leaves_of
-from anabranch.frontends.unchanged_loop.tracking.structures import tensors_in
-from anabranch.frontends.unchanged_loop.turns.draws import RandomStates
 
 FIRST_CHECKS = 8  # So many repetitions are compared with their records at first.
 CHECK_INTERVAL = 16  # After those, one in so many is compared, since that waits for the device.

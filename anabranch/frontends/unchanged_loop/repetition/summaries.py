@@ -26,7 +26,7 @@ from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence, Obst
 from anabranch.frontends.unchanged_loop.evidence.origins import MAX_SUMMARY
 from anabranch.frontends.unchanged_loop.patches.operations import is_in_kernel
 from anabranch.frontends.unchanged_loop.repetition.other_data import OtherData
-from anabranch.frontends.unchanged_loop.tracking.structures import is_dense
+from anabranch.frontends.unchanged_loop.structures import is_dense
 from anabranch.workers.model.kept_tensors import memory_of
 
 MAX_NUMBERS = 2048

@@ -6,7 +6,7 @@ import threading
 from typing import Any
 
 from anabranch.frontends.unchanged_loop.evidence.examination import Examination
-from anabranch.frontends.unchanged_loop.membership.link import LoopStatus
+from anabranch.frontends.unchanged_loop.link import LoopStatus
 from anabranch.frontends.unchanged_loop.patches.loaders import LoaderPass
 from anabranch.frontends.unchanged_loop.slicing.slice_check import SliceCheck, SliceObstacle
 from anabranch.frontends.unchanged_loop.slicing.slices import SliceLimits, Slicer

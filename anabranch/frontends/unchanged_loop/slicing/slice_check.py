@@ -7,11 +7,11 @@ from enum import Enum
 import torch
 from torch.nn.modules.loss import CrossEntropyLoss, NLLLoss
 
+from anabranch.engines.facts import JobFacts
 from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass
 from anabranch.frontends.unchanged_loop.slicing.declaration import DeclarationVerdict, LossCheck
 from anabranch.frontends.unchanged_loop.slicing.loss_terms import LossTerm, divisors_of, terms_of
 from anabranch.frontends.unchanged_loop.states import TrackedBatch
-from anabranch.job.facts import JobFacts
 from anabranch.workers.common.notes import show
 
 FIRST_READINGS = 8  # The graphs of so many losses are read at first.

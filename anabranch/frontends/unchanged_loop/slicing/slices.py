@@ -11,7 +11,7 @@ from typing import NamedTuple
 import torch
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from anabranch.job.splitting import MIN_BATCH_NORM_EXAMPLES
+from anabranch.engines.splitting import MIN_BATCH_NORM_EXAMPLES
 from anabranch.workers.member.steps.shapes import MAX_SHAPES, ShapeDemand
 
 LARGE_BATCH = 128  # Its slices are multiples of eight, which suits tensor cores.

@@ -17,8 +17,8 @@ from collections import defaultdict
 import numpy as np
 import torch
 
+from anabranch.engines.facts import JobFacts
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence, Obstacle
-from anabranch.job.facts import JobFacts
 from anabranch.workers.common.notes import show
 
 REPAYMENT = 1.25  # the factor on the stride while a worker owes steps

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
+from anabranch.engines.facts import JobFacts
+from anabranch.frontends.unchanged_loop.catching_up import CatchUp
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence, Obstacle
-from anabranch.frontends.unchanged_loop.membership.catching_up import CatchUp
 from anabranch.frontends.unchanged_loop.patches.plateau import replace_plateau_metrics
 from anabranch.frontends.unchanged_loop.tracking.modes import ScriptMode
-from anabranch.job.facts import JobFacts
 
 TOLERANCE = 0.02  # Two GPUs or two moving averages may differ so much in a validation.
 PLATEAU_WAIT_S = 5.0  # A worker that has missed batches waits so long for the value of one that has not.

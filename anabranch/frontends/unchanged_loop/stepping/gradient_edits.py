@@ -17,10 +17,10 @@ from typing import Any
 
 import torch
 
+from anabranch.engines.optimizer.gradient_noise import local_gradient
 from anabranch.frontends.unchanged_loop.patches.operations import unobserved
 from anabranch.frontends.unchanged_loop.patches.rescaling import watch_rescaling
 from anabranch.frontends.unchanged_loop.tracking.registry import parameters_of
-from anabranch.job.optimizer.gradient_noise import local_gradient
 
 FIRST_STEPS = 16  # In so many steps, all gradients of an optimizer are measured and read at once.
 SAMPLED_TENSORS = 8  # Later steps measure so many,

@@ -7,12 +7,12 @@ from typing import Any
 
 import torch
 
+from anabranch.engines.optimizer.response import OptimizerResponse
+from anabranch.engines.optimizer.step import WHOLE, OptimizerStep
 from anabranch.frontends.unchanged_loop.states import LoopEvent, StepState, TrackedBatch, after
 from anabranch.frontends.unchanged_loop.stepping.gradient_edits import GradientEdits
 from anabranch.frontends.unchanged_loop.stepping.strides import Strides
 from anabranch.frontends.unchanged_loop.tracking.registry import parameters_of
-from anabranch.job.optimizer.response import OptimizerResponse
-from anabranch.job.optimizer.step import WHOLE, OptimizerStep
 
 
 class ScaledSteps:

@@ -1,4 +1,4 @@
-"""Scales the optimizers' steps for this worker's share of the examples, as in other jobs (`job/optimizer/`).
+"""Scales the optimizers' steps for this worker's share of the examples, as in other jobs (`engines/optimizer/`).
 
 The merge takes a weighted mean, so each worker's update must estimate the script's whole progress. A worker that
 trains a quarter of the batches therefore makes each of them count four times. With an accumulation of 4, it
@@ -14,14 +14,14 @@ from statistics import fmean
 
 import torch
 
+from anabranch.engines.optimizer.rate_decay import RateDecay
+from anabranch.engines.optimizer.response import OptimizerResponse
+from anabranch.engines.optimizer.scale_invariance import ScaleInvariance
+from anabranch.engines.optimizer.scaling import Factors, Scaling, exchange_tuned_rates
+from anabranch.engines.optimizer.step import WHOLE, BatchPart
+from anabranch.engines.optimizer.stride_damping import StrideDamping
+from anabranch.engines.optimizer.transient_signal import TransientSignal
 from anabranch.frontends.unchanged_loop.tracking.registry import parameters_of
-from anabranch.job.optimizer.rate_decay import RateDecay
-from anabranch.job.optimizer.response import OptimizerResponse
-from anabranch.job.optimizer.scale_invariance import ScaleInvariance
-from anabranch.job.optimizer.scaling import Factors, Scaling, exchange_tuned_rates
-from anabranch.job.optimizer.step import WHOLE, BatchPart
-from anabranch.job.optimizer.stride_damping import StrideDamping
-from anabranch.job.optimizer.transient_signal import TransientSignal
 from anabranch.queue.protocol.messages import Capacity, JobStatus
 
 NOISE_REST_STEPS = 32  # These loops have many short steps, for which sampling the gradients is a noticeable cost.

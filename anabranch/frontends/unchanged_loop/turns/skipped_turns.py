@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections import deque
 
-from anabranch.frontends.unchanged_loop.membership.link import RunLink
+from anabranch.engines.facts import JobFacts
+from anabranch.frontends.unchanged_loop.dealing import Dealer
+from anabranch.frontends.unchanged_loop.link import RunLink
 from anabranch.frontends.unchanged_loop.patches.memory_errors import MemoryErrors
 from anabranch.frontends.unchanged_loop.states import BatchState, TrackedBatch
 from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
-from anabranch.frontends.unchanged_loop.turns.dealing import Dealer
-from anabranch.job.facts import JobFacts
 from anabranch.workers.common.notes import show
 
 SKIPS_FACT = "skipped turns of worker"

@@ -17,19 +17,19 @@ from typing import Any
 
 import torch
 
+from anabranch.frontends.unchanged_loop.dealing import Dealer, DealtBatch, further_indices
 from anabranch.frontends.unchanged_loop.evidence.examination import WINDOW_BATCHES, Examination
-from anabranch.frontends.unchanged_loop.membership.link import RunLink
+from anabranch.frontends.unchanged_loop.link import RunLink
 from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass
 from anabranch.frontends.unchanged_loop.patches.loaders import LoaderPass
+from anabranch.frontends.unchanged_loop.patches.stand_ins import cloned
 from anabranch.frontends.unchanged_loop.repetition.replay import Replay
-from anabranch.frontends.unchanged_loop.repetition.stand_ins import cloned
 from anabranch.frontends.unchanged_loop.states import BatchContent, BatchState, Shortcuts, TrackedBatch
 from anabranch.frontends.unchanged_loop.stepping.accounts import StepAccounts
+from anabranch.frontends.unchanged_loop.structures import with_tensors
 from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
 from anabranch.frontends.unchanged_loop.tracking.graphs import nodes_of
 from anabranch.frontends.unchanged_loop.tracking.modes import ScriptMode
-from anabranch.frontends.unchanged_loop.tracking.structures import with_tensors
-from anabranch.frontends.unchanged_loop.turns.dealing import Dealer, DealtBatch, further_indices
 from anabranch.frontends.unchanged_loop.turns.running_statistics import RunningStatistics
 from anabranch.frontends.unchanged_loop.turns.skipped_turns import SkippedTurns
 from anabranch.workers.sampling.examples import leaves

@@ -22,10 +22,10 @@ from anabranch._util.values import size_text
 from anabranch.checkpoints.location import MANIFEST
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.launch.ssh.background_transfers import MergeWaits, TransferPacer
+from anabranch.launch.ssh.connection.subprocesses import read_report, write
 from anabranch.launch.ssh.machines.machine import Machine
-from anabranch.launch.ssh.machines.subprocesses import read_report, write
-from anabranch.launch.ssh.outputs.room import NoRoomHere
 from anabranch.launch.ssh.remote import host_files
+from anabranch.launch.ssh.room import NoRoomHere
 
 LINK_SHARE = 0.5
 SPARE_BYTES = 200e6  # of this machine's disk, which a copy leaves free

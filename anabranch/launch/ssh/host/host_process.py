@@ -18,11 +18,12 @@ from anabranch._util.loops import end_tasks, run_beside
 from anabranch.errors import AnabranchError, ConnectionLost, MachineFailed, ServerError
 from anabranch.host.run_setup.run_directory import LOOPBACK
 from anabranch.host.services import local_socket
+from anabranch.launch.ssh.connection.address import LOCAL
+from anabranch.launch.ssh.connection.shell import DISK_FULL
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.display import page_port
 from anabranch.launch.ssh.holdings import HOST_FOLDER, host_folder
 from anabranch.launch.ssh.host.routes import free_port
-from anabranch.launch.ssh.machines.address import LOCAL
 from anabranch.launch.ssh.machines.environment import Installation
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.remote_process import (
@@ -31,7 +32,6 @@ from anabranch.launch.ssh.machines.remote_process import (
     RemoteProcess,
     StartRequest,
 )
-from anabranch.launch.ssh.machines.shell import DISK_FULL
 from anabranch.launch.ssh.remote import host_files, log_only
 from anabranch.queue.client.url import RunUrl
 

@@ -8,9 +8,9 @@ from typing import Any
 
 from anabranch._util.values import duration_text
 from anabranch.host.run_setup.run_directory import LOOPBACK
+from anabranch.launch.ssh.connection.address import bracketed
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.host import host_process, routes
-from anabranch.launch.ssh.machines.address import bracketed
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.remote import relay
 from anabranch.queue.client.url import RELAY_ADDRESS, RunUrl

@@ -24,11 +24,11 @@ from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch.errors import MachineFailed
 from anabranch.host.run_setup.run_directory import LOOPBACK
+from anabranch.launch.ssh.connection.shell import MachineShell
+from anabranch.launch.ssh.connection.subprocesses import read_report, write
 from anabranch.launch.ssh.host import placement
 from anabranch.launch.ssh.host.placement import Candidate, HostPlacement, Link
 from anabranch.launch.ssh.machines.machine import Machine
-from anabranch.launch.ssh.machines.shell import MachineShell
-from anabranch.launch.ssh.machines.subprocesses import read_report, write
 from anabranch.launch.ssh.remote import filler
 
 LATE_S = 1.0  # for the other machines to answer, after the first

@@ -1,6 +1,6 @@
 """The scripts that keep running when the host moves, which are unchanged loops and trainers.
 
-`job/move_listener.py` is the scripts' side.
+`engines/move_listener.py` is the scripts' side.
 """
 
 from __future__ import annotations

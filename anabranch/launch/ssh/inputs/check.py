@@ -26,10 +26,9 @@ from anabranch.hook.machine_paths import is_weights
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.inputs import copies, settings_text
 from anabranch.launch.ssh.inputs.copies import Counterpart
-from anabranch.launch.ssh.inputs.named_paths import belongs_to_machine, is_crowded
 from anabranch.launch.ssh.machines.machine import Machine
-from anabranch.launch.ssh.outputs import returned
-from anabranch.launch.ssh.plan import variables
+from anabranch.launch.ssh.plan import returned, variables
+from anabranch.launch.ssh.plan.named_paths import belongs_to_machine, is_crowded
 from anabranch.launch.ssh.plan.secret_files import is_key
 from anabranch.launch.ssh.remote import sought
 

@@ -14,10 +14,10 @@ from pathlib import Path
 from anabranch.hook.file_stamps import files_in, stamp
 from anabranch.hook.machine_paths import is_librarys_name, is_weights
 from anabranch.launch.ssh import ownership
-from anabranch.launch.ssh.inputs.named_paths import NamedPath
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
-from anabranch.launch.ssh.outputs import returned
+from anabranch.launch.ssh.plan import returned
 from anabranch.launch.ssh.plan.command import paths_in
+from anabranch.launch.ssh.plan.named_paths import NamedPath
 from anabranch.launch.ssh.plan.project_folders import ProjectFolders
 
 MAX_SEARCHED_FILES = 2000  # of each ignored folder

@@ -11,9 +11,9 @@ from pathlib import Path
 from anabranch._util.values import count_text, list_some, size_text
 from anabranch.hook.file_layout import is_within
 from anabranch.hook.file_stamps import files_in
-from anabranch.launch.ssh.inputs.named_paths import NamedPath, topmost
 from anabranch.launch.ssh.launch_folder import LaunchPlan
 from anabranch.launch.ssh.phrases import printable
+from anabranch.launch.ssh.plan.named_paths import NamedPath, topmost
 from anabranch.launch.ssh.plan.project import Project
 from anabranch.launch.ssh.remote.folder import ancestry
 

@@ -17,8 +17,12 @@ from pathlib import Path
 
 from anabranch.hook.file_layout import is_within
 from anabranch.hook.file_stamps import files_in
+from anabranch.launch.ssh.connection.address import LOCAL
 from anabranch.launch.ssh.inputs import earlier_outputs, settings_text, tool_settings
-from anabranch.launch.ssh.inputs.named_paths import (
+from anabranch.launch.ssh.inputs.settings_text import LISTS, SETTINGS, WRAPPERS, Value
+from anabranch.launch.ssh.plan import command as commands
+from anabranch.launch.ssh.plan import file_choice, variables
+from anabranch.launch.ssh.plan.named_paths import (
     Inputs,
     NamedPath,
     Spelling,
@@ -26,10 +30,6 @@ from anabranch.launch.ssh.inputs.named_paths import (
     is_crowded,
     topmost,
 )
-from anabranch.launch.ssh.inputs.settings_text import LISTS, SETTINGS, WRAPPERS, Value
-from anabranch.launch.ssh.machines.address import LOCAL
-from anabranch.launch.ssh.plan import command as commands
-from anabranch.launch.ssh.plan import file_choice, variables
 from anabranch.launch.ssh.plan.project_folders import ProjectFolders
 from anabranch.launch.ssh.plan.secret_files import is_key
 from anabranch.launch.ssh.remote.folder import ancestry

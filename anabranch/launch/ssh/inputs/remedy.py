@@ -10,8 +10,8 @@ from anabranch._util.values import list_some
 from anabranch.hook.file_layout import is_within
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.inputs.check import Findings
-from anabranch.launch.ssh.inputs.named_paths import is_crowded, topmost
 from anabranch.launch.ssh.phrases import option
+from anabranch.launch.ssh.plan.named_paths import is_crowded, topmost
 from anabranch.launch.ssh.remote.folder import ancestry
 
 MAX_SINGLE_PATHS = 2  # Beyond so many in one folder, the remedy names that folder.

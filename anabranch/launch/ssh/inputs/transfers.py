@@ -14,10 +14,10 @@ from typing import Any
 from anabranch._util.loops import run_beside
 from anabranch.errors import MachineFailed
 from anabranch.hook.file_stamps import is_unchanged, stamp
+from anabranch.launch.ssh.connection.subprocesses import parse_report, read_report, write
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.host import routes
 from anabranch.launch.ssh.machines.machine import Machine
-from anabranch.launch.ssh.machines.subprocesses import parse_report, read_report, write
 from anabranch.launch.ssh.remote import peers, store
 from anabranch.launch.ssh.remote.store import PIECE_BYTES, Header
 

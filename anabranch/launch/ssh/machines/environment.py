@@ -24,11 +24,11 @@ from typing import Any
 from anabranch._util.values import list_some
 from anabranch._version import OLDEST_PYTHON
 from anabranch.errors import ConnectionLost, MachineFailed
+from anabranch.launch.ssh.connection.shell import MachineShell
+from anabranch.launch.ssh.connection.subprocesses import last_line, output_of
 from anabranch.launch.ssh.display.activity import MachineActivity
 from anabranch.launch.ssh.machines.login import expanded
 from anabranch.launch.ssh.machines.probe import MachineFacts
-from anabranch.launch.ssh.machines.shell import MachineShell
-from anabranch.launch.ssh.machines.subprocesses import last_line, output_of
 from anabranch.launch.ssh.plan.local_environment import PROBE, PythonEnvironment
 from anabranch.launch.ssh.plan.packages import USABLE_PYTHONS, Packages
 from anabranch.launch.ssh.plan.versions import problem_of

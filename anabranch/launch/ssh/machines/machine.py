@@ -16,14 +16,14 @@ from anabranch._util.loops import run_beside
 from anabranch._util.values import duration_text
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.launch.local import gpus
+from anabranch.launch.ssh.connection.shell import MachineShell
+from anabranch.launch.ssh.connection.subprocesses import last_line
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.display.activity import MachineActivity
 from anabranch.launch.ssh.holdings import HoldingKind, MachineHolding
 from anabranch.launch.ssh.launch_folder import DEFAULT_REMOTE_DIR
 from anabranch.launch.ssh.machines import login, probe
 from anabranch.launch.ssh.machines.environment import Installation, Installer
-from anabranch.launch.ssh.machines.shell import MachineShell
-from anabranch.launch.ssh.machines.subprocesses import last_line
 from anabranch.launch.ssh.remote import folder, store
 
 T = TypeVar("T")

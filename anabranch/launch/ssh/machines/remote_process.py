@@ -14,11 +14,11 @@ from typing import Any
 
 from anabranch._util import compat
 from anabranch._util.loops import end_tasks
+from anabranch.launch.ssh.connection.subprocesses import parse_report, sending_at_death, write
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.display.screen import LineSplitter
 from anabranch.launch.ssh.display.script_bars import ScriptBars
 from anabranch.launch.ssh.machines.machine import Machine
-from anabranch.launch.ssh.machines.subprocesses import parse_report, sending_at_death, write
 from anabranch.launch.ssh.remote import keeper
 
 MAX_RESTARTS = 3  # in a row

@@ -15,13 +15,13 @@ from anabranch._util.values import count_text, size_text
 from anabranch.errors import MachineFailed
 from anabranch.hook import marks
 from anabranch.hook.catch_up_files import STALE_SUFFIX
+from anabranch.launch.ssh.connection.subprocesses import last_line
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines.machine import Machine
-from anabranch.launch.ssh.machines.subprocesses import last_line
 from anabranch.launch.ssh.outputs.arrivals import FileVersion, versions_of
-from anabranch.launch.ssh.outputs.room import NoRoomHere
 from anabranch.launch.ssh.plan.command import paths_in
 from anabranch.launch.ssh.remote import inventory
+from anabranch.launch.ssh.room import NoRoomHere
 
 SPARE_BYTES = 1e6  # of this machine's disk, for the launch's own record
 

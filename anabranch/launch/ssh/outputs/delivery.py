@@ -15,8 +15,9 @@ from anabranch.errors import UsageError
 from anabranch.hook.file_layout import is_within
 from anabranch.hook.file_stamps import copy_with_time, stamp
 from anabranch.hook.machine_paths import is_weights
+from anabranch.launch.ssh import room
 from anabranch.launch.ssh.context import LaunchContext
-from anabranch.launch.ssh.outputs import arrivals, results, room, swap
+from anabranch.launch.ssh.outputs import arrivals, results, swap
 from anabranch.launch.ssh.outputs.arrivals import ArrivalRecord, FileVersion
 from anabranch.launch.ssh.plan.project import MAX_COPIED_FILE_BYTES, Project
 from anabranch.launch.ssh.remote.store import digest_of

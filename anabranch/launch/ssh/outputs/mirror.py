@@ -22,13 +22,13 @@ from anabranch.hook import marks
 from anabranch.hook.catch_up_files import EARLIER_SUFFIX
 from anabranch.hook.machine_paths import is_weights
 from anabranch.launch.ssh.background_transfers import TransferPacer
+from anabranch.launch.ssh.connection.subprocesses import read_report, write
 from anabranch.launch.ssh.context import LaunchContext
-from anabranch.launch.ssh.machines.subprocesses import read_report, write
 from anabranch.launch.ssh.outputs import arrivals, delivery, mirror_order, results, swap
 from anabranch.launch.ssh.outputs.arrivals import FileVersion
-from anabranch.launch.ssh.outputs.room import Staging
 from anabranch.launch.ssh.phrases import printable
 from anabranch.launch.ssh.remote import finished_files
+from anabranch.launch.ssh.room import Staging
 from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState
 from anabranch.queue.protocol.host import ScriptFile
 

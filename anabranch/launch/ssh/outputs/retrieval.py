@@ -30,9 +30,9 @@ from anabranch.launch.ssh.machines.remote_process import MAX_RESTARTS, SETTLE_S
 from anabranch.launch.ssh.outputs import arrivals, collection, delivery, results, similar_files, swap
 from anabranch.launch.ssh.outputs.arrivals import SAME_SAVE_S, Choice, FileVersion
 from anabranch.launch.ssh.outputs.collection import Inventory
-from anabranch.launch.ssh.outputs.room import NoRoomHere, Staging
 from anabranch.launch.ssh.plan.project import OUTSIDE
 from anabranch.launch.ssh.remote import host_files, inventory
+from anabranch.launch.ssh.room import NoRoomHere, Staging
 
 CLEANUP_TIMEOUT_S = 5.0
 

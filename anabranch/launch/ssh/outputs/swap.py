@@ -23,8 +23,9 @@ from pydantic import BaseModel, Field
 from anabranch.errors import UsageError
 from anabranch.hook.file_stamps import is_unchanged
 from anabranch.host.run_setup.run_directory import RunDirectory
+from anabranch.launch.ssh import room
 from anabranch.launch.ssh.launch_folder import LaunchFolder
-from anabranch.launch.ssh.outputs import arrivals, results, room
+from anabranch.launch.ssh.outputs import arrivals, results
 from anabranch.launch.ssh.outputs.arrivals import ArrivalRecord, FileVersion
 from anabranch.launch.ssh.plan.project import OURS, Project
 

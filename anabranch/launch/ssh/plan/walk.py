@@ -12,10 +12,10 @@ from pathlib import Path
 
 from anabranch.hook.file_layout import is_within
 from anabranch.hook.file_stamps import is_environment, stamp
-from anabranch.launch.ssh.outputs.returned import OURS
 from anabranch.launch.ssh.plan.ignore_rules import IgnoreRules
 from anabranch.launch.ssh.plan.project import Project
 from anabranch.launch.ssh.plan.project_folders import ProjectFolders
+from anabranch.launch.ssh.plan.returned import OURS
 from anabranch.launch.ssh.plan.secret_files import SecretSearch, WithheldSecrets, is_key
 from anabranch.launch.ssh.remote.folder import overlaps
 

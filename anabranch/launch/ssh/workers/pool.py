@@ -9,17 +9,17 @@ from typing import Any
 from anabranch._util.loops import end_tasks
 from anabranch.errors import MachineFailed
 from anabranch.launch.ssh.context import LaunchContext
-from anabranch.launch.ssh.display.machine_states import MachineStates
-from anabranch.launch.ssh.display.worker_output import WorkerOutput
 from anabranch.launch.ssh.host.hosting import Hosting
 from anabranch.launch.ssh.inputs.supply import Supply
-from anabranch.launch.ssh.job_watcher import JobWatcher
 from anabranch.launch.ssh.machines.machine import Machine
-from anabranch.launch.ssh.plan.planning import machines_in
+from anabranch.launch.ssh.planning import machines_in
 from anabranch.launch.ssh.remote.keeper import INTERRUPTED_S
 from anabranch.launch.ssh.workers import layout
+from anabranch.launch.ssh.workers.job_watcher import JobWatcher
+from anabranch.launch.ssh.workers.machine_states import MachineStates
 from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState
 from anabranch.launch.ssh.workers.worker_command import LEAVE_S, WorkerSlot
+from anabranch.launch.ssh.workers.worker_output import WorkerOutput
 
 REPORT_S = 10.0  # for a keeper to report that it has killed a script
 GPU_CHECKS_S = 60.0  # for the other machines to find out whether their GPUs work

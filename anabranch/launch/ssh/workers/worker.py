@@ -12,6 +12,7 @@ from anabranch._util.compat import StrEnum
 from anabranch._util.loops import run_all, run_beside
 from anabranch.errors import ConnectionLost, MachineFailed, ServerError
 from anabranch.hook import marks
+from anabranch.launch.ssh.connection.shell import DISK_FULL
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.host.hosting import Hosting
 from anabranch.launch.ssh.inputs.supply import Supply
@@ -25,7 +26,6 @@ from anabranch.launch.ssh.machines.remote_process import (
     RemoteProcess,
     StartRequest,
 )
-from anabranch.launch.ssh.machines.shell import DISK_FULL
 from anabranch.launch.ssh.workers.worker_command import WorkerCommand, WorkerSlot
 from anabranch.launch.ssh.workers.worker_folder import WorkerFolder
 from anabranch.launch.ssh.workers.worker_route import WorkerRoute

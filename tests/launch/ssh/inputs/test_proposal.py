@@ -11,8 +11,9 @@ from typer.testing import CliRunner
 
 from anabranch.cli import app, approval
 from anabranch.errors import UsageError
+from anabranch.launch.ssh import planning
 from anabranch.launch.ssh.inputs import proposal, settings_text
-from anabranch.launch.ssh.plan import file_choice, planning
+from anabranch.launch.ssh.plan import file_choice
 from anabranch.launch.ssh.plan.project_folders import ProjectFolders
 from anabranch.launch.ssh.plan.secret_files import WithheldSecrets
 from tests.support.planned_launch import planned, write

@@ -2,7 +2,7 @@
 
 import pytest
 
-from anabranch.frontends.unchanged_loop.membership.catching_up import CatchUp
+from anabranch.frontends.unchanged_loop.catching_up import CatchUp
 from anabranch.queue.protocol.messages import JobReport
 from tests.support.core.bench import notes
 from tests.support.core.linked_loop import LinkedLoop

@@ -2,7 +2,7 @@
 
 import pytest
 
-from anabranch.job import spares as notices
+from anabranch.engines import spares as notices
 from anabranch.spec import RunSpec, parse_stored
 from benchmarks.quality import job_world
 from tests.support.core.job_fleet import Fleet

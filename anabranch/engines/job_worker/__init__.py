@@ -1,0 +1,1 @@
+"""`JobWorker`, the engine of the trainers and of `share`, with the parts that only it uses."""

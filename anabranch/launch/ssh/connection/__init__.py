@@ -1,0 +1,1 @@
+"""Reaches a machine: its address, and the shell in which commands run there."""
