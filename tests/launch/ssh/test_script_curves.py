@@ -54,6 +54,13 @@ def test_only_finite_scalars_are_read(tmp_path):
     assert points(CurveReader(tmp_path, pytest.fail)) == {"new style": [(1, 0.5), (3, 0.5)]}
 
 
+def test_the_trainers_losses_precede_its_timings(tmp_path):
+    wanted = ["eval/loss", "train/loss", "eval/accuracy", "train/epoch", "eval/runtime", "eval/steps_per_second"]
+    values = [{"tag": tag, "simple_value": 1} for tag in sorted(wanted)]
+    write(tmp_path / NAME, {1: values, 2: values})
+    assert list(points(CurveReader(tmp_path, pytest.fail))) == wanted
+
+
 def test_a_long_curve_keeps_its_ends_and_the_losses_come_first(tmp_path):
     others = [{"tag": f"gradient {layer}", "simple_value": 1} for layer in range(CURVES_ANNOUNCED + 4)]
     write(tmp_path / NAME, losses(range(1000)) | {1000: others, 1001: others})

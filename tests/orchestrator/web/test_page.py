@@ -774,6 +774,9 @@ async def test_the_first_view_shows_every_machine_of_a_launch(browser, run_url, 
 async def test_an_unchanged_loop_shows_examples_and_its_files(browser, run_url, run_name, host, monkeypatch) -> None:
     host["script_files"] = [
         {"name": "out/epoch_7.pt", "size_bytes": 440e6, "age_s": 12.5, "has_arrived": False},
+        {"name": "out/checkpoint-1400/rng_state.pth", "size_bytes": 1e6, "age_s": 20, "has_arrived": True},
+        {"name": "out/checkpoint-1400/model.safetensors", "size_bytes": 2e6, "age_s": 21, "has_arrived": False},
+        {"name": "version_0/epoch=1-step=40.ckpt", "size_bytes": 5e6, "age_s": 30, "has_arrived": True},
         {"name": EVIL, "size_bytes": 9, "age_s": 600, "has_arrived": True},
     ]
     job = {"stage": "training", "step": 700, "steps": None, "batch": 64, "batches": {}, "spares": []}
@@ -794,6 +797,8 @@ async def test_an_unchanged_loop_shows_examples_and_its_files(browser, run_url, 
             await shown.until("#script-curves-note", "2 more curves")
             assert await shown.rows("#script-files tr") == [
                 "out/epoch_7.pt 440 MB 12.5 s not yet",
+                "Step 1,400: out/checkpoint-1400/ 3.00 MB 20.0 s not yet",
+                "Step 40: version_0/epoch=1-step=40.ckpt 5.00 MB 30.0 s yes",
                 f"{EVIL} 9 B 10 min yes",
             ]
             assert await shown.page.is_hidden("#checkpoints-empty")

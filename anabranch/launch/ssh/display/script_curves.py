@@ -16,7 +16,13 @@ from anabranch.queue.protocol.host import CURVE_POINTS, CURVES_ANNOUNCED, Script
 READ_INTERVAL_S = 5.0
 MAX_EVENTS = 20_000  # of one file at a time, since the launcher cannot exit while a thread reads
 
-_IMPORTANT = re.compile(r"loss|acc|val(?!ue)|test|metric|reward", re.IGNORECASE)
+_RESULTS = re.compile(r"acc|val(?!ue)|test|metric|reward", re.IGNORECASE)
+_TIMINGS = re.compile(r"time|per_sec|throughput|speed", re.IGNORECASE)
+
+
+def _rank(tag: str) -> tuple[bool, ...]:
+    """Return a key that sorts the losses first, then other results, and the timings last."""
+    return "loss" not in tag.lower(), bool(_TIMINGS.search(tag)), not _RESULTS.search(tag)
 
 
 class _ThinnedCurve:
@@ -88,7 +94,7 @@ class CurveReader:
     def _summary(self) -> ScriptCurves:
         points = {key: curve.points() for key, curve in self._by_tag_and_folder.items()}
         drawable = [key for key in points if len(points[key]) > 1]
-        drawable.sort(key=lambda key: (not _IMPORTANT.search(key[0]), key))
+        drawable.sort(key=lambda key: (_rank(key[0]), key))
         shown = [
             ScriptCurve(tag=tag, folder=folder, points=points[tag, folder])
             for tag, folder in drawable[:CURVES_ANNOUNCED]

@@ -6,6 +6,9 @@ import { isFinished } from "./known.js";
 import { isUnchangedLoop } from "./units.js";
 
 const LISTED_SHARES = 8;
+const ANNOUNCED_FILES = 10; // FILES_ANNOUNCED in queue/protocol/host.py
+const CHECKPOINT_FOLDER = /^.*(checkpoint|ckpt|epoch|step)[-_=]?\d+\//;
+const STEP_IN_NAME = /^.*(?:step[-_=]?|checkpoint-(?=\d+\/))(\d+)/; // The number in `checkpoint_7.pt` may be an epoch.
 
 export function drawJob(s) {
   if (!s.members) return;
@@ -74,9 +77,29 @@ function drawSamples(samples) {
     () => make("li", {}, make("strong", { class: "isolate" }), make("p", { class: "muted" }), make("p", { class: "isolate" })), fill);
 }
 
+/** Return the script's checkpoints, newest first. The files of a folder such as `checkpoint-140` form one. */
+function scriptCheckpoints(files) {
+  const groups = new Map();
+  for (const file of files) {
+    const name = file.name.match(CHECKPOINT_FOLDER)?.[0] ?? file.name;
+    groups.set(name, [...groups.get(name) ?? [], file]);
+  }
+  const checkpoints = [...groups].map(([name, parts]) => ({
+    name,
+    step: name.match(STEP_IN_NAME)?.[1],
+    size: parts.reduce((sum, part) => sum + part.size_bytes, 0),
+    age: Math.min(...parts.map((part) => part.age_s)),
+    hasArrived: parts.every((part) => part.has_arrived),
+  }));
+  // The host learns only the newest files, so the oldest folder may lack some.
+  const mayBeCut = files.length >= ANNOUNCED_FILES && checkpoints.length > 1 && checkpoints.at(-1).name.endsWith("/");
+  return mayBeCut ? checkpoints.slice(0, -1) : checkpoints;
+}
+
 function drawScriptFiles(files) {
   $("script-files").parentNode.hidden = !files.length;
-  const rows = files.map((one) => [one.name, bytes(one.size_bytes), duration(Math.max(1, one.age_s)), one.has_arrived ? "yes" : "not yet"]);
+  const rows = scriptCheckpoints(files).map(({ name, step, size, age, hasArrived }) =>
+    [step ? `Step ${whole(Number(step))}: ${name}` : name, bytes(size), duration(Math.max(1, age)), hasArrived ? "yes" : "not yet"]);
   keyed($("script-files"), rows, (_, index) => index,
     () => make("tr", {}, make("td", { class: "isolate" }), make("td", { class: "number" }), make("td", { class: "number" }), make("td")), fill);
 }
