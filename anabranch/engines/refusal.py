@@ -6,13 +6,13 @@ import logging
 from functools import cache
 
 from anabranch.errors import UsageError
-from anabranch.workers.model.comparison import ALLOW_VARIABLE, allowed
+from anabranch.workers.model.comparison import ALLOW_VARIABLE, allows_differences
 
 log = logging.getLogger("anabranch.worker")
 
 
 def refuse(problem: str) -> None:
-    if not allowed(False):
+    if not allows_differences(False):
         raise UsageError(f"{problem}. To continue all the same, set {ALLOW_VARIABLE}=1")
     _warn_once(problem)
 

@@ -43,7 +43,7 @@ from anabranch.workers.common.notes import is_rank_0, keep_warnings_apart, rank_
 from anabranch.workers.distributed.ranks import Ranks
 from anabranch.workers.joining import start_session
 from anabranch.workers.member.registration import name_for
-from anabranch.workers.model.comparison import allowed
+from anabranch.workers.model.comparison import allows_differences
 from anabranch.workers.model.description import full_description
 from anabranch.workers.model.optimizer_copies import Optimizers, optimizers_of
 from anabranch.workers.model.tensors import Selection
@@ -101,7 +101,7 @@ def join_job(
     """Like `join`, for the job that the host assigns to this script. Waits while another job is running."""
     keep_warnings_apart()
     url = brief_run.own_url() or url
-    choice = JobChoice(allowed(options.get("allow_differences", False)))
+    choice = JobChoice(allows_differences(options.get("allow_differences", False)))
     # The default group may be NCCL's, which times out and uses a GPU that the script may not have chosen.
     ranks = Ranks(None) if rank_and_size()[1] > 1 else None
     answer: _Assignment | AnabranchError | None = None
@@ -158,7 +158,7 @@ def _show_outline_and_exit(
 
 def choice_of(session: Participation) -> JobChoice:
     """A loop over `anabranch.Job` has joined without asking the host."""
-    return _choices.pop(session, None) or JobChoice(allowed(False))
+    return _choices.pop(session, None) or JobChoice(allows_differences(False))
 
 
 def forget_jobs() -> None:

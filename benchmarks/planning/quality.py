@@ -41,10 +41,10 @@ class Quality:
     def discount(self, done: float) -> float:
         """Return the highest that is allowed once this share of the job is done."""
         facts = _facts(self._job, done)
-        discount = stride.allowed(facts, self._oversize, self._weights, self._inner_steps)
+        discount = stride.allowed_discount(facts, self._oversize, self._weights, self._inner_steps)
         if self._has_larger_parts and not self._job.takes_long_strides:
-            discount = min(discount, stride.cautious(facts, self._oversize))
-        return max(discount, stride.least(facts, "turns" if self._job.is_loop else "parts", self._oversize))
+            discount = min(discount, stride.cautious_discount(facts, self._oversize))
+        return max(discount, stride.least_discount(facts, "turns" if self._job.is_loop else "parts", self._oversize))
 
     def excess(self, discount: float) -> float:
         """Return how many times more often the workers would have to merge."""

@@ -37,7 +37,7 @@ def test_sgd_near_its_highest_rate_ends_as_alone_only_with_an_earned_stride(monk
     limit = 1.05 * alone(script, 0).loss
     assert in_turn(script, 0, [1] * 4).loss < limit
     monkeypatch.setattr(EarnedStride, "advance", lambda *_: 4.0)
-    monkeypatch.setattr("anabranch.orchestrator.planning.stride.of_turns", lambda *_: 1.0)
+    monkeypatch.setattr("anabranch.orchestrator.planning.stride.discount_of_turns", lambda *_: 1.0)
     assert not in_turn(script, 0, [1] * 4).loss < limit
 
 

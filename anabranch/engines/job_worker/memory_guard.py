@@ -19,7 +19,7 @@ from anabranch.engines.refusal import refuse
 from anabranch.hook.brief import brief_run
 from anabranch.identity.script import Script
 from anabranch.workers.common.torch_versions import without_compilation
-from anabranch.workers.model.comparison import allowed
+from anabranch.workers.model.comparison import allows_differences
 from anabranch.workers.model.dataflow import UNNAMED, Dataflow
 from anabranch.workers.model.kept_tensors import Kept, Versions, kept_tensors
 from anabranch.workers.sampling.examples import leaves
@@ -84,7 +84,7 @@ class MemoryGuard:
         self._search = MemorySearch(holds.get("the module", model), holds.get("the trainer"), stack)
         may_carry = _may_carry_state(worker)
         # The override also helps a script that cannot run without compilation.
-        self._is_searching = may_carry and not worker.on_rank_0(lambda: allowed(False))
+        self._is_searching = may_carry and not worker.on_rank_0(lambda: allows_differences(False))
         if may_carry and worker.known(FACT) is not None:
             _claim_job(worker, name)
 

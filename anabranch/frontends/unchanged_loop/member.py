@@ -40,7 +40,7 @@ from anabranch.hook import earlier_files
 from anabranch.hook.brief import brief_run
 from anabranch.hook.options import note_lead
 from anabranch.hook.trackers.runs import script_runs
-from anabranch.workers.model.comparison import allowed
+from anabranch.workers.model.comparison import allows_differences
 
 
 class LoopMember:
@@ -139,7 +139,7 @@ class LoopMember:
     def act_on_harm(self) -> None:
         harm = self._evidence.harm
         self._evidence.harm = None
-        if harm is not None and not allowed(False) and self._course.ask_to_start_again(harm):
+        if harm is not None and not allows_differences(False) and self._course.ask_to_start_again(harm):
             self.ending.start_again_if_asked()
         elif harm is not None:
             self._parts.guards.stop_if_harmed(harm)

@@ -101,12 +101,12 @@ class PlanCost:
     def forecast(self, inner_steps: int) -> PlanForecast:
         job = self._job
         step_s = min(self.steps_s)
-        shortest_stride = max(1.0, self.oversize * stride.cautious(job, self.oversize))
+        shortest_stride = max(1.0, self.oversize * stride.cautious_discount(job, self.oversize))
         real_steps = max(inner_steps, (self.exchange_s + self.situation.network.late_s) / step_s)
         if job.has_paused and job.recipe.is_unchanged_loop:  # Each pause is a merge.
             real_steps = min(real_steps, math.ceil(job.pause_batches / job.accumulation / shortest_stride))
-        least_discount = stride.least(job, self.candidate.mode, self.oversize)
-        discount = max(least_discount, stride.expected(job, self.oversize, self.speeds, real_steps))
+        least_discount = stride.least_discount(job, self.candidate.mode, self.oversize)
+        discount = max(least_discount, stride.expected_discount(job, self.oversize, self.speeds, real_steps))
         workers = drift.equal_workers(self.speeds)
         merges = job.steps / real_steps / max(1.0, self.oversize * discount)
         seconds = self._seconds(discount, real_steps * step_s)

@@ -108,11 +108,11 @@ class _JobPlanner:
         oversize = cost.oversize
         if chosen.mode == "parts":
             _, oversize = progress.divide(job, progress.training(state, spares), chosen.factor)
-        discount = stride.allowed(situation.job, oversize, cost.speeds, state.real_inner_steps)
+        discount = stride.allowed_discount(situation.job, oversize, cost.speeds, state.real_inner_steps)
         if chosen.factor > 1 and not situation.job.gradients.rate_headroom:
             # Their further examples must make up for drift.
-            discount = min(discount, stride.cautious(situation.job, oversize))
-        discount = max(discount, stride.least(situation.job, chosen.mode, oversize))
+            discount = min(discount, stride.cautious_discount(situation.job, oversize))
+        discount = max(discount, stride.least_discount(situation.job, chosen.mode, oversize))
         return JobPlan(
             slices=chosen.shares if chosen.mode == "slices" else {},
             turns=chosen.shares if chosen.mode == "turns" else {},

@@ -27,19 +27,21 @@ def discount(
     """The gain is at most AdaScale's (Johnson et al. 2020). It exceeds √oversize only for a small, known `risk`."""
     if oversize <= TOLERATED_OVERSIZE:
         return 1.0
-    worth: float = oversize**-0.5
+    factor: float = oversize**-0.5
     if response == "linear":
-        worth = min(worth, FRAGILE_GAIN / oversize)
+        factor = min(factor, FRAGILE_GAIN / oversize)
     if response == "linear" and noise is not None:  # A gradient that is half signal may be oscillating already.
         noise = max(0.0, noise - 1)
     if noise is not None and risk is not None:
-        worth += (1 - worth) * noise**2 / (noise**2 + (risk * (oversize - 1)) ** 2)
+        factor += (1 - factor) * noise**2 / (noise**2 + (risk * (oversize - 1)) ** 2)
     if noise is not None:
-        worth = min(worth, (1 + noise) / (oversize + noise))
-    return max(MIN_DISCOUNT, round(worth, 2))
+        factor = min(factor, (1 + noise) / (oversize + noise))
+    return max(MIN_DISCOUNT, round(factor, 2))
 
 
-def of_turns(response: Response, gradients: GradientFacts, oversize: float, count: int, inner_steps: float) -> float:
+def discount_of_turns(
+    response: Response, gradients: GradientFacts, oversize: float, count: int, inner_steps: float
+) -> float:
     """Return the discount that the gradients allow `count` workers, which train whole batches.
 
     In a scale-invariant model, the weights limit the steps of SGD as Adam limits its own. Once the script has halved
@@ -48,22 +50,22 @@ def of_turns(response: Response, gradients: GradientFacts, oversize: float, coun
     is_damped = gradients.is_damped and inner_steps * max(0, count - 1) ** 0.5 <= DAMPED_MAX_DRIFT
     is_protected = gradients.is_scale_invariant and (is_damped or inner_steps <= SCALE_INVARIANT_MAX_H)
     if response == "normalized" or (response == "linear" and is_protected):
-        worth = discount(oversize, gradients.noise, NORMALIZED_STRIDE_RISK * max(inner_steps, USUAL_INNER_STEPS))
+        factor = discount(oversize, gradients.noise, NORMALIZED_STRIDE_RISK * max(inner_steps, USUAL_INNER_STEPS))
     else:
-        worth = discount(oversize, gradients.noise, STRIDE_RISK * inner_steps, response)
+        factor = discount(oversize, gradients.noise, STRIDE_RISK * inner_steps, response)
     if response == "normalized" or is_damped:
-        worth *= min(max(1.0, gradients.rate_headroom), MAX_RATE_HEADROOM)
-    return min(1.0, worth)
+        factor *= min(max(1.0, gradients.rate_headroom), MAX_RATE_HEADROOM)
+    return min(1.0, factor)
 
 
-def cautious(job: TrainingFacts, oversize: float) -> float:
+def cautious_discount(job: TrainingFacts, oversize: float) -> float:
     """Return the discount without a long stride. If even that leaves too few merges, fewer workers must train."""
     if job.exact_epochs:
         return 1.0
     return discount(oversize, job.gradients.noise, response=job.recipe.response)
 
 
-def least(job: TrainingFacts, mode: DivisionMode, oversize: float) -> float:
+def least_discount(job: TrainingFacts, mode: DivisionMode, oversize: float) -> float:
     """Return the lowest discount that the workers can follow. Only turns allow further batches within a step."""
     if job.exact_epochs:
         return 1.0
@@ -72,7 +74,7 @@ def least(job: TrainingFacts, mode: DivisionMode, oversize: float) -> float:
     return 1 / oversize if oversize > TOLERATED_OVERSIZE else 1.0
 
 
-def allowed(job: TrainingFacts, oversize: float, speeds: list[float], inner_steps: float) -> float:
+def allowed_discount(job: TrainingFacts, oversize: float, speeds: list[float], inner_steps: float) -> float:
     """Return the discount that both the gradients and the job's length allow."""
     gradients = job.gradients
     workers = drift.equal_workers(speeds)
@@ -82,11 +84,11 @@ def allowed(job: TrainingFacts, oversize: float, speeds: list[float], inner_step
     elif drift.rarity(workers, inner_steps, job.steps) <= 1:
         longest = oversize
     if gradients.rate_headroom or job.recipe.is_unchanged_loop:
-        worth = of_turns(job.recipe.response, gradients, oversize, len(speeds), inner_steps)
+        factor = discount_of_turns(job.recipe.response, gradients, oversize, len(speeds), inner_steps)
     else:
-        worth = discount(oversize, gradients.noise, STRIDE_RISK * inner_steps, job.recipe.response)
-    worth = max(cautious(job, oversize), min(worth, round(longest / oversize, 2)))
-    return min(worth, _fragile_limit(job, len(speeds), inner_steps))
+        factor = discount(oversize, gradients.noise, STRIDE_RISK * inner_steps, job.recipe.response)
+    factor = max(cautious_discount(job, oversize), min(factor, round(longest / oversize, 2)))
+    return min(factor, _fragile_limit(job, len(speeds), inner_steps))
 
 
 def _fragile_limit(job: TrainingFacts, count: int, inner_steps: float) -> float:
@@ -96,12 +98,12 @@ def _fragile_limit(job: TrainingFacts, count: int, inner_steps: float) -> float:
     return 1.0
 
 
-def expected(job: TrainingFacts, oversize: float, speeds: list[float], inner_steps: float) -> float:
+def expected_discount(job: TrainingFacts, oversize: float, speeds: list[float], inner_steps: float) -> float:
     """Return the discount that will last. A new job's short stride soon grows, but that after an explosion stays."""
-    worth = allowed(job, oversize, speeds, inner_steps)
+    factor = allowed_discount(job, oversize, speeds, inner_steps)
     if not job.gradients.is_settled:
-        worth = max(worth, discount(oversize, response=job.recipe.response))
-        worth = min(worth, _fragile_limit(job, len(speeds), inner_steps))
+        factor = max(factor, discount(oversize, response=job.recipe.response))
+        factor = min(factor, _fragile_limit(job, len(speeds), inner_steps))
     if job.gradients.ceiling is not None and oversize > TOLERATED_OVERSIZE and not job.exact_epochs:
-        worth = min(worth, job.gradients.ceiling / oversize)
-    return worth
+        factor = min(factor, job.gradients.ceiling / oversize)
+    return factor

@@ -41,7 +41,7 @@ class ModelDifference:
     certain: bool = True  # whether merging is certainly wrong
 
 
-def allowed(argument: bool) -> bool:
+def allows_differences(argument: bool) -> bool:
     """Whether the argument `allow_differences` or its environment variable is set."""
     value = os.environ.get(ALLOW_VARIABLE, "")
     if value.lower() not in ("", "0", "false", "no", "1", "true", "yes"):

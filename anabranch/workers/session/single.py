@@ -50,7 +50,7 @@ from anabranch.workers.member.updates.packed import PackedParameters
 from anabranch.workers.member.versions.adoption import ParameterStore
 from anabranch.workers.member.versions.final_model import FINAL_S
 from anabranch.workers.model.adapter_guards import guard_adapters
-from anabranch.workers.model.comparison import allowed
+from anabranch.workers.model.comparison import allows_differences
 from anabranch.workers.model.optimizer_copies import OnAdopt, Optimizers, adopter_for, as_one, optimizers_of
 from anabranch.workers.model.selection import AlsoSync, report, select
 from anabranch.workers.model.store_choice import load_kernels
@@ -145,7 +145,7 @@ class Session(Participation):
 
         # A task's model is rebuilt for samples and replays, which know only its trainable parameters.
         selection = companion.selection or select(model, optimizers, also_sync, shares=not task)
-        lenient = allowed(allow_differences)
+        lenient = allows_differences(allow_differences)
         local = LocalModel(
             selection, optimizers, companion, offload_base, processor, lenient, step, exact_tensors, float32_base
         )

@@ -152,7 +152,9 @@ class Fleet:
     def _discount(self, reports: dict[int, Capacity]) -> float:
         gradients = measurements.gradients(self._job, reports)
         oversize = drift.equal_workers(self._dealt.values())
-        return stride.of_turns(self._job.recipe.response, gradients, oversize, len(reports), self._inner_steps)
+        return stride.discount_of_turns(
+            self._job.recipe.response, gradients, oversize, len(reports), self._inner_steps
+        )
 
     def _merge(self, fragment: Fragment) -> None:
         theta = self._theta[fragment.index]

@@ -51,9 +51,9 @@ class PlannedFleet(SlowLinkFleet):
             self._replan(job)
         count = len(self._workers)
         self._counts.append(count)
-        unconstrained = stride.of_turns(recipe.response, gradients, OFFERED, OFFERED, self._inner_steps)
+        unconstrained = stride.discount_of_turns(recipe.response, gradients, OFFERED, OFFERED, self._inner_steps)
         self._unconstrained.append(OFFERED * unconstrained)
-        return stride.allowed(job, count, [1.0] * count, self._inner_steps)
+        return stride.allowed_discount(job, count, [1.0] * count, self._inner_steps)
 
     def _replan(self, job: TrainingFacts) -> None:
         worker = WorkerFacts(batch_s=1.0, least=job.recipe.batch, most=job.recipe.batch)

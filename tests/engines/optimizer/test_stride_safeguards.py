@@ -7,7 +7,7 @@ from anabranch.engines.optimizer.rate_decay import RateDecay
 from anabranch.engines.optimizer.stride_damping import SAMPLED_ELEMENTS, WINDOW_STEPS, StrideDamping
 from anabranch.orchestrator.core.state import JobState
 from anabranch.orchestrator.planning.measurements import gradients
-from anabranch.orchestrator.planning.stride import of_turns
+from anabranch.orchestrator.planning.stride import discount_of_turns
 from anabranch.queue.protocol.messages import Capacity, JobRecipe
 from benchmarks.quality.loops import fleet, scripts
 
@@ -72,7 +72,7 @@ def test_a_fallen_rate_saves_further_batches_only_where_that_is_safe(response, d
     fields = {"least": 1, "most": 1, "grain": 1, "noise": 10.0, "scale_invariant": True, "rate_headroom": 10.0}
     workers = {number: Capacity(damps_stride=damps, **fields) for number, damps in enumerate(damping)}
     facts = gradients(JobState(recipe, 1), workers)
-    found = 1 / of_turns(response, facts, len(workers), len(workers), inner_steps)
+    found = 1 / discount_of_turns(response, facts, len(workers), len(workers), inner_steps)
     assert found == pytest.approx(passes, abs=0.01)
 
 

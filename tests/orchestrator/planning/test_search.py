@@ -97,7 +97,7 @@ def test_sgd_divides_its_first_steps_fully_only_once_its_model_is_known_to_be_pr
     def discount(**gradients):
         sgd = LOOP.model_copy(update={"response": "linear"})
         job = TrainingFacts(sgd, 1000, accumulation=4, gradients=GradientFacts(is_settled=False, **gradients))
-        return stride.allowed(job, 1.0, turns, 8)
+        return stride.allowed_discount(job, 1.0, turns, 8)
 
     assert discount() == 1.5 / 4
     assert discount(is_scale_invariant=True) == 1

@@ -9,7 +9,7 @@ import transformers as hf
 
 from anabranch.errors import LayoutMismatch, UsageError
 from anabranch.queue.protocol.messages import DESCRIPTION_LIMIT, pack
-from anabranch.workers.model.comparison import ALLOW_VARIABLE, allowed, compare
+from anabranch.workers.model.comparison import ALLOW_VARIABLE, allows_differences, compare
 from anabranch.workers.model.description import full_description
 from anabranch.workers.model.selection import select
 from tests.support.training.tokenizer import tokenizer
@@ -99,12 +99,12 @@ def test_an_old_or_damaged_description_refuses_nobody(bases, caplog, run):
 
 
 def test_the_override_can_come_from_the_environment(monkeypatch):
-    assert not allowed(False)
+    assert not allows_differences(False)
     monkeypatch.setenv(ALLOW_VARIABLE, "1")
-    assert allowed(False)
+    assert allows_differences(False)
     monkeypatch.setenv(ALLOW_VARIABLE, "labels")
     with pytest.raises(UsageError, match="'labels': it must be 1 or 0"):
-        allowed(False)
+        allows_differences(False)
 
 
 @pytest.mark.slow

@@ -22,7 +22,7 @@ from anabranch.hook.brief import brief_run
 from anabranch.hook.options import ask_to_start_again, note_about_files, note_lead, note_unfinished
 from anabranch.hook.trackers.runs import script_runs
 from anabranch.workers.common.notes import show
-from anabranch.workers.model.comparison import ALLOW_VARIABLE, allowed
+from anabranch.workers.model.comparison import ALLOW_VARIABLE, allows_differences
 
 ASK_AGAIN_S = 3.0
 MAX_FINAL_LAG = 8  # A worker still makes so many batches after the job has ended.
@@ -102,7 +102,7 @@ class JobEnding:
         if problem:
             self.leave_other_course(problem, contribute=False)
         note_lead(is_lead=self._link.status.is_lead)
-        if problem_of_files and not allowed(False):
+        if problem_of_files and not allows_differences(False):
             show(f"{problem_of_files}. To accept such a checkpoint, set {ALLOW_VARIABLE}=1")
             self.leave("its last checkpoint may be outdated, but the host has the final model", contribute=False)
         self.has_other_weights_than_lead = self._facts.known(_LAST_WEIGHTS_FACT) not in (None, checksum)
@@ -150,7 +150,7 @@ class JobEnding:
         return "it may have stopped too early"
 
     def _doubt(self, *, is_at_repetition: bool) -> str:
-        if allowed(False):
+        if allows_differences(False):
             return ""
         if self._catch_up.may_have_stopped_early:
             return (
