@@ -110,7 +110,7 @@ def test_the_script_stops_without_ending_the_job(scripted, script, remedy):
 
 def test_every_front_end_uses_only_the_public_members_of_its_worker():
     package = Path(anabranch.__file__).parent
-    files = [*package.glob("frontends/**/*.py"), package / "job" / "job.py"]
+    files = [*package.glob("frontends/**/*.py"), package / "engines/job_worker/job.py"]
     members = {
         (path.name, node.attr)
         for path in files
