@@ -57,6 +57,7 @@ def of_a_fleet(options, alone, order, stalled, killed, late):
     yield from _examples(options, order, [stalled, late], killed)
     for worker in (stalled, late):
         yield from _stretches(options, alone, worker)
+        yield from _losses_before_training(worker, [one for one in (stalled, late, killed) if one is not worker])
         yield from _estimates(alone, worker)
         yield from _checkpoints(options, alone, worker)
     yield from _results(options, alone, [stalled, late])
@@ -180,7 +181,7 @@ def _own_steps(options, alone, worker):
 
 
 def _stretches(options, alone, worker):
-    """The Trainer logs its loss if and only if the worker has trained since. Then it saves, too."""
+    """The Trainer logs its loss if the worker has trained since. Then it saves, too."""
     for hook in ("on_log.loss", "on_save"):
         trained = [event["step"] for event in worker.of("optimizer.step")]
         fired, since = {event["step"] for event in worker.of(hook)}, 0
@@ -188,9 +189,16 @@ def _stretches(options, alone, worker):
             due = any(since <= one < step for one in trained)
             if due and step not in fired and not (hook == "on_save" and options.shared):
                 yield f"{worker.name} has no {hook} at step {step}, although it has trained since step {since}"
-            if step in fired and not due and hook == "on_log.loss":
-                yield f"{worker.name} logs a loss at step {step}, although it has not trained since step {since}"
             since = step if due or step in fired else since
+
+
+def _losses_before_training(worker, others):
+    """Until a worker has trained, it has no loss of its own, so it may log only those of the others."""
+    first = min((event["step"] for event in worker.of("optimizer.step")), default=math.inf)
+    logged = {event["metrics"]["loss"] for other in others for event in other.of("on_log.loss")}
+    for event in worker.of("on_log.loss"):
+        if event["step"] <= first and event["metrics"]["loss"] not in logged:
+            yield f"{worker.name} logs a loss at step {event['step']} that no worker has computed"
 
 
 def _one_result_per_evaluation(first, *others):
