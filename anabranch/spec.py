@@ -144,7 +144,7 @@ def matching(pattern: str, allowed: str) -> AfterValidator:
 
 
 class Section(BaseModel):
-    """A TOML table that rejects unknown keys and accepts numbers with units."""
+    """Base class of the settings' TOML tables, which rejects unknown keys and accepts numbers with units."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False)
 
@@ -155,7 +155,7 @@ class Section(BaseModel):
 
 
 class RoundsSpec(Section):
-    """When a round opens and how long it waits."""
+    """The settings for when a synchronization round opens and how long it waits."""
 
     fragments: Annotated[int, Field(ge=1, le=1024)] = 8  # P; a heartbeat lists them within one envelope
     inner_steps: Annotated[int, Field(ge=1, le=1_000_000)] = 8  # H: every fragment once per H inner steps
@@ -213,7 +213,7 @@ def is_running(name: str) -> bool:
 
 
 class MergeSpec(Section):
-    """How contributions become an outer gradient, and the outer step."""
+    """The settings for merging the workers' updates, and for the outer optimizer."""
 
     matrix: Literal["auto", Rule] = "auto"  # "auto" is resolved by `model.merger_for`
     embedding: Rule = "radial"
@@ -300,14 +300,14 @@ class CheckpointSpec(Section):
 
 
 class DataSpec(Section):
-    """How a shared dataset is cut into ranges and handed out (`core/ranges.py`)."""
+    """The settings for cutting a shared dataset into ranges and handing them out (`core/ranges.py`)."""
 
     range_items: Annotated[int, Field(ge=1, le=2**31)] | None = None  # None: by the dataset's size
     epochs: Annotated[int, Field(ge=1)] | None = None  # None: unlimited
 
 
 class JobSpec(Section):
-    """How the workers divide a job's batch (`orchestrator/planning/`)."""
+    """The settings for how the workers divide a job's batch (`orchestrator/planning/`)."""
 
     exact_epochs: bool = False  # count every example in full, even if the fleet's batch exceeds the recipe's
     global_batch: bool = False  # divide the batch of a task, as that of a shared script always is
@@ -322,7 +322,7 @@ class JobSpec(Section):
 
 
 class EvaluationSpec(Section):
-    """How checkpoints are evaluated (`core/evaluations.py`)."""
+    """The settings for evaluating checkpoints (`core/evaluations.py`)."""
 
     by: Literal["any", "evaluators"] = "any"  # "any": a worker evaluates while there is no evaluator
     patience: Annotated[int, Field(ge=1)] | None = None  # stop after this many evaluations without a new best
@@ -330,7 +330,7 @@ class EvaluationSpec(Section):
 
 
 class ServingSpec(Section):
-    """When workers whose machines also serve requests synchronize (`orchestrator/core/members/deferral.py`)."""
+    """The settings for when workers that also serve inference synchronize (`core/members/deferral.py`)."""
 
     policy: Literal["workload-aware", "always", "fixed", "gate", "random", "schedule"] = "workload-aware"
     every_s: Positive = 60.0  # budget: a worker synchronizes once in this time, on average
@@ -365,7 +365,7 @@ class TaskSpec(Section):
 
 
 class RunSpec(Section):
-    """One run's definition. Immutable settings decide `hash`; joiners compare it."""
+    """All settings of one run, as in `run.toml`. The immutable ones decide `hash`, which joiners compare."""
 
     name: Annotated[str, matching(ID_PATTERN, ID_ALLOWED)] = "run"
     seed: Annotated[int, Field(ge=0, le=2**31 - 1)] = 0
@@ -497,7 +497,6 @@ class RunSpec(Section):
         return self.model_copy(update={"rounds": self.rounds.model_copy(update={"inner_steps": inner_steps})})
 
     def mutable(self) -> dict[str, Any]:
-        """Return the current values of the mutable settings."""
         return {key: value for key, value in sorted(self.flat().items()) if key in MUTABLE or key in SCHEDULE}
 
     def to_wire(self, schema: int) -> dict[str, Any]:

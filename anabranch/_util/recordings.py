@@ -58,7 +58,7 @@ def _readable(chunk: bytes, decompressor: Any) -> bytes:
 
 
 class Segments:
-    """Writes the segments of one folder."""
+    """Writes a recording for replay as rotating segment files in one folder."""
 
     _GOES_ON = "a minute after space is available"  # when recording resumes after a write error
 
@@ -80,7 +80,6 @@ class Segments:
 
     @property
     def full(self) -> bool:
-        """Whether the segment should be rotated."""
         return self._file is not None and self._written >= self._segment_bytes
 
     def start(self, frame: bytes) -> None:

@@ -41,12 +41,10 @@ def seconds(text: str) -> float:
 
 
 def minutes(text: str) -> float:
-    """Parse a duration into minutes."""
     return _sum(text, _as_one(_SECONDS, 60.0), 'a duration: minutes, or a number with s, min or h, as in "90 s"')
 
 
 def hours(text: str) -> float:
-    """Parse a duration into hours."""
     return _sum(text, _as_one(_SECONDS, 3600.0), 'a duration: hours, or a number with min, h or d, as in "2 d"')
 
 

@@ -85,7 +85,6 @@ async def _task(redis: Redis, url: RunUrl) -> TaskSpec:
 
 
 def _places(task: TaskSpec, data: Path | None) -> dict[str, Path]:
-    """Return the local path for each data option."""
     named = {key: str(task.options[key]) for key in DATA_OPTIONS if task.options.get(key)}
     if not named and data is None:
         raise UsageError("task.options.data is not set, so there is nothing to share: name the data with --data")

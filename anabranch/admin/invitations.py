@@ -93,7 +93,6 @@ async def invitations(url: RunUrl) -> list[dict[str, Any]]:
 
 
 def role_lines(url: RunUrl) -> list[str]:
-    """Commands that make a user for each role, and one for a member."""
     keys = Keys(url.run)
     users = {access.role_user(url.run, role): rules for role, rules in access.role_rules(keys).items()}
     users[Invitation(url.run, SOMEBODY).user] = access.member_rules(keys, SOMEBODY)

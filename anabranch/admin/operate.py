@@ -231,14 +231,12 @@ async def _read_status(redis: Redis, url: RunUrl) -> dict[str, Any]:
 
 
 async def has_task(url: RunUrl) -> bool:
-    """Whether the run's definition chooses a task for `anabranch worker`."""
     async with operator(url) as redis:
         record = await read_run(redis, Keys(url.run))
     return record is not None and record.spec.task != TaskSpec()
 
 
 async def posted_jobs(url: RunUrl) -> list[dict[str, Any]]:
-    """Read the list of jobs that the host of a `launch --on` keeps on its server."""
     async with operator(url) as redis:
         data = await redis.get(Keys(url.run).host_jobs)
     if data is None:
@@ -248,7 +246,6 @@ async def posted_jobs(url: RunUrl) -> list[dict[str, Any]]:
 
 
 async def curves(url: RunUrl) -> RunHistory:
-    """Read the run's metric history."""
     async with operator(url) as redis:
         stored: Any = await redis.hgetall(Keys(url.run).history)
     return RunHistory(stored)

@@ -93,7 +93,7 @@ async def _download(client: _Client, location: str, size: int, path: Path) -> st
 
 
 class _Client:
-    """Sends requests one at a time, and keeps its subscription between them."""
+    """Requests checkpoints from the synchronizer over pub/sub, one at a time, and stays subscribed in between."""
 
     def __init__(self, redis: Redis, keys: Keys) -> None:
         self._redis = redis

@@ -31,7 +31,7 @@ LASTS_S = (1.0, 8.0)  # evenly
 
 @dataclass(frozen=True)
 class Fault:
-    """`worker`: its number, -1 if it is not about one. `lasts_s`: 0 if it is over at once."""
+    """A scheduled fault of a chaos test. `worker` is -1 if it concerns none. `lasts_s` is 0 if it ends at once."""
 
     at_s: float
     kind: Kind

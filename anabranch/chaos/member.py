@@ -19,7 +19,7 @@ TOKENS = 64  # per step
 
 
 class PoisonedStep:
-    """A training step that goes wrong when it is told to."""
+    """A chaos test's simulated training step, which makes the parameters non-finite when it is told to."""
 
     def __init__(self) -> None:
         self.next = False

@@ -13,7 +13,7 @@ SLOW_DELAY_S = 0.1  # per chunk
 
 
 class Relay:
-    """All connections of one worker. They are cut and slowed together."""
+    """A TCP proxy with which a chaos test cuts or slows all connections of one worker."""
 
     def __init__(self, host: str, port: int) -> None:
         self._upstream = host, port

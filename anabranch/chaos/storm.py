@@ -33,7 +33,7 @@ REACH_S = 60.0  # for the last ones to be merged again after the end of the stor
 
 @dataclass(frozen=True)
 class StormOptions:
-    """`faults_per_hour`: in real time, over the whole fleet."""
+    """The options of a chaos test. `faults_per_hour` is in real time, over the whole fleet."""
 
     directory: Path
     workers: int = 8
@@ -45,7 +45,7 @@ class StormOptions:
 
 @dataclass
 class Death:
-    """A killed worker. Its successor joined at `there_at` and was first merged at `back_at`."""
+    """A worker that a chaos test has killed. Its successor joined at `there_at` and was first merged at `back_at`."""
 
     worker: int
     at: float
@@ -68,7 +68,7 @@ class StatusSample:
 
 @dataclass
 class Storm:
-    """One fleet, from its first merge on."""
+    """One chaos test, which runs a fleet of processes and injects faults from its first merge on."""
 
     options: StormOptions
     faults: Sequence[Fault]

@@ -22,6 +22,8 @@ EVALUATION = "evaluation.json"
 
 
 class Listed(NamedTuple):
+    """One checkpoint in a listing, with its held-out loss or score."""
+
     name: str
     location: str
     tokens: int

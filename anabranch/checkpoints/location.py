@@ -77,12 +77,13 @@ def _checkpoints(names: Iterable[str]) -> list[str]:
 
 
 class Folder:
-    """A local folder. A checkpoint appears by one rename of a finished, synced folder: final names are never partial.
+    """Stores checkpoints in a local folder. Each appears by one rename of a synced folder, so none is partial.
 
     The unfinished folder is `.NUMBER.partial`: making it reserves the number among all processes, and its writer
     holds an flock on it, which the kernel gives back however the writer dies. Acquiring that lock therefore proves
     that the writer is gone. (Where the file system has no flock, leftovers stay: they are never mistaken for
-    checkpoints.)"""
+    checkpoints.)
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path.absolute()
@@ -147,7 +148,6 @@ class Folder:
             shutil.rmtree(folder)
 
     def move_all(self, folder: str) -> None:
-        """Move the checkpoints into a folder below this one."""
         for name in self.names():
             (self._path / folder).mkdir(mode=0o700, parents=True, exist_ok=True)
             (self._path / name).replace(self._path / folder / name)
@@ -199,7 +199,7 @@ class Folder:
 
 
 class ObjectStore:
-    """A prefix of an object store. Files are put under their final name; the manifest, put last, makes it complete.
+    """Stores checkpoints in an object store. Files get their final names, and the manifest, put last, completes one.
 
     There is no rename and no lock: two leaders that begin a checkpoint at the same moment may write over each other.
     The digests then say so, and the checkpoint before it is used.

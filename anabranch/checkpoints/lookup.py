@@ -17,7 +17,6 @@ EARLIER = "options/earlier-checkpoints"  # the checkpoints that were left in for
 
 
 def location_of(where: str | Path) -> str | Path:
-    """Return the location to which a run directory's new checkpoints are written."""
     return next(iter(_lines(where, LOCATION)), None) or below(where, FOLDER)
 
 

@@ -44,7 +44,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Restored:
-    """A verified checkpoint. `momenta` is empty if it was not asked for."""
+    """The content of a checkpoint that was read and verified. `momenta` is empty if it was not asked for."""
 
     location: str
     manifest: dict[str, Any]

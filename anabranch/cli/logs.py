@@ -88,7 +88,7 @@ class _PlainLines(logging.Formatter):
 
 
 class _JsonLines(logging.Formatter):
-    """Writes `time` (Unix seconds), `level`, `logger`, `message`, context fields and an optional `traceback`."""
+    """Formats logs as JSON: `time` (Unix seconds), `level`, `logger`, `message`, context and any `traceback`."""
 
     def format(self, record: logging.LogRecord) -> str:
         fields = {key: getattr(record, key) for key in FIELDS if hasattr(record, key)}

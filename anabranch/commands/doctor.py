@@ -53,7 +53,7 @@ MIN_BEHIND = 256 * 2**20  # the servers' default replica output buffer, in bytes
 
 
 class Check(NamedTuple):
-    """One result. `ok` is None if it is unknown or only informational."""
+    """The result of one check of `anabranch doctor`. `ok` is None if it is unknown or only informational."""
 
     what: str
     ok: bool | None
@@ -211,7 +211,6 @@ async def _cluster(redis: Redis, info: dict[str, Any]) -> Check:
 
 
 async def _access(redis: Redis, url: RunUrl) -> Check:
-    """Report the privileges that this URL grants."""
     invitation = url.invitation
     if invitation is not None:
         return Check(

@@ -151,7 +151,6 @@ def chips(fleet: Fleet, seed: int) -> tuple[Result, Shown]:
 
 
 def link_gbit(link: str) -> float:
-    """Parse `--link` into Gbit/s."""
     rate = bytes_per_s(link)
     if not rate:
         raise UsageError(f"--link {link!r}: a rate is a number above 0 and kbit, Mbit or Gbit, as in 10Gbit")

@@ -26,7 +26,10 @@ def outlasting_outages(limit_s: float) -> float:
 
 
 class Attachments:
-    """All transfers use connections of their own, may run in any thread, and raise an `AnabranchError`."""
+    """Uploads and downloads data that is too large for the job's shared key-value store (its facts).
+
+    All transfers use connections of their own, may run in any thread, and raise an `AnabranchError`.
+    """
 
     def __init__(self, member: RunConnection) -> None:
         self._member = member

@@ -17,7 +17,7 @@ IMAGINED_WORKERS = 4
 
 
 class BriefPhases:
-    """Numbers the phases of a brief run. In the first one, the worker trains as it does alone."""
+    """Numbers the phases of the trial run of `launch --estimate`. In the first, the worker trains as if alone."""
 
     def __init__(self) -> None:
         self.number = 0
@@ -34,7 +34,10 @@ class BriefPhases:
 
 
 class BriefParts:
-    """The second phase has small steps. Later ones are whole again, and so reach an evaluation sooner."""
+    """Gives the only worker of `launch --estimate` a few small steps, to time them as if it had partners.
+
+    The second phase has small steps. Later ones are whole again, and so reach an evaluation sooner.
+    """
 
     def __init__(self) -> None:
         self._phases = BriefPhases()

@@ -30,9 +30,10 @@ _TRANSIENT = re.compile(r"evaluation at (\d+)[^,]*, (?!by callbacks)")
 
 
 class JobFacts:
-    """`known` reads a fact, `propose` offers a value, and `agree` does both and waits for the run's answer.
+    """A key-value store that a job's workers share, in which the first value of each key (a *fact*) wins.
 
-    A *series* is a list of facts under one name, to which any worker may `append`.
+    `known` reads a fact, `propose` offers a value, and `agree` does both and waits for the run's answer. A *series*
+    is a list of facts under one name, to which any worker may `append`.
     """
 
     def __init__(self, controls: Controls) -> None:

@@ -14,7 +14,7 @@ NO_HOST = 0  # the number of the one job of a run without a host
 
 @dataclass
 class JobHistory:
-    """The jobs of this process. Those of the whole launch are listed in a file that all of its processes share.
+    """The jobs that this process has joined and finished. Those of the whole launch are in a shared file.
 
     Attributes:
         name: This process's name in the run, unless the script chooses one.

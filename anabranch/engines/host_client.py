@@ -42,7 +42,7 @@ ASK_AGAIN_S = 10.0  # A new leader has forgotten a request for the best model.
 
 @dataclass(frozen=True)
 class Turn:
-    """What all ranks need to know before a step."""
+    """A worker's assignment for its next step, which all ranks need: the examples and the step's factors."""
 
     reserved: list[Items]  # of newly reserved steps
     size: int  # items of the step that begins; 0 if the worker's training is over
@@ -54,9 +54,10 @@ class Turn:
 
 
 class HostClient:
-    """`Admission` creates it and calls `await_admission`. The `JobWorker` then calls `next_turn` before each step.
+    """A worker's client for its job, which gets each step's examples from the host and reports the progress.
 
-    Once a turn is empty and the job `is_complete`, `load` or `load_best` brings the result.
+    `Admission` creates it and calls `await_admission`. The `JobWorker` then calls `next_turn` before each step. Once
+    a turn is empty and the job `is_complete`, `load` or `load_best` brings the result.
     """
 
     def __init__(
@@ -130,7 +131,6 @@ class HostClient:
         return self.await_admission()
 
     def ask_again(self, fingerprint: str) -> None:
-        """Ask for admission with another fingerprint, after a refusal."""
         feed = self.planner.feed
         feed.fingerprint = fingerprint
         feed.take([])

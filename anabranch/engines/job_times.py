@@ -11,7 +11,10 @@ from anabranch.queue.protocol.messages import LoopTimes
 
 
 class JobTimes:
-    """All that the script does between two of this worker's steps is one pause, although the job may move on."""
+    """Measures a job worker's time in training, waiting and evaluating.
+
+    All that the script does between two of this worker's steps is one pause, although the job may move on.
+    """
 
     def __init__(
         self, position: Callable[[], int], epoch_steps: int, clock: Callable[[], float] = clocks.monotonic

@@ -46,14 +46,16 @@ CHECKS_PER_LABEL = 2  # So many checks must have had each label.
 
 
 class LossVerdict(NamedTuple):
-    """Why micro-batches must stay whole. The `reason` is empty if they need not."""
+    """The result of checking whether a loss allows dividing micro-batches. The `reason` is empty if it does."""
 
     reason: str
     is_proven: bool  # The loss is not a mean. Otherwise it only could not be tried.
 
 
 class LossChecks:
-    """All ranks call the same methods. Sizes count the examples of one rank.
+    """Schedules the checks that a script's loss is a mean over independent examples, so batches may be divided.
+
+    All ranks call the same methods. Sizes count the examples of one rank.
 
     Attributes:
         smallest_part: The fewest examples on which the loss works.
@@ -213,7 +215,7 @@ def _halves(micro: int, least: int) -> list[int]:
 
 
 class _Labels:
-    """Remembers which values the checks have seen in those tensors of a batch that have only a few.
+    """Remembers the labels that the loss checks have seen, in those tensors of a batch that have few values.
 
     A loss that divides by the weights or the number of some rare examples is a mean in every batch without them.
     """

@@ -27,7 +27,7 @@ class ResultUse(Enum):
 
 
 class MergeWait:
-    """Only the training thread of rank 0 uses it."""
+    """Waits before an evaluation until this worker's updates are merged. Only rank 0's training thread uses it."""
 
     def __init__(self, controls: Controls) -> None:
         self._controls = controls

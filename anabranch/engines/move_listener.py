@@ -18,7 +18,7 @@ POLL_S = 0.02
 
 
 class MoveListener:
-    """A thread that tells the launcher how far this worker's weights have come, until `close` or the end of `stack`.
+    """A thread that reports this worker's progress when the launcher moves the host, until it or `stack` closes.
 
     It is a thread because the script may be in a long evaluation, so `report` must touch no tensor. Once the worker
     `must_move`, the training thread calls `follow` at a moment when the weights may change.

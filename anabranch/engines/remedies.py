@@ -22,7 +22,7 @@ def how_to_set(key: str, value: str) -> str:
 
 @dataclass
 class Suspects:
-    """How the current step differs from the script alone."""
+    """The ways in which Anabranch has changed the current step, which may explain an error of the script."""
 
     new_batch_size: int = 0  # examples per rank, in the first step of a divided micro-batch of that size
     holds_memory: bool = False

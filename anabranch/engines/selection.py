@@ -62,7 +62,7 @@ MIN_ANSWER_WAIT_S = 60.0  # A host that has answered once may need this long, as
 
 @dataclass
 class JobChoice:
-    """How a script came to its job. Only rank 0 knows that.
+    """The result of asking the host which job a script belongs to. Only rank 0 knows it.
 
     Attributes:
         is_forced: Whether the user has overruled the comparison of the script with the job.

@@ -43,7 +43,7 @@ def adopt_missed_versions(controls: Controls, *, idle: bool, within_s: float = m
 
 
 class SpareNotice:
-    """Shows a message when this worker becomes a spare or stops being one, and when the spares become more."""
+    """Tells the user when this worker becomes an idle spare or trains again, and when the spares become more."""
 
     def __init__(self) -> None:
         self._spare_count = 0

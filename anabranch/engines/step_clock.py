@@ -29,7 +29,7 @@ class _HostEvent:
 
 
 class StepClock:
-    """Call `begin` and `end` around each step, and `read` at any later time."""
+    """Times steps on their device without waiting for it. Call `begin` and `end` around each, and `read` later."""
 
     def __init__(self, accelerators: Iterable[torch.device]) -> None:
         self._modules: dict[torch.device, Any] = {device: torch.get_device_module(device) for device in accelerators}
@@ -48,7 +48,6 @@ class StepClock:
         self._began = self._mark() if len(self._unread) < MAX_UNREAD_STEPS else None
 
     def discard(self) -> None:
-        """Leave the current step untimed."""
         self._began = None
 
     def end(self, size: int) -> bool:

@@ -14,8 +14,9 @@ RECENT_PAUSES = 4  # So many give the time of an evaluation.
 
 
 class TimeAccount:
-    """Call `begin_wait` and `end_wait` around each wait for the merged weights, and `end_pause` before the next step.
+    """Measures how a worker's time divides into training, evaluating and waiting for the merged weights.
 
+    Call `begin_wait` and `end_wait` around each wait for the merged weights, and `end_pause` before the next step.
     Positions count the batches of an unchanged loop, or else the job's steps.
     """
 

@@ -21,7 +21,7 @@ WRITER_FACTS = ("writer of ",)
 
 
 class SendingWorker(Protocol):
-    """The part of `JobWorker` that the choice needs."""
+    """The part of `JobWorker` that is needed to choose the worker that logs to trackers and uploads."""
 
     script: Script
     has_trained: bool
@@ -41,7 +41,7 @@ def upload_settings(more: str = "") -> str:
 
 
 class TrackedWorker:
-    """The `TrackedJob` of a `JobWorker`, which exists on rank 0 until `stack` closes.
+    """Decides on rank 0 whether a `JobWorker` logs to W&B or MLflow and pushes to the Hub, until `stack` closes.
 
     The job's facts list the *writers* of each run. The last one writes for as long as it trains. Then the next worker
     that begins a step takes its place, so a worker that catches up never does.

@@ -34,7 +34,7 @@ CLOCK_TICK_S = 0.02  # of a file system
 
 
 class CatchUpFiles:
-    """Notes what this process writes between `begin` and `end`."""
+    """Tracks the files that a late worker writes while it catches up, so that they do not pass as results."""
 
     def __init__(self, log: Path, *folders: str) -> None:
         """It watches the files below these folders, and any others that are passed to `before_write`."""
@@ -111,7 +111,10 @@ def _tell_launcher(kind: str) -> None:
 
 
 class SettledFiles(NamedTuple):
-    """The paths that are left without a file, and those whose earlier file is now beside a later one."""
+    """The outcome of cleaning up the files that a late worker has written while it caught up.
+
+    It has the paths that are left without a file, and those whose earlier file is now beside a later one.
+    """
 
     missing: list[str]
     replaced: list[str]

@@ -26,13 +26,12 @@ _FILE = "layout"  # With the suffix of JSON, it would count among the settings t
 
 
 def is_within(path: str, folders: Iterable[str]) -> bool:
-    """Whether a normalized path is one of these, or lies below one."""
     return any(path == folder or path.startswith(f"{folder}/") for folder in folders)
 
 
 @dataclass
 class FileLayout:
-    """One worker's files. `root`, `home` and `outside` are paths of the launching machine."""
+    """Maps the user's paths to a remote worker's copies. `root`, `home` and `outside` are the user's paths."""
 
     tree: str
     root: str  # the project

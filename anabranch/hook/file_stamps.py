@@ -30,7 +30,6 @@ def copy_with_time(source: str | Path, target: str | Path) -> None:
 
 
 def is_environment(folder: str | Path) -> bool:
-    """Whether a folder is a virtual environment or one of conda."""
     return any(os.path.exists(os.path.join(folder, mark)) for mark in _ENVIRONMENT_MARKS)
 
 

@@ -40,7 +40,7 @@ _WRITING_FLAGS = os.O_WRONLY | os.O_RDWR
 
 
 class _Context(threading.local):
-    """What the current thread is looking for."""
+    """The thread-local state of the file wrappers: what the current thread is looking for."""
 
     pattern = ""
     is_quiet = False
@@ -48,7 +48,7 @@ class _Context(threading.local):
 
 
 class FileWrappers:
-    """The wrappers of one process. The start-up hook calls `watch` once."""
+    """Wraps Python's file and environment functions to log what a script looks up. Call `watch` once."""
 
     def __init__(self, own_folder: str) -> None:
         layout = FileLayout.read(own_folder)
@@ -60,7 +60,6 @@ class FileWrappers:
         self._context = _Context()
 
     def watch(self) -> None:
-        """Wrap the standard library's functions."""
         calls: dict[str, Callable[..., Any]] = {
             "stat": self._stat,
             "lstat": self._stat_for_glob,
@@ -94,7 +93,6 @@ class FileWrappers:
         sys.meta_path.append(self)
 
     def watch_library(self, module: ModuleType) -> None:
-        """Wrap a module that `path_functions.py` lists."""
         path_functions.wrap_module(module, self._call_library)
 
     def overlook_package_search(self, module: ModuleType) -> None:

@@ -22,14 +22,14 @@ _DESTINATION = "destination"
 
 
 class Question(NamedTuple):
-    """Announces a move. It changes nothing for a script that has arrived at that host."""
+    """The launcher's notice to a script that the host is moving. A script already at the new host ignores it."""
 
     host_number: int
     is_planned: bool = False  # The former host still runs, and can merge the last work.
 
 
 class WeightsReport(NamedTuple):
-    """A script's answer. The job continues from the weights with the greatest one."""
+    """How far a script has trained, as it reports when the host moves. The job continues from the greatest one."""
 
     position: int  # the loop's batches or the trainer's steps whose training its weights have
     is_training: bool  # Otherwise it is a spare, which lacks the work that was not merged yet.
@@ -38,7 +38,7 @@ class WeightsReport(NamedTuple):
 
 
 class Destination(NamedTuple):
-    """Where a script continues."""
+    """The new host that a running script must join after the host has moved."""
 
     url: str
     supplies_model: bool  # Otherwise the host has the job already.

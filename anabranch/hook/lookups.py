@@ -34,7 +34,7 @@ OF_IMPORTS = "/"  # in place of a pattern, for a folder of `sys.path`, which lib
 
 
 class Notes:
-    """Writes the notes of one process, each of them once."""
+    """Logs the paths and variables that one process of a script looks up, each of them once."""
 
     def __init__(self, own_folder: str, layout: FileLayout) -> None:
         self._log = os.path.join(own_folder, marks.LOOKUPS)

@@ -125,7 +125,6 @@ def note_discarded(path: str) -> None:
 
 
 def read_discarded(own_folder: str) -> list[str]:
-    """Return the files and folders that `note_discarded` has recorded since the last start."""
     return _read_lines(Path(own_folder, _DISCARDED))
 
 
@@ -136,7 +135,6 @@ def add_save_folder(own_folder: str, folder: str) -> None:
 
 
 def read_save_folders(own_folder: str) -> list[str]:
-    """Return the folders that `add_save_folder` has recorded in this launch."""
     return _read_lines(Path(own_folder, SAVE_FOLDERS))
 
 

@@ -23,7 +23,7 @@ AGAIN_SUFFIX = ".again"
 
 @dataclass(frozen=True)
 class LaunchOptions:
-    """What the launcher tells every Python process of its program."""
+    """The options that `anabranch launch` passes to every Python process of its program, through the environment."""
 
     started: str  # the file to which each trainer adds a line when it starts
     name: str | None = None

@@ -22,7 +22,7 @@ OPENS = "by_mode"  # The function reads or changes, depending on the `mode` afte
 
 
 class PathFunction(NamedTuple):
-    """A function, or a method such as "File.__init__". Its path has this `place` among the arguments."""
+    """A library function or method ("File.__init__") that takes a file's path as argument number `place`."""
 
     name: str
     place: int

@@ -66,7 +66,7 @@ def _with_parents(path: str) -> Iterator[str]:
 
 
 class _PathLog:
-    """A growing set of paths that several processes share."""
+    """A growing set of paths that several processes share through a log file."""
 
     def __init__(self, own_folder: str) -> None:
         self._file = Path(own_folder, "hidden")
@@ -91,7 +91,10 @@ class _PathLog:
 
 
 class PrivateFiles:
-    """One worker's view. Its methods take absolute paths as the script knows them, and must run unwrapped."""
+    """One worker's copy-on-write view of the user's files, which keeps the workers of one folder apart.
+
+    Its methods take absolute paths as the script knows them, and must run unwrapped.
+    """
 
     def __init__(self, own_folder: str, first_folder: str) -> None:
         self.is_first = own_folder == first_folder
@@ -126,7 +129,6 @@ class PrivateFiles:
         return 2 * os.sep + rest if top == _NETWORK else f"{top}:{os.sep}{rest}"
 
     def written(self) -> Iterator[Path]:
-        """Yield the private files."""
         for top in (PROJECT, _OUTSIDE):
             yield from filter(Path.is_file, sorted(Path(self._own_folder, top).rglob("*")))
 

@@ -51,7 +51,7 @@ class _Entry:
 
 
 class _Listing:
-    """Like the result of `os.scandir`."""
+    """A stand-in for the iterator that `os.scandir` returns, over a given list of entries."""
 
     def __init__(self, entries: list[_Entry]) -> None:
         self._entries = iter(entries)
@@ -73,7 +73,7 @@ class _Listing:
 
 
 class PrivateWrappers:
-    """The wrappers of one process. The start-up hook calls `watch` once."""
+    """Wraps Python's file functions to redirect a worker's writes into its private folder. Call `watch` once."""
 
     def __init__(self, files: PrivateFiles) -> None:
         self._files = files
@@ -116,7 +116,6 @@ class PrivateWrappers:
                     setattr(holder, name, wrapper)
 
     def watch_library(self, module: ModuleType) -> None:
-        """Wrap a module that `path_functions.py` lists."""
         path_functions.wrap_module(module, self._call_library)
         if module.__name__ == "safetensors":
             wrap_safe_open(module, lambda file: self._redirected(file, READS))

@@ -34,7 +34,7 @@ _Role = tuple[str, int]
 
 
 class SaveTracker:
-    """The tracker of one process. `file_wrappers.py` tells it of each write to the worker's files."""
+    """Follows a script's file writes and optimizer steps, to mark a checkpoint that is still incomplete."""
 
     def __init__(self, own_folder: str) -> None:
         self._own_folder = own_folder

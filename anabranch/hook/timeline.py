@@ -29,6 +29,8 @@ _open = os.open  # from before `file_wrappers.py` wraps it
 
 
 class Event(NamedTuple):
+    """An entry in a worker's log of when its script has stepped, saved and caught up."""
+
     at_ns: int
     kind: str
     name: str = ""  # of a file

@@ -8,7 +8,7 @@ from typing import Any
 
 
 class FunctionWrapper:
-    """Like a built-in function, it does not become a method in a class, and it is pickled by its name."""
+    """A function's wrapper that, like a built-in, does not become a method in a class and is pickled by name."""
 
     def __init__(self, module: Any, name: str, call: Callable[..., Any]) -> None:
         original = getattr(module, name)
@@ -47,7 +47,7 @@ def wrap_safe_open(safetensors: ModuleType, choose: Callable[[Any], Any]) -> Non
     safe_open = safetensors.safe_open
 
     class Choosing(type):
-        """The original is a class, which scripts use in annotations, but which cannot be subclassed."""
+        """Metaclass of a stand-in for `safe_open`, a class that scripts use in annotations but cannot subclass."""
 
         def __call__(cls, filename: Any, *args: Any, **options: Any) -> Any:
             return safe_open(choose(filename), *args, **options)

@@ -88,7 +88,6 @@ def folder_needed(
 
 
 def checkpoint_writes(spec: RunSpec, size: int, every_s: float | None) -> float:
-    """Return the bytes per day that checkpoints write."""
     if not every_s:
         return 0.0
     return checkpoint_bytes(spec, size) * DAY_S / every_s

@@ -56,7 +56,7 @@ class Led:
 
 @dataclass(frozen=True)
 class Up(Led):
-    """Adds the embedded server and the optional TLS proxy."""
+    """A running `anabranch up`: the synchronizer with its embedded server and optional TLS proxy."""
 
     server: EmbeddedServer
     supervisor: asyncio.Task[None]  # ends when the server has exited and is not restarted
@@ -204,7 +204,6 @@ async def _start_servers(
 
 
 async def _create_synchronizer_user(url: RunUrl, payloads: str) -> RunUrl:
-    """Create a least-privilege user for the synchronizer, and return its URL."""
     user = access.role_user(url.run, "up")
     password = access.new_password()
     rules = access.role_rules(Keys(url.run))["synchronizer"]
@@ -222,7 +221,6 @@ async def _create_synchronizer_user(url: RunUrl, payloads: str) -> RunUrl:
 
 
 def _url_through_proxy(front: Front, url: RunUrl, host: str) -> RunUrl:
-    """Rewrite the URL to go through the TLS proxy."""
     parts = urlsplit(url.server)
     address = address_of(host)
     if ":" in address:

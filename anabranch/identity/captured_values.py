@@ -65,7 +65,7 @@ _CHOICE = re.compile(r"[A-Za-z_-]*\d?")  # unlike a generated name, which has a 
 
 
 class ValueLocation(NamedTuple):
-    """Where a value was found."""
+    """The place among a script's variables and attributes at which a value was found."""
 
     key: str
     name: str = ""  # by which the project's code would read it; "" within a library's object
@@ -98,7 +98,7 @@ def project_code() -> object:
 
 
 class CapturedValues:
-    """Everything that can be reached from some roots. The constructor searches, and `digests` sums up the values.
+    """The values that a script's objects and functions can reach. The constructor searches, and `digests` hashes.
 
     Attributes:
         mutable: The containers, cells, classes, tensors and generators in which the script keeps its state.

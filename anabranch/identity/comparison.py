@@ -48,7 +48,7 @@ _OF_DATA = {
 
 @dataclass(frozen=True)
 class ScriptDifference:
-    """Programs decide by the other fields, and never by the `text`, which is for people."""
+    """One difference between a script and a job's. Programs decide by the other fields, never by the `text`."""
 
     kind: Kind
     aspect: Aspect
@@ -137,7 +137,7 @@ def _contrast(name: str, here: str, there: str) -> str:
 
 
 class _Comparison:
-    """The constructor compares one aspect after another, and lists the results in `found`.
+    """Compares a script's outline with a job's, one aspect after another, and lists the differences in `found`.
 
     The order matters: a later aspect is judged by what the earlier ones have shown, such as unseeded weights.
     """

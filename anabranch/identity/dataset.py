@@ -49,7 +49,7 @@ _MAX_DEPTH = 5
 
 @dataclass
 class DatasetSummary:
-    """Its keys say which examples were read, because a slower machine reads fewer."""
+    """A fingerprint of a dataset. Its keys say which examples were read, because a slower machine reads fewer."""
 
     digests: dict[str, str] = field(default_factory=dict)
     sketches: dict[str, list[float]] = field(default_factory=dict)  # the norm, and then the projections
@@ -100,7 +100,7 @@ class _Sketch:
 
 
 class Content:
-    """The values of some examples, batches or columns."""
+    """Accumulates a fingerprint of examples, batches or columns: a hash, and random projections of their floats."""
 
     def __init__(self, values: Iterable[Any] = ()) -> None:
         self._hash = blake3()

@@ -13,7 +13,7 @@ from anabranch.workers.sampling.order import is_stream, plain_loader
 
 @dataclass(frozen=True)
 class Script:
-    """What a script asks for. `anabranch.Job` documents most fields."""
+    """The training that a script asks for: its data, length and settings. `anabranch.Job` documents most fields."""
 
     loader: Any
     steps: int

@@ -42,7 +42,7 @@ def file_of(module: Any) -> str:
 
 
 class SourceCode:
-    """The project's modules, including those that a function may import later.
+    """A fingerprint of the project's modules, including those that a function may import later.
 
     Attributes:
         digests: One for each module. Comments, docstrings, layout and a machine's paths do not change it.

@@ -29,7 +29,7 @@ DIRECTION_SMOOTHING = 0.1  # share of the newest merge in the running mean
 
 
 class RecentDirection:
-    """The recent direction of one fragment's updates."""
+    """The direction of a fragment's recent merged updates on a sample of its elements, for scoring new updates."""
 
     def __init__(self, fragment: Fragment, seed: int) -> None:
         """`seed` selects the sample and must be kept from workers."""
@@ -90,7 +90,6 @@ class RecentDirection:
         return cosine
 
     def merged(self, parts: Sequence[tuple[str, Float32 | None, float]]) -> None:
-        """Update the direction from a merge's senders, samples and weights."""
         largest = max((weight for _, _, weight in parts), default=0.0) or 1.0
         total = np.zeros(self._spans[-1][1] if self._spans else 0, np.float32)
         for sender, sample, weight in parts:

@@ -247,7 +247,7 @@ _BlockWork = Callable[[_Block], tuple[float, ...]]
 
 @dataclass(frozen=True)
 class _Plan:
-    """How one tensor is combined: Σ coefficient_k · d_k, then (radial) scaled to `radius`."""
+    """The weights for merging one tensor's updates: Σ coefficient_k · d_k, then (radial) scaled to `radius`."""
 
     coefficients: tuple[float, ...]
     radius: float | None = None  # None: a weighted average, nothing to scale
@@ -260,7 +260,7 @@ class _Plan:
 
 
 class _Merge:
-    """One merge; `shares` are the contributors' weights, summing to one, `free` those that are not bounded."""
+    """Merges one fragment's updates. `shares` are their weights, summing to one, and `free` the unbounded ones."""
 
     def __init__(
         self,

@@ -29,7 +29,6 @@ _BF16_NAN = 0x7FC0
 
 
 def linear_bytes(size: int, bits: int) -> int:
-    """Bytes of `size` elements of 4 or 8 bits, with their scales."""
     groups = -(-size // SHARING)
     return 2 * groups + groups * SHARING * bits // 8
 

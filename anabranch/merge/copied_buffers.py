@@ -30,12 +30,14 @@ def next_values(fragment: Fragment, theta: Float32, deltas: Sequence[Update], we
 
 
 class Sender(NamedTuple):
+    """A worker whose update is in a merge, and whose buffers may be copied."""
+
     name: str
     is_late: bool  # whether its update was pushed on an older version
 
 
 class BufferSource:
-    """Keeps to one source from round to round. It is in memory only, so a new leader chooses again.
+    """Chooses the worker whose buffers a merge copies, and keeps to it. A new leader chooses again.
 
     The other workers continue from values that are a few steps old. Each change of the source loses those steps, so a
     counter or a moving average would fall behind if the workers took turns.

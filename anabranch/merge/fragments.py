@@ -112,7 +112,7 @@ class Fragment:
 
 @dataclass(frozen=True)
 class Layout:
-    """All tensors, and the fragments `plan_layout` made of them."""
+    """A model's synchronized tensors, and their division into fragments by `plan_layout`."""
 
     tensors: tuple[TensorSpec, ...]
     fragments: tuple[Fragment, ...]

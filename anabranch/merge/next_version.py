@@ -20,7 +20,7 @@ from anabranch.merge.version_parts import QuantizedStep, complete, differ, first
 
 
 class VersionData(NamedTuple):
-    """The numbers of one version of a fragment."""
+    """The weights, outer momentum and broadcast data of one version of a fragment."""
 
     theta: Float32  # [size]
     momentum: Float32 | None = None  # None: zeros

@@ -14,10 +14,10 @@ from anabranch.merge.kernels import kernels_for
 
 @dataclass(frozen=True)
 class OuterOptimizer:
-    """buf' = μ·buf + g;  Θ' = Θ − lr·(g + μ·buf').  `lr` > 0, 0 <= `momentum` < 1, else SpecError.
+    """The outer optimizer, SGD with Nesterov momentum: buf' = μ·buf + g;  Θ' = Θ − lr·(g + μ·buf').
 
-    Source: Decoupled DiLoCo (arXiv 2604.21428); the gradient is Θ_base − θ, so it is subtracted like any
-    other.
+    `lr` > 0 and 0 <= `momentum` < 1, or it raises SpecError. Source: Decoupled DiLoCo (arXiv 2604.21428); the
+    gradient is Θ_base − θ, so it is subtracted like any other.
     """
 
     lr: float

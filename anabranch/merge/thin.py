@@ -27,6 +27,8 @@ _MAX_SQUARES = 2.0**60
 
 
 class Matrix(NamedTuple):
+    """One thin matrix of a batched merge: its offset in the fragment, and the weights of its updates."""
+
     start: int  # in the fragment
     coefficients: Sequence[float]  # of the workers' updates; none for a single update
 

@@ -25,7 +25,7 @@ CONCURRENT_FETCHES = 8  # payloads fetched at the same time
 
 @dataclass(eq=False, repr=False)
 class BackgroundWork:
-    """Runs the instructions that take time, each in a task of its own, so that the term can go on deciding.
+    """Runs the synchronizer's downloads and merges in tasks of their own, so that it can go on deciding.
 
     `Term` passes each of them to `begin`. Its result, or its failure, returns to the core as an event on the queue.
     """

@@ -13,7 +13,7 @@ LONGEST_STEP_S = 0.5  # a tick comes at least every 0.25 s, so more than this wa
 
 
 class SteadyClock:
-    """Seconds since construction, excluding suspensions and outages."""
+    """The synchronizer's monotonic clock: seconds since construction, excluding suspensions and outages."""
 
     def __init__(self, source: Callable[[], float] = time.monotonic) -> None:
         self.receiving = True  # False: the streams cannot be read

@@ -41,7 +41,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Context:
-    """The first fields outlive the term; the connections and tasks belong to it."""
+    """The settings, connections and tasks of a synchronizer's term as leader. The first fields outlive the term."""
 
     url: RunUrl
     spec: RunSpec | None

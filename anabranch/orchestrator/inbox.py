@@ -77,7 +77,7 @@ def read_entry(entry: StreamEntry, stream: str, sender: str, run: str) -> Receiv
 
 
 class InboxReader:
-    """Tracks streams and their senders. Up to `max_strangers` non-members are read too, to refuse them."""
+    """Reads the members' message streams. Up to `max_strangers` non-members' are read too, to refuse them."""
 
     def __init__(self, keys: Keys, max_strangers: int) -> None:
         self._keys = keys
@@ -133,7 +133,7 @@ class InboxReader:
 
 @dataclass(eq=False, repr=False)
 class Inbox:
-    """Turns everything that the leader reads into events on the term's queue.
+    """Turns the messages that the leading synchronizer reads from Redis into events for its decision core.
 
     `Term` calls `begin` once, which starts three tasks: one reads the members' streams and the operators', one
     listens for joiners, and one watches the server. Before a timer fires, `Term` awaits `drain`. It also tells
@@ -161,7 +161,6 @@ class Inbox:
         context.spawn(self._watch_server(), "watch the server")
 
     async def drain(self) -> None:
-        """Read all waiting entries before a timer fires."""
         with suppress(CommandRefused, *STALL):  # the reading task deals with those
             async with compat.timeout(REPLY_S):
                 self._enqueue(await self.inboxes.read(self._reading, None))

@@ -93,7 +93,7 @@ class HostView(Protocol):
 
 
 class Synchronizer:
-    """Leads one run, or stands by while another process does."""
+    """The process that holds the global model and merges updates. It leads a run, or stands by while another does."""
 
     def __init__(
         self,

@@ -346,7 +346,6 @@ class Term:
             self._context.changed.set()
 
     def _follow_up(self, batch: Decisions, write_s: float) -> None:
-        """Apply the effects of a stored batch."""
         for instruction in batch.instructions:
             match instruction:
                 case do.Commit():

@@ -22,7 +22,7 @@ _STALLED = Path("/proc/pressure/io")  # kernels since 4.20: docs.kernel.org/acco
 
 
 class Disks:
-    """The share of time in which processes waited for disk I/O, or 0 if unavailable."""
+    """Measures the share of time in which processes wait for disk I/O, which is 0 if unavailable."""
 
     def __init__(self, path: Path = _STALLED) -> None:
         self._path = path
@@ -42,7 +42,7 @@ class Disks:
 
 
 class LinkUtilization:
-    """The utilization of the busiest network link, or 0 if its speed is unknown."""
+    """Measures the utilization of the busiest network link, which is 0 if its speed is unknown."""
 
     def __init__(self, interfaces: Path = _INTERFACES) -> None:
         self._interfaces = interfaces
@@ -146,7 +146,7 @@ def _of_number(ask: Hook) -> Look:
 
 
 class _File:
-    """A file in which another program keeps the current pressure."""
+    """A file in which another program keeps the machine's current inference load (pressure)."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

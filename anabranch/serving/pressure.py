@@ -13,7 +13,7 @@ USUAL = 0.1  # background level of link and disk load, which is ignored
 
 
 class Pressure:
-    """The pressure on one machine: 1 − Π (1 − p) over its signals p from 0 to 1. One signal at 1 is full pressure."""
+    """Combines a machine's inference load signals p, each from 0 to 1, into one pressure: 1 − Π (1 − p)."""
 
     def __init__(self, slots: float) -> None:
         self._slots = slots

@@ -27,7 +27,7 @@ Hook = Callable[[], float | None]  # pressure in [0, 1]; None: not known
 
 @dataclass(frozen=True)
 class Source:
-    """Where a worker's pressure comes from: metrics of an inference server, a file with a number, or a function."""
+    """Where a worker reads its machine's inference load: a server's metrics, a file with a number, or a function."""
 
     where: str | Path | Hook
     metrics: str = "vllm"  # metric names: a preset or a file
@@ -46,7 +46,7 @@ class Source:
 
 
 class Names(BaseModel):
-    """A server's metric names, and the keys of a custom file. The first name present in each list is used."""
+    """An inference server's metric names, and the keys of a custom file. Each list's first present name is used."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -84,7 +84,7 @@ PRESETS = {
 
 @dataclass(frozen=True)
 class Reading:
-    """One sample of a server's metrics. Requests and latency are totals since it started."""
+    """One sample of an inference server's metrics. Requests and latency are totals since it started."""
 
     running: float
     waiting: float = 0.0

@@ -22,7 +22,7 @@ from anabranch.queue.protocol.messages import Message
 
 
 class Environment(Protocol):
-    """The core's surroundings, which respond through `Engine.later` or, without delay, `Engine.feed`."""
+    """The simulated workers and merges around the core. They respond by `Engine.later`, or at once by `feed`."""
 
     def begin(self, work: Instruction) -> None:
         """Begin this work now. It is one of `AT_ONCE`, but never `SetTimer`."""
@@ -38,7 +38,7 @@ class Environment(Protocol):
 
 
 class Engine:
-    """A core with a virtual clock, timers and a `log` of all its instructions."""
+    """Runs the synchronizer's decision core in virtual time, with timers and a `log` of all its instructions."""
 
     def __init__(self, state: State, world: Environment, make_core: Callable[[State], Core] = Core) -> None:
         """`make_core` makes a core of this state, and of each state that another leader takes over."""
@@ -62,7 +62,6 @@ class Engine:
         return self.feed(Started(fresh, init_given))
 
     def succeed(self, state: State) -> list[Instruction]:
-        """Simulate a failover: a new leader starts from this state with fresh timers."""
         self.core = self._make_core(state)
         self._timers = Timers()
         return self.start(fresh=False)

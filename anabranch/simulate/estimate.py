@@ -22,7 +22,7 @@ STEPS_PER_FAILURE = 50  # The simulation takes longer steps when failures are ra
 
 @dataclass(frozen=True)
 class Fleet:
-    """Chips of one kind, all there all the time."""
+    """A cluster of identical, permanently available chips, whose goodput is estimated."""
 
     chips: int
     mtbf_hours: float = 365 * 24.0  # per chip

@@ -27,7 +27,7 @@ _PRESENT = -1.0  # where no slice is away
 
 @dataclass(frozen=True)
 class Failures:
-    """Seconds. `mtbf_s` is published (one year); all others are fitted."""
+    """The parameters of a fleet's failure model, in seconds. `mtbf_s` is published (one year), the rest fitted."""
 
     mtbf_s: float = YEAR_S  # mean time between failures of one chip
     slices: int = 256  # per worker
@@ -54,7 +54,7 @@ class Failures:
 
 
 class TimeShares(NamedTuple):
-    """Shares of the time that a fleet is paid for."""
+    """The goodput and uptime of a simulated fleet, as shares of the time that it is paid for."""
 
     goodput: float  # spent in steps, each counted by the slices in it
     uptime: float  # in which any worker steps

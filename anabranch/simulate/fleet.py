@@ -22,7 +22,7 @@ MERGE = 0.05  # duration of a merge in fleets that name no model
 
 @dataclass(frozen=True)
 class Serves:
-    """A machine's inference load and the capacity left for it."""
+    """The inference requests that a simulated machine serves, and its capacity for them while it trains."""
 
     requests: Sequence[InferenceRequest]
     speed: Speed
@@ -33,7 +33,7 @@ class Serves:
 
 @dataclass(frozen=True)
 class SimulatedMachine:
-    """Times are in one unit, whichever: seconds, or steps of the fastest."""
+    """A simulated worker's speed, link and availability. Times are in any one unit, such as seconds or steps."""
 
     name: str
     step_s: float = 1.0
@@ -48,7 +48,7 @@ class SimulatedMachine:
 
 @dataclass
 class Idle:
-    """A trainer without a model: only its ledger matters."""
+    """A simulated trainer without a model, for simulations in which only the token accounting matters."""
 
     store: NumpyStore
     tokens: int = TOKENS

@@ -25,7 +25,7 @@ class InferenceRequest(NamedTuple):
 
 @dataclass(frozen=True)
 class Speed:
-    """The speed of a server on a dedicated machine."""
+    """The speed of a simulated inference server on a dedicated machine."""
 
     base_s: float
     each_s: float
@@ -39,7 +39,7 @@ class _Running(NamedTuple):
 
 
 class Server:
-    """Answers requests using `share` of the machine's capacity."""
+    """A simulated inference server with continuous batching, which gets `share` of its machine's capacity."""
 
     def __init__(
         self, speed: Speed, requests: Sequence[InferenceRequest], objective_s: float = math.inf, share: float = 1.0
@@ -77,7 +77,6 @@ class Server:
                 self._admit()
 
     def reading(self) -> Reading:
-        """Return the server's current metrics."""
         answered = len(self.first_token_s)
         there = len(self._running), len(self._waiting)
         return Reading(*there, 0.0, answered, self._late, self._latency_s, self._spent_s)

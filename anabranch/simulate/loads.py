@@ -21,7 +21,7 @@ LONGEST_S = 10.0  # between two heartbeats that follow each other
 
 @dataclass(frozen=True)
 class Look:
-    """A worker's activity between two heartbeats."""
+    """A worker's training and inference load between two heartbeats of a recorded run."""
 
     worker: str
     at_s: float  # time of the later heartbeat, from the start of the recording
@@ -38,6 +38,8 @@ class Look:
 
 @dataclass
 class Loads:
+    """The workers' inference load and activity over a recorded run."""
+
     looks: list[Look]
     spec: RunSpec
 

@@ -57,7 +57,7 @@ Rate = Annotated[str, AfterValidator(_rate)]
 
 
 class Kind(Section):
-    """Machines of one kind. `name` is for people: two kinds may have the same."""
+    """A group of identical machines in a fleet's plan file. `name` is for people, so two may have the same."""
 
     model_config = ConfigDict(strict=False)
 
@@ -71,6 +71,8 @@ class Kind(Section):
 
 
 class Plan(Section):
+    """A TOML file's description of a model and a fleet, for simulating a day of training."""
+
     model_config = ConfigDict(strict=False)
 
     parameters: Positive
@@ -133,7 +135,7 @@ def _merge_s(plan: Plan, spec: RunSpec) -> float:
 
 
 class Worth:
-    """The average value of each machine's updates, relative to a fast link."""
+    """Averages the value of each simulated machine's updates, relative to those over a fast link."""
 
     def __init__(self) -> None:
         self._seen: dict[str, list[float]] = defaultdict(list)
@@ -167,7 +169,6 @@ def _machines(plan: Plan, spec: RunSpec, fastest: float, steps: int) -> Iterator
 
 
 def _name(place: int, index: int) -> str:
-    """Name a machine by its kind's position in the plan and its own index."""
     return f"{place + 1}.{index + 1}"
 
 

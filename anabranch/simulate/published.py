@@ -32,7 +32,7 @@ GOODPUT: dict[int, tuple[tuple[int, int], ...]] = {
 
 @dataclass(frozen=True)
 class GoodputCell:
-    """Per cent."""
+    """Our simulated goodput and uptime for one fleet beside the published ones, in per cent."""
 
     learners: int
     elastic: bool

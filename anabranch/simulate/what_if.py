@@ -30,7 +30,7 @@ SPREAD = 0.05  # assumed step time variation; the journal has only averages
 
 @dataclass
 class Seen:
-    """One incarnation of a worker."""
+    """One worker's presence, speed and latency, as a recorded run's journal shows them."""
 
     name: str
     since: float
@@ -63,7 +63,7 @@ def read_recording(paths: Sequence[Path]) -> Recording:
 
 
 class Recording:
-    """Statistics of one term, collected during its replay."""
+    """Collects the workers' statistics while a leader's journal is replayed, to simulate it with other settings."""
 
     def __init__(self, state: State, now: float) -> None:
         self.state = state

@@ -41,7 +41,7 @@ LAST = 20.0  # by then everything that was sent last has its outcome
 
 
 class Trainer(Protocol):
-    """One worker's model."""
+    """The interface of a simulated worker's model: its parameters and its training step."""
 
     @property
     def store(self) -> ParameterStore: ...
@@ -82,6 +82,8 @@ class SimulatedWorker:
 
 @dataclass
 class World:
+    """A simulated run: its workers, token ledgers and merges around the decision core, in virtual time."""
+
     spec: RunSpec
     layout: Layout
     theta: list[Float32]
@@ -314,7 +316,6 @@ class World:
         return merge_seconds(self.layout.fragments[fragment], self._merger.rules, workers)
 
     def _worker_weights(self, fragment: int) -> Float32:
-        """Return the workers' copy of the newest version."""
         version = self._versions[fragment]
         exact = self.layout.fragments[fragment].exact
         if self.spec.workers.broadcast == "fp32":
@@ -402,7 +403,6 @@ class World:
         return self.merged_of(worker) / max(1, worker.ledger.processed)
 
     def merged_of(self, worker: SimulatedWorker) -> float:
-        """Tokens of one worker that were merged, parameter-weighted."""
         member = self.state.members.get(worker.incarnation)
         if member is not None:
             return weighted(member.account.applied, self.state.sizes)

@@ -48,12 +48,10 @@ def share_text(value: float | None) -> str:
 
 
 def sentence(finding: dict[str, str]) -> str:
-    """Format a finding with its remedy."""
     return f"{finding['says']}; {finding['remedy']}"
 
 
 def summary_line(shown: dict[str, Any]) -> str:
-    """Summarize the run's status in one line."""
     if not shown.get("fragments"):
         return str(shown["phase"])
     heldout = shown["heldout"]
@@ -69,7 +67,7 @@ def summary_line(shown: dict[str, Any]) -> str:
 
 
 class RecentLoss:
-    """The mean of the training workers' latest reports, since the loss of a single step is noisy."""
+    """The mean of the losses that the training workers have reported lately, since that of one step is noisy."""
 
     def __init__(self) -> None:
         self._reports: dict[tuple[str, int], tuple[float, float]] = {}  # by worker and step: the time and the loss
@@ -129,7 +127,7 @@ def progress_line(shown: dict[str, Any], loss: float | None) -> str:
 
 
 class _Narrator:
-    """Chooses the plain text of each summary: the progress at intervals, and once whatever holds it up."""
+    """Words the host's status lines: the progress at intervals, and once whatever holds it up."""
 
     def __init__(self) -> None:
         self._progress_at = -math.inf

@@ -149,7 +149,6 @@ def _samplers(outer: object) -> Iterator[Any]:
 
 
 def _contents(value: object, depth: int = _DEPTH) -> Iterator[Any]:
-    """Yield the value, or what a container holds."""
     if not isinstance(value, list | tuple | dict):
         yield value
         return

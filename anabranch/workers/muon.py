@@ -253,7 +253,6 @@ class Muon(torch.optim.Optimizer):
         _write(values, parameters)
 
     def _averages(self, parameters: list[torch.nn.Parameter], key: str) -> list[torch.Tensor]:
-        """Return a state tensor of each parameter, initialized to zeros."""
         for parameter in parameters:
             state = self.state[parameter]
             if key not in state:

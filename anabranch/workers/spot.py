@@ -82,7 +82,6 @@ CLOUDS: dict[str, tuple[str, Callable[[str], str | None]]] = {
 
 
 def parse_cloud(text: str) -> tuple[str, str]:
-    """Parse CLOUD or CLOUD=ADDRESS into a name and an address."""
     name, _, address = text.partition("=")
     if name not in CLOUDS:
         raise UsageError(

@@ -20,7 +20,6 @@ _POLL_INTERVAL_S = 0.25
 
 
 def existing(names: Iterable[str]) -> list[signal.Signals]:
-    """Return those of the named signals that this system has."""
     return [getattr(signal, name) for name in names if hasattr(signal, name)]
 
 

@@ -63,7 +63,7 @@ def _checked(result: int | None) -> int:
 
 
 class JobObject:
-    """Holds processes with all their descendants. Windows kills them at `close`, or when this process dies."""
+    """A Windows job object, whose processes and their descendants are killed at `close` or when this process dies."""
 
     def __init__(self) -> None:
         self._handle = HANDLE(_checked(_kernel.CreateJobObjectW(None, None)))
@@ -84,7 +84,6 @@ class JobObject:
         return process
 
     def pids(self) -> list[int]:
-        """List the live processes."""
         found = _ProcessIds()
         _checked(_kernel.QueryInformationJobObject(self._handle, _PROCESS_ID_LIST, byref(found), sizeof(found), None))
         return list(found.pids[: found.listed])

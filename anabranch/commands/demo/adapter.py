@@ -30,7 +30,6 @@ def question(name: str) -> str:
 
 
 def write_questions(path: Path) -> None:
-    """Write a question for each function with a short docstring, as JSON lines."""
     rows = ({"prompt": question(name), "completion": text} for name, text in _documented() if name != ASKED)
     path.write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
 
@@ -48,7 +47,6 @@ def _documented() -> Iterator[tuple[str, str]]:
 
 
 def adapter_task(model: str, questions: Path) -> dict[str, Any]:
-    """The run's `task`."""
     options = {
         "model": model, "data": str(questions), "chat": True, "lora": True, "context": 96, "batch": 2,
         "learning_rate": 1e-3, "final_learning_rate": 1e-4, "warmup_tokens": 0, "total_tokens": 20_000,

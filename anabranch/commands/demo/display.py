@@ -39,7 +39,7 @@ class DemoState:
 
 
 class DemoDisplay:
-    """Shows a live panel on a terminal, and periodic lines elsewhere."""
+    """Shows the demo's progress as a live panel on a terminal, and as periodic lines elsewhere."""
 
     def __init__(self, console: Console) -> None:
         self._console = console

@@ -50,7 +50,7 @@ _PAGE_CHECK_S = 5.0
 
 @dataclass(frozen=True)
 class DemoOptions:
-    """`minutes` of training; `text`: a folder to train on instead of the standard library's sources."""
+    """The options of `anabranch demo`. `text` is a folder to train on instead of the standard library's sources."""
 
     directory: Path
     minutes: float = 2.0
@@ -86,7 +86,7 @@ def worker_name(index: int) -> str:
 
 
 class Demo:
-    """One demonstration run; `run` returns the summary."""
+    """Runs `anabranch demo`, in which several local workers train one model. `run` returns the summary."""
 
     def __init__(self, options: DemoOptions, show: Show, ending: asyncio.Event) -> None:
         self._options = options
@@ -247,7 +247,6 @@ class Demo:
         self._children.append(start(name, ["anabranch", *arguments], self._logs / f"{name}.log", url))
 
     def _wait_children(self) -> None:
-        """Wait for the members to exit after the run has stopped."""
         deadline = time.monotonic() + 10.0
         for child in self._children:
             child.wait(max(0.1, deadline - time.monotonic()))

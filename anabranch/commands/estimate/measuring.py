@@ -42,7 +42,10 @@ _RUN = "estimate"
 
 
 class BriefMeasurement:
-    """`arguments` are those of a plain `anabranch launch`. Only a worker of --on has an `own_folder`."""
+    """Runs a script briefly on a private host to measure its speed, for `launch --estimate`.
+
+    `arguments` are those of a plain `anabranch launch`. Only a worker of --on has an `own_folder`.
+    """
 
     def __init__(self, arguments: Sequence[str], notify: Callable[[str], None], own_folder: str = "") -> None:
         self._arguments = arguments

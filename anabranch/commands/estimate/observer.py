@@ -18,7 +18,7 @@ ENOUGH_SHARE = 0.5  # of a short job. The code after its training should not run
 
 
 class BriefObserver:
-    """Call `observe` regularly.
+    """Watches the trial run of `launch --estimate` until it has measured enough. Call `observe` regularly.
 
     Attributes:
         steps: Those that the script has made.

@@ -10,7 +10,7 @@ FILE = "estimate.json"  # in the own folder of a worker of --on
 
 
 class ScriptNotes(BaseModel):
-    """The script's process records these by `brief_run.note`."""
+    """What a script's own process reports about the trial run of `launch --estimate`, through `brief_run.note`."""
 
     obstacle: str = ""  # completes "the script …"
     remedy: str = ""  # completes "To divide it, …"

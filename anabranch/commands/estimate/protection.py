@@ -26,7 +26,7 @@ _SHELLS = ("sh", "bash", "zsh", "dash", "fish", "make", "just")
 
 @dataclass
 class Surroundings:
-    """Where and how the script of a brief run starts."""
+    """The folder, arguments, variables and writable paths with which `launch --estimate` starts a script."""
 
     start: Path
     arguments: list[str]

@@ -39,7 +39,7 @@ LOSSES = {
 
 @dataclass(frozen=True)
 class MeasuredMachine:
-    """Rates are in bytes per second. They are infinite within one machine."""
+    """A machine as `launch --estimate` has measured it. Rates are bytes per second, infinite within one machine."""
 
     name: str
     profile: ScriptProfile

@@ -24,6 +24,8 @@ GPTS: Mapping[str, Mapping[str, Any]] = {
 
 @dataclass(frozen=True)
 class Bench:
+    """The device and the means of running scripts that each GPU check is given."""
+
     runs: Runs
     probe: Figures  # the device, as `script.py` describes it
     quick: bool

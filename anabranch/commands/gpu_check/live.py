@@ -43,7 +43,7 @@ def _spec(quick: bool) -> RunSpec:
 
 
 class LiveRun:
-    """A run and its members' processes. Its waits raise `AnabranchError` if a member ends or the time is up."""
+    """A GPU check's run with its member processes. Waits raise `AnabranchError` if a member ends or time is up."""
 
     def __init__(self, up: Up, folder: Path, bench: Bench) -> None:
         self.up = up
@@ -70,7 +70,6 @@ class LiveRun:
         self._working.pop(name).process.terminate()
 
     async def until(self, is_done: Callable[[Figures], object], what: str) -> Figures:
-        """Return the first status that `is_done` accepts."""
         while not is_done(status := await self._status()):
             for child in self._working.values():
                 if child.process.poll() is not None:
@@ -208,7 +207,6 @@ def island(bench: Bench) -> Outcome:
 
 
 def _workers(status: Figures) -> dict[str, Figures]:
-    """The live workers, by name."""
     members = status.get("members", ())
     return {m["name"]: m for m in members if m["role"] == "worker" and m["condition"] not in ("left", "gone")}
 
@@ -218,7 +216,6 @@ def _merges(status: Figures) -> int:
 
 
 def _training(status: Figures, losses: list[float]) -> Figures:
-    """The figures of a run with one worker."""
     [row] = status["ledger"]
     ends = {"train_loss_start": round(losses[0], 4), "train_loss_end": round(losses[-1], 4)}
     return {**ends, "merged_share": ratio(row["applied"], row["processed"]), **_ledger(status)}

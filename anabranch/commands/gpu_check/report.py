@@ -19,7 +19,7 @@ ALWAYS_LISTED = ("worker", "stall", "codecs", "two_workers", "island")
 
 
 class Report:
-    """Is written after every check, so that an interrupted run keeps its results.
+    """The JSON report of the GPU checks. It is written after each, so that an interrupted run keeps its results.
 
     The device's name replaces `{device}` in the file's name.
     """
@@ -70,7 +70,6 @@ def _scrubbed(fault: str) -> str:
 
 
 def processor() -> str:
-    """The processor's model name."""
     with suppress(OSError):
         for line in Path("/proc/cpuinfo").read_text().splitlines():
             if line.startswith("model name"):

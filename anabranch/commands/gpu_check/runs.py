@@ -38,6 +38,8 @@ def meet_the_others() -> None:
 
 @dataclass
 class Runs:
+    """Runs a GPU check's training scripts, alone or on a temporary host, and collects their results."""
+
     folder: Path
     deadline: float  # on the monotonic clock
     environment: dict[str, str] = field(default_factory=dict)

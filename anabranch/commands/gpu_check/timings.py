@@ -63,7 +63,7 @@ class Timer:
 
 
 class Training:
-    """A model of the task `gpt` on the device."""
+    """A model of the task `gpt` on a device, whose training steps a GPU check times."""
 
     def __init__(self, timer: Timer, spec: RunSpec, size: str) -> None:
         self.timer = timer
@@ -134,7 +134,7 @@ def _packed_path(training: Training) -> dict[str, float]:
 
 
 class Float32Path:
-    """The step boundaries of a real learner, whose calls and versions come from here instead of the I/O thread."""
+    """Times a real learner's float32 synchronization, with calls and versions made here instead of by a server."""
 
     def __init__(self, training: Training, *, offload_base: bool) -> None:
         self._training = training

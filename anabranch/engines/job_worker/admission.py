@@ -108,7 +108,6 @@ class Admission:
             on_rank_0(lambda _: self._compare(data_description))
 
     def _recipe_of_script(self, start: int) -> JobRecipe:
-        """Return the recipe that a new job gets from this script."""
         script = self._script
         if self.groups:
             batch = self.groups.batch

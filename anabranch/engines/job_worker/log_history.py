@@ -15,7 +15,7 @@ ENTRY_BYTES = 1024
 
 
 class LogHistory:
-    """One kind of entries of a trainer's log, as facts of the job. All ranks make the same calls.
+    """Shares one kind of a trainer's log entries with the workers that missed them. All ranks make the same calls.
 
     A job with more than `MAX_ENTRIES` keeps an even sample. A site with its own data neither gives nor takes any.
     """

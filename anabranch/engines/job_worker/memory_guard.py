@@ -33,7 +33,7 @@ _RECURRENT = (torch.nn.RNNBase, torch.nn.RNNCellBase)
 
 
 class GuardedWorker(Protocol):
-    """The part of `JobWorker` that a guard needs."""
+    """The part of `JobWorker` that a `MemoryGuard` needs."""
 
     script: Script
 
@@ -75,7 +75,7 @@ def _claim_job(worker: GuardedWorker, name: str, where: str = "") -> None:
 
 
 class MemoryGuard:
-    """Stops all workers but one if a `MemorySearch` finds such a state. All ranks make the same calls."""
+    """Stops all workers but one if the model carries a state between batches. All ranks make the same calls."""
 
     def __init__(self, worker: GuardedWorker, model: torch.nn.Module, name: str, stack: ExitStack) -> None:
         self._worker = worker
@@ -107,7 +107,7 @@ class MemoryGuard:
 
 
 class MemorySearch:
-    """Looks for a recurrent state.
+    """Looks for a recurrent state that a model carries from one batch to the next.
 
     It traces the `CONSECUTIVE_STEPS`, unless that would suspend a compilation without cause. It also compares the
     attributes of the model and its trainer around ever fewer steps, and traces the next step if some have changed.

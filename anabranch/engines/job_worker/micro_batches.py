@@ -25,7 +25,7 @@ UNEQUAL_LABELS = (
 
 
 class MicroBatchLoader:
-    """For each step, the `JobWorker` calls `expect` with the items that it has reserved, and later `load`.
+    """Loads the micro-batches of a worker's steps. `JobWorker` calls `expect` for each step, and later `load`.
 
     A micro-batch that is smaller than the script's own is *divided*. A worker goes back to whole ones for good if a
     check of the loss fails (`loss_checks.py`), or if the script raises an error on a divided one (`recover`).

@@ -35,7 +35,7 @@ MAX_LOST_SHARE = 0.02  # or than this share of its length.
 
 
 class MovingWorker(Protocol):
-    """The part of `JobWorker` that a move needs."""
+    """The part of `JobWorker` that is needed to move it to a new host."""
 
     has_trained: bool
     result: JobResult
@@ -47,7 +47,7 @@ class MovingWorker(Protocol):
 
 
 class TrainerMove:
-    """The moves of a trainer with a single rank. Call `between_steps` regularly, and `close` after the last step."""
+    """Moves a single-rank trainer to a new host. Call `between_steps` regularly, and `close` after the last step."""
 
     def __init__(self, worker: MovingWorker, admission: Admission, controls: Controls, stack: ExitStack) -> None:
         assert admission.client is not None

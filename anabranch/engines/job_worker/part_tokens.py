@@ -12,7 +12,7 @@ from anabranch.workers.session.participation import Participation
 
 
 class PartTokens:
-    """The factors on the mean loss of the step that was loaded last. All ranks call the same methods.
+    """Weighs the loss of a worker's last loaded part of a batch by its tokens. All ranks call the same methods.
 
     Attributes:
         position: That of the step's first item.

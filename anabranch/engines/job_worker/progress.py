@@ -33,7 +33,7 @@ class EpochPosition:
 
 
 class JobProgress:
-    """The progress of all workers together.
+    """The progress of all workers together, converted into the steps and epochs of this worker's script.
 
     Attributes:
         step: The script steps that the whole job has done. It reaches the last one only when the job is complete.
@@ -68,7 +68,6 @@ class JobProgress:
         return self.to_job_step(script_step) // self._steps_per_generation * self._recipe.batch
 
     def share_of_step(self, items: int) -> float:
-        """Return the share of one script step that so many items are."""
         return items * self._own_recipe_steps / (self._recipe.steps * self._recipe.batch)
 
     def epoch_position(self, step: int) -> EpochPosition:

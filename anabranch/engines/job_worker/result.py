@@ -23,7 +23,7 @@ _LOST_FACTS = "steps whose checkpoints are lost"
 
 
 class JobResult:
-    """A front end reaches it as `worker.result`, and makes the same calls on all ranks.
+    """Loads a finished job's final, best or averaged weights. All ranks call it, as `worker.result`.
 
     `JobWorker.finish` loads the final model first. A trainer may then call `load_best`, go back with `load_final`,
     and call `share_average` after its last hooks.
@@ -105,7 +105,6 @@ class JobResult:
         return problem
 
     def load_published(self, reference: Any) -> None:
-        """Load weights that another worker has uploaded."""
         self._rank_zero.with_client(lambda client: client.load(reference))
 
     def share_average(self, *, is_last_chance: bool = False) -> None:

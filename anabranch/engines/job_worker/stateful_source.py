@@ -26,11 +26,11 @@ def refuse_if_stateful(dataset: Any) -> None:
 
 
 class StatefulSource(StreamSource):
-    """A stream of known length whose script may rewind it between epochs.
+    """Reads a dataset whose examples depend on earlier reads, as a stream of known length.
 
-    Nothing is read before it is needed, so a single worker reads as the script does alone. One of several may need
-    batches of the next pass before its script has rewound the dataset. It then undoes its own reads if the dataset is
-    exhausted, and starts that pass over once the script has rewound it.
+    The script may rewind it between epochs. Nothing is read before it is needed, so a single worker reads as the
+    script does alone. One of several may need batches of the next pass before its script has rewound the dataset. It
+    then undoes its own reads if the dataset is exhausted, and starts that pass over once the script has rewound it.
     """
 
     def __init__(self, loader: Any, examples: int, *, own_seed: int | None, limit: int) -> None:

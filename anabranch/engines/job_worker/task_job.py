@@ -14,6 +14,8 @@ from anabranch.workers.session.participation import Participation
 
 
 class TaskJob:
+    """A task's share of one global batch, which the workers of `anabranch worker` divide."""
+
     def __init__(self, session: Participation, shards: Shards[Any], batch: int, fixed: int | None) -> None:
         """`batch` is the global batch. A worker with a `fixed` step size keeps it, and still counts its work."""
         self._session = session

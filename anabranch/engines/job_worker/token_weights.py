@@ -33,7 +33,7 @@ class _Part:
 
 
 class TokenWeights:
-    """The token counts of a worker's last parts."""
+    """Weighs a worker's part of a batch by its tokens, with its recent parts as an estimate of the whole batch."""
 
     def __init__(self) -> None:
         self._parts: deque[_Part] = deque(maxlen=REMEMBERED_PARTS)  # newest first

@@ -43,7 +43,7 @@ class _Stage(Enum):
 
 
 class JobWorker:
-    """One worker's share of a job. All of its ranks call the same methods in the same order.
+    """Trains one worker's share of a job for a trainer or loop. All ranks call the same methods in the same order.
 
     Steps are counted as the script counts them (`progress.py`). A front end drives the worker in one of three ways.
 
@@ -152,7 +152,6 @@ class JobWorker:
 
     @property
     def has_steps_left(self) -> bool:
-        """Whether the run may still give this worker a step."""
         return self._stage is not _Stage.NO_MORE_STEPS
 
     @property
@@ -177,7 +176,6 @@ class JobWorker:
         return self._rank_zero.with_client(lambda client: client.planner.has_other_workers)
 
     def synchronized_names(self) -> frozenset[str]:
-        """Return the names of the tensors that the run synchronizes."""
         return frozenset(self._rank_zero.with_controls(_tensor_names))
 
     # --- before a step ------------------------------------------------------------------------------------
@@ -322,7 +320,6 @@ class JobWorker:
 
     @property
     def rank_items(self) -> int:
-        """The current step's items on this rank."""
         return max(1, self._turn.size // rank_and_size()[1])
 
     @property
@@ -399,7 +396,6 @@ class JobWorker:
         return self._rank_zero.facts
 
     def on_rank_0(self, function: Callable[[], T]) -> T:
-        """Let rank 0 decide for all ranks."""
         return self._rank_zero.run(function)
 
     def known(self, key: str) -> Any:
@@ -407,7 +403,6 @@ class JobWorker:
         return self._rank_zero.known(key)
 
     def agree(self, key: str, value: Any, *, comparable_only: bool = False) -> Any:
-        """Return the first value that any worker has given for this fact."""
         return self._rank_zero.agree(key, value, comparable_only=comparable_only)
 
     def propose(self, key: str, value: Any) -> None:
@@ -490,7 +485,6 @@ class JobWorker:
         note_finish()
 
     def announce_end(self, step: int) -> None:
-        """Tell the user that the job is finished."""
         message = f"the job is finished at step {step:,} of {self.total_steps:,}, and the model has its final weights"
         if not self.has_trained:
             message += ". This script trained nothing: the job was already done"

@@ -29,7 +29,7 @@ _clippings: list[PartClipping] = []  # of the optimizers of running jobs
 
 
 class PartClipping:
-    """The clipping of one optimizer's gradients, until `stack` closes.
+    """Clips one optimizer's gradients on a part of a batch as on the whole batch, until `stack` closes.
 
     Attributes:
         factor: The usual ratio of a part's norm to a whole step's.
@@ -53,7 +53,6 @@ class PartClipping:
         stack.callback(_clippings.remove, self)
 
     def begin(self, factor: float, share: float) -> None:
-        """Begin a step."""
         groups = [group["params"] for group in self.optimizer.param_groups]
         if sum(map(len, groups)) != len(self.parameters) or len(self._norms) > MAX_ESTIMATES:
             self.parameters = {id(parameter) for group in groups for parameter in group}

@@ -27,7 +27,7 @@ AGREEMENT_BOUNDS = 1e-3, 1 - 1e-6  # Between these, the scale is positive and fi
 
 
 class GradientNoise:
-    """It never waits for the step that a device is working on.
+    """Estimates the gradient noise scale from samples of gradients, without waiting for a device's current step.
 
     Attributes:
         scale: The number of items whose mean gradient is half noise (McCandlish et al. 2018). 0 until it is known.
@@ -62,7 +62,6 @@ class GradientNoise:
 
     @torch.no_grad()
     def observe(self, parameters: Iterable[torch.Tensor], items: int) -> None:
-        """Sample the gradients of a step with so many items."""
         if self._pending_window is not None:
             await_copies, samples, size = self._pending_window
             self._pending_window = None

@@ -27,7 +27,7 @@ def raise_tuned_rate(optimizer: Any, rate: float) -> None:
 
 
 class TunedRate:
-    """Reads one worker's optimizer. Its settings are Python numbers, so nothing waits for a device."""
+    """Reads the rate that a Prodigy optimizer has tuned. It is a Python number, so nothing waits for a device."""
 
     def __init__(self, optimizer: Any) -> None:
         self._optimizer = optimizer

@@ -30,7 +30,7 @@ MAX_SHIFT = 256  # Its schedule may be so many skipped steps away from the lead 
 
 
 class _Samples:
-    """Keeps this worker's rates at a position until the run has the fact with which to compare them."""
+    """Keeps samples of this worker's learning rates until another worker's arrive for comparison."""
 
     def __init__(self, facts: JobFacts, prefix: str, capacity: float = math.inf) -> None:
         self._facts = facts
@@ -67,7 +67,7 @@ def _differing_pair(ours: list[float], theirs: list[float], slack: float = 1e-12
 
 
 class RateComparison:
-    """Compares the rates of a trainer or `share` with those of the first worker at that step. It runs on rank 0.
+    """Compares the learning rates of a trainer or `share` with the first worker's at that step, on rank 0.
 
     Of two workers that differ, the one that joined later has missed more, so a `strict` one then stops.
     """
@@ -108,7 +108,7 @@ class RateComparison:
 
 
 class _Comparison(NamedTuple):
-    """The rates at a position, where this worker's schedule may be up to `shift` steps from the lead worker's."""
+    """This worker's and the lead worker's learning rates at a position. They may be up to `shift` steps apart."""
 
     position: int
     step: int
@@ -118,7 +118,7 @@ class _Comparison(NamedTuple):
 
 
 class LeadRateComparison:
-    """Compares the rates of an unchanged loop with those of its lead worker.
+    """Compares the learning rates of an unchanged loop with those of its lead worker.
 
     A script may hold its schedule back when it skips a step, as Accelerate does after an overflow. If the lead worker
     has skipped two steps more, its rate may therefore be any that this worker has within two steps of the position.

@@ -8,7 +8,7 @@ MAX_HEADROOM = 1000.0  # It keeps the ratio finite when a rate has reached zero.
 
 
 class RateDecay:
-    """Observes one optimizer.
+    """Tracks how far one optimizer's learning rates have fallen below their peak.
 
     Attributes:
         headroom: The factor by which all its rates lie below the highest ones that this worker has trained with.

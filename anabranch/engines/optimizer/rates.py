@@ -13,7 +13,7 @@ LONG_MOMENTUM = 0.95  # Above this, the lag of SGD harms more than a lower momen
 
 
 class ScaledRates:
-    """Scales one setting of one optimizer at a time, and restores it exactly."""
+    """Temporarily scales one optimizer's learning rate or another setting, and restores it exactly."""
 
     def __init__(self, key: str = "lr") -> None:
         self._key = key

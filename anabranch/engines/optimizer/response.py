@@ -165,7 +165,7 @@ def _new_trial(
 
 
 class _WithoutOtherRanks(TorchDispatchMode):  # type: ignore[no-untyped-call]
-    """Only rank 0 tries the optimizer, so a collective operation would wait forever."""
+    """Refuses collective operations, which would wait forever while only rank 0 tries out an optimizer."""
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if "c10d" in func.namespace:

@@ -25,7 +25,7 @@ MAX_ELEMENTS = 2**31 - 1  # in a dot product of BLAS
 
 
 class ScaleInvariance:
-    """It never waits for the step that a device is working on.
+    """Detects a loss that ignores the scale of the weights, as with BatchNorm. It never waits for a running step.
 
     Attributes:
         holds: Whether the optimizer is SGD, and most of its weights were shown to be scale-invariant.

@@ -22,7 +22,7 @@ FULL_WARMUP_FROM = 200  # A worker that joins before this step warms up faster, 
 
 @dataclass(frozen=True)
 class Factors:
-    """For one optimizer's learning rate, clipping limit and weight decay, and the `stride` for its momentum."""
+    """The multipliers for an optimizer's rate, clipping limit and weight decay, and the `stride` for its momentum."""
 
     rate: float = 1.0
     limit: float = 1.0
@@ -33,7 +33,7 @@ class Factors:
 
 
 class Scaling:
-    """The factors for one optimizer. Only rank 0 computes them."""
+    """Computes on rank 0 the `Factors` that correct one optimizer's steps for training on a part of the batch."""
 
     def __init__(self, response: OptimizerResponse, batch: int, earlier_steps: int = 0) -> None:
         """The optimizer's state may come from `earlier_steps` with the whole batch."""

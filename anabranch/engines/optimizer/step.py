@@ -28,7 +28,7 @@ from anabranch.workers.model.optimizer_copies import has_hooks, inner
 
 @dataclass(frozen=True)
 class BatchPart:
-    """A step trains so many `items` of the recipe's `batch`."""
+    """A worker's part of the job's batch in one step (`items` of `batch`), with the factors for that step."""
 
     items: int
     batch: int
@@ -40,7 +40,7 @@ WHOLE = BatchPart(1, 1)
 
 
 class OptimizerStep:
-    """The current step of a script's optimizers.
+    """Applies a job's scaling of rates, gradients and clipping to the current step of a script's optimizers.
 
     Attributes:
         made: The ids of the optimizers that have stepped since `begin`.

@@ -24,7 +24,7 @@ NEGLIGIBLE = 1e-15  # It gives a direction to a gradient whose sampled elements 
 
 
 class StepNorm:
-    """The recent gradients of some parameters that the script clips together."""
+    """Estimates the whole batch's gradient norm for clipping, from this worker's recent partial gradients."""
 
     def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
         trained = [parameter for parameter in parameters if parameter.requires_grad]

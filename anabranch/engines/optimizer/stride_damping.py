@@ -23,7 +23,10 @@ SAMPLED_ELEMENTS = 1 << 14  # Of a larger tensor, only some rows are summed, bec
 
 
 class StrideDamping:
-    """Call `before_step` and `after_step` around each real step. Neither waits for that step on a device."""
+    """Reduces the learning-rate multiplier (stride) of single tensors whose steps mostly cancel each other.
+
+    Call `before_step` and `after_step` around each real step. Neither waits for that step on a device.
+    """
 
     def __init__(self) -> None:
         self._persistence: dict[int, float] = {}  # by the parameter's id

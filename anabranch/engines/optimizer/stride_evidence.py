@@ -20,7 +20,7 @@ def is_wanted(recipe: JobRecipe, schema: int) -> bool:
 
 
 class StrideEvidence:
-    """Observes a script's only optimizer on rank 0.
+    """Measures a trainer's only optimizer on rank 0, so the host can decide how many steps one step may replace.
 
     Attributes:
         may_skip_steps: The front end sets it once it has seen that a step changes nothing but the weights.

@@ -20,7 +20,7 @@ MAX_SHARE = 1 - MIN_SHARE
 
 
 class TransientSignal:
-    """Call `add` with the directions of successive gradients.
+    """Measures how much of the true gradient changes within a few steps. `add` takes successive directions.
 
     Attributes:
         share: The changing part's share of a gradient's squared norm. Whatever is uncertain counts as changing.

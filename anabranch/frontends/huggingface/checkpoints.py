@@ -114,7 +114,7 @@ def _complete_checkpoints(folder: Path) -> dict[int, int]:
 
 
 class TrainerCheckpoints:
-    """Takes over the Trainer's `_save_checkpoint` until `stack` closes.
+    """Coordinates the workers' checkpoints, by patching the Trainer's `_save_checkpoint` until `stack` closes.
 
     `SharedLoop` calls `hide_best` when the training is about to stop, and `settle_best` once the job is finished.
     """

@@ -40,7 +40,7 @@ class _Delegated(NamedTuple):
 
 
 class Evaluations:
-    """Takes over the Trainer's `evaluate` until `stack` closes.
+    """Gives all workers the same evaluation results, by patching the Trainer's `evaluate` until `stack` closes.
 
     `SharedLoop` passes every event to `defers`, and calls `announce_delegated` before each step and at the end.
 

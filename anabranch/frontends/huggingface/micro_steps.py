@@ -24,7 +24,7 @@ from anabranch.workers.common.patching import wrap
 
 
 class _Padding(dict[str, Any]):
-    """An empty micro-batch."""
+    """An empty micro-batch, which fills a step up to the Trainer's number of accumulation steps."""
 
 
 @dataclass
@@ -43,7 +43,7 @@ class _EarlyGradient:
 
 
 class LoggedLoss:
-    """The Trainer averages the losses of all steps for its log, so a skipped step repeats the last own loss.
+    """The training loss for the Trainer's log. That averages all steps, so a skipped one repeats the last loss.
 
     Attributes:
         current: The sum of this worker's losses in the current step.
@@ -74,7 +74,7 @@ class LoggedLoss:
 
 
 class MicroSteps:
-    """Takes over the Trainer's `training_step` and its clipping until `stack` closes.
+    """Trains a worker's part of a step, by patching the Trainer's `training_step` and clipping until `stack` closes.
 
     For each of the Trainer's steps, `SharedLoop` calls `reset`, then `begin` if the step is this worker's own, and
     hands the result of `padded` to the Trainer. For a step outside the Trainer's loop, it calls `accumulate`.

@@ -56,7 +56,7 @@ def _evaluation_loop(loop: partial[Any], trainer: Any) -> Any:
 
 
 class _Step:
-    """Does what the loop does with a batch until it has the values that it keeps."""
+    """Computes the predictions for one evaluation batch, as the Trainer's own loop would."""
 
     def __init__(self, trainer: Any, loader: Any, ignore_keys: Any, *, loss_only: bool) -> None:
         self._trainer = trainer
@@ -92,7 +92,7 @@ def _logs_of(trainer: Any) -> list[str]:
 
 
 class _Batch(dict[str, Any]):
-    """Has the size of the batch that it stands for, and its result."""
+    """A placeholder for an evaluation batch, which has that batch's size and its precomputed result."""
 
     def __init__(self, size: int | None, predicted: Any, logged: list[Any]) -> None:
         super().__init__({} if size is None else {"rows": torch.empty(size, 0)})
@@ -101,7 +101,7 @@ class _Batch(dict[str, Any]):
 
 
 class _Results:
-    """Stands for the loader, so that the other workers' examples are not even loaded."""
+    """A stand-in for the evaluation loader that yields results, so the other workers' examples are not loaded."""
 
     def __init__(self, trainer: Any, loader: Any, step: _Step, count: int, results: Iterator[Any]) -> None:
         self._trainer = trainer

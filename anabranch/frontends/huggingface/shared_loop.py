@@ -48,7 +48,7 @@ class _Epoch(Enum):
 
 
 class SharedLoop:
-    """One training of a `Trainer` in a job, from after `on_train_begin` until `stack` closes.
+    """Makes a `Trainer`'s loop train only this worker's share, from after `on_train_begin` until `stack` closes.
 
     `handle` gets every event before the callbacks do, and passes it to the method of the same name. In one step, the
     Trainer causes these calls:
@@ -226,7 +226,6 @@ class SharedLoop:
         return self._adjust(emit())
 
     def _adjust(self, control: Any) -> Any:
-        """Adjust what the callbacks have asked for after a step or an epoch."""
         if control.should_log:
             control.should_log = self._log.prepare(self._step)
         if self._step <= self._worker.first_step:  # The job has no evaluations from before its start.

@@ -63,7 +63,6 @@ class _EventRouter:
         wrap(stack, trainer.callback_handler, "call_event", self._call_event)
 
     def script(self) -> Script:
-        """Describe the training, for the callback that joins."""
         return script_of(self._trainer, self._callback.own_data)
 
     def _call_event(self, original: Callable[..., Any], event: str, *args: Any, **named: Any) -> Any:

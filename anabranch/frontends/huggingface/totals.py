@@ -8,7 +8,7 @@ from typing import Any
 
 @dataclass
 class _Total:
-    """One of the Trainer's counters."""
+    """A Trainer's count of tokens or operations, split into this worker's part and an estimate of the others'."""
 
     before_step: float
     own: float = 0.0  # counted by the Trainer in this worker's steps
@@ -23,7 +23,7 @@ class _Total:
 
 
 class Totals:
-    """Call `begin_step` and `end_step` around each of the Trainer's steps, whoever trains it."""
+    """Scales a Trainer's token and FLOP counts to the whole job. It must see every step, whoever trains it."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer

@@ -13,7 +13,10 @@ from anabranch.workers.common.patching import wrap
 
 
 class TrainingLog:
-    """Takes over the Trainer's `log` until `stack` closes. Call `prepare` whenever a callback asks for an entry."""
+    """Patches the Trainer's `log` until `stack` closes, to add the losses of steps that other workers trained.
+
+    Call `prepare` whenever a callback asks for an entry.
+    """
 
     def __init__(self, trainer: Any, worker: JobWorker, loss: LoggedLoss, stack: ExitStack) -> None:
         self._trainer = trainer

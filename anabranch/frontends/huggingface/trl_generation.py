@@ -141,9 +141,10 @@ def _grain(args: Any, prompts: int) -> int:
 
 
 class Generations:
-    """Makes one call of `training_step` train all micro-batches that an optimizer step takes from a generation.
+    """Divides the steps of TRL's GRPO and RLOO trainers among the workers, by prompts.
 
-    That call gets this rank's rows to generate for, or no rows to continue with the last generation.
+    One call of `training_step` trains all micro-batches that an optimizer step takes from a generation. That call
+    gets this rank's rows to generate for, or no rows to continue with the last generation.
 
     Attributes:
         completions: This rank's, since the owner last set it to 0.

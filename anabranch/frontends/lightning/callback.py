@@ -132,7 +132,6 @@ class AnabranchCallback(CallbackBase, Callback):
             self.loop.scale_gradients()
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
-        """Count the batch, and synchronize if the optimizer stepped."""
         if self.session is None or (self.loop is not None and not self.loop.is_training):
             return
         self._seen = self._seen + (self._count(batch) if self._counted is None else self._counted)

@@ -21,7 +21,9 @@ from anabranch.workers.common.patching import wrap
 
 
 class CheckpointNames:
-    """The names of one `ModelCheckpoint`'s files, until `stack` closes. Call `finish` at the job's end.
+    """Lets a restarted Lightning script reuse the file names of one `ModelCheckpoint`, until `stack` closes.
+
+    Call `finish` at the job's end.
 
     Attributes:
         steps: By its path, the step whose checkpoint any start of this worker has written, or -1 if that is unknown.

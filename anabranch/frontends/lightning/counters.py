@@ -18,7 +18,7 @@ class SavedCounters:
 
 
 class Counters:
-    """The counters of one trainer's epoch loop."""
+    """Reads and sets the counters with which a Lightning trainer tracks its epochs, batches and steps."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer

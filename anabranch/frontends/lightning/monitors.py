@@ -51,7 +51,10 @@ def _step_on_plateau(step: partial[None], scheduler: Any) -> None:
 
 
 class Monitors:
-    """Takes over Lightning's validations and saves until `stack` closes. Call `settle_checkpoints` at the end."""
+    """Gives Lightning's early stopping, checkpoints and plateau schedulers the same metrics on every worker.
+
+    It takes over the validations and saves until `stack` closes. Call `settle_checkpoints` at the end.
+    """
 
     def __init__(self, trainer: Any, worker: JobWorker, step: Callable[[], int], stack: ExitStack) -> None:
         self._trainer = trainer

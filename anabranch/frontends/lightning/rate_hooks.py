@@ -19,7 +19,7 @@ BATCH_END = "on_train_batch_end"
 
 
 class RateHooks:
-    """Watches the batch hooks of the script's module and callbacks.
+    """Repeats a Lightning script's batch hooks for the other workers' batches, if they change the learning rate.
 
     Attributes:
         are_untried: Whether the script has such hooks, and no batch has yet shown what they do.

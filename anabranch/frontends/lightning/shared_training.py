@@ -41,7 +41,7 @@ LATE_STEPS = 2  # by which the job may be further when a worker still trains an 
 
 
 class _Fetcher:
-    """Hands Lightning one batch."""
+    """A stand-in for Lightning's data fetcher, which yields one given batch."""
 
     def __init__(self, batch: Any, *, is_last: bool) -> None:
         self._batch = batch
@@ -52,10 +52,11 @@ class _Fetcher:
 
 
 class SharedEpochLoop:
-    """Takes over the epoch loop until `stack` closes. The callback creates it after it has joined the run.
+    """Makes Lightning's epoch loop train only this worker's share of the job, until `stack` closes.
 
-    Lightning calls `_run_epoch` for each epoch, which calls `_pass_step` for each of its steps, and `_end` after the
-    last epoch. Within an own batch, the callback calls `scale_gradients` before the optimizer's step.
+    The callback creates it after it has joined the run. Lightning calls `_run_epoch` for each epoch, which calls
+    `_pass_step` for each of its steps, and `_end` after the last epoch. Within an own batch, the callback calls
+    `scale_gradients` before the optimizer's step.
 
     Attributes:
         is_training: Whether Lightning's current batch is work for the job, and no rehearsal.

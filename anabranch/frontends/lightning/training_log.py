@@ -12,7 +12,7 @@ from anabranch.workers.common.patching import replace, wrap
 
 
 class TrainingLog:
-    """Takes over the logging of training metrics until `stack` closes.
+    """Gives Lightning's loggers the training metrics of each step, whoever trained it, until `stack` closes.
 
     Lightning itself logs nothing within a step, which may be a rehearsal or an extra one. Call `end_step` instead.
     """

@@ -55,7 +55,7 @@ def divide_validation(trainer: Any, divider: EvaluationDivider, stack: ExitStack
 
 
 class _Placeholder:
-    """Stands for a loader, and for each of its batches."""
+    """A stand-in for a validation loader and its batches, whose results the workers compute together."""
 
     def __init__(self, step: _Step, count: int, results: Iterator[Any]) -> None:
         self.step = step
@@ -96,7 +96,7 @@ def _evaluation_step(trainer: Any, original: Callable[..., None], batch: Any, *m
 
 
 class _Step:
-    """Runs `validation_step`, and records its calls instead of making them."""
+    """Runs Lightning's `validation_step` on one batch, and records its logging calls for a later replay."""
 
     def __init__(self, trainer: Any, index: int, package: str, loaders: list[Any]) -> None:
         self._trainer = trainer

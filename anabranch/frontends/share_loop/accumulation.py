@@ -38,7 +38,7 @@ def check_accelerate(optimizers: Sequence[Any], accumulation: int) -> None:
 
 
 class AccelerateLoader:
-    """Takes the prepared loader's place during a step. Accelerate ends its accumulation at the end of a loader."""
+    """A stand-in for Accelerate's loader during a step, since Accelerate ends its accumulation at a loader's end."""
 
     end_of_dataloader = False
     remainder = -1
@@ -51,7 +51,7 @@ class AccelerateLoader:
 
 
 class GradientWatch:
-    """Tells a loop that is still accumulating from one that has passed over a batch."""
+    """Watches the gradients, to tell a loop that is still accumulating from one that has skipped a batch."""
 
     def __init__(self, parameters: Iterable[torch.Tensor]) -> None:
         self._parameters = list(

@@ -26,7 +26,7 @@ PROBED_SEEDS = 4  # seeds, not all of which may give the same batch
 
 
 class LoopData:
-    """`loader` is the one that the job divides."""
+    """Presents the data of a `share` loop as one torch `DataLoader`, the `loader` that the job divides."""
 
     def __init__(self, plan: LoopPlan) -> None:
         data = plan.data

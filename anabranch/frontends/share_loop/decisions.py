@@ -10,7 +10,7 @@ from anabranch.identity.disclosure.values import storable
 
 
 class SharedDecisions:
-    """The loop calls `move_to` at each of its points. The n-th call of `agree` there is the same on all workers."""
+    """Lets a loop's workers agree on values. After each `move_to`, the n-th `agree` returns the same on all."""
 
     def __init__(self, worker: JobWorker) -> None:
         self._worker = worker

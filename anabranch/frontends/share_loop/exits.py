@@ -21,7 +21,10 @@ _SUSPENDED = frozenset({"YIELD_VALUE", "RESUME"})
 
 
 class ForStatement:
-    """The one that consumes a generator. Construct it in that generator, with its frame."""
+    """Finds out whether a script has left a `for` loop on purpose, as by `break`, or by an exception.
+
+    Construct it in the generator that the loop consumes, with that generator's frame.
+    """
 
     def __init__(self, generator: FrameType | None) -> None:
         frame = consumer(generator)

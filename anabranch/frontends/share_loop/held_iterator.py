@@ -22,7 +22,10 @@ from anabranch.frontends.share_loop.exits import fatal_errors, instruction
 
 
 class HeldIterator:
-    """Call `watch` when the loop begins, and `pause` and `resume` around the batches of each step."""
+    """Detects the end of a `for` loop whose iterator the script still holds, by tracing the loop's frame.
+
+    Call `watch` when the loop begins, and `pause` and `resume` around the batches of each step.
+    """
 
     def __init__(self, left: Callable[[bool], None], stack: ExitStack) -> None:
         """`left` is told whether the script has left its loop on purpose, before the next line runs."""

@@ -145,7 +145,7 @@ class Loop(ABC):
 
 
 class _Outer:
-    """Only the `for` statement holds the generator, so `break` closes it at once, even inside a progress bar."""
+    """An iterable of epochs or steps. Only `for` holds its generator, so `break` closes that even inside tqdm."""
 
     def __init__(self, iterate: Callable[[], Iterator[int]], length: int | None) -> None:
         self._iterate = iterate
@@ -161,7 +161,7 @@ class _Outer:
 
 
 class _Batches:
-    """Stands in for the loader in a function that trains one epoch."""
+    """The iterable of `Loop.batches`, which stands in for the loader in a function that trains one epoch."""
 
     _iterate: Callable[[], Iterator[Any]]
     _loader: Any

@@ -56,7 +56,7 @@ def abandon_open_loops() -> None:
 
 
 class LaunchedLoop(Loop):
-    """What `anabranch.share` returns in a run. The constructor joins the job.
+    """The training loop that `anabranch.share` returns in a run. The constructor joins the job.
 
     The script's outer `for` statement drives `_own_epochs` or `_own_steps`, and its inner one `_epoch_batches` or
     `_step_batches`. Every step then has these stages:

@@ -47,7 +47,10 @@ class _Measurement(NamedTuple):
 
 
 class NormalizationProbe:
-    """`StepMonitor` runs the rehearsals that `probes` yields, and calls `measure` in each of them."""
+    """Finds out by trial steps how a script normalizes its loss over accumulated micro-batches.
+
+    `StepMonitor` runs the rehearsals that `probes` yields, and calls `measure` in each of them.
+    """
 
     def __init__(self, worker: JobWorker) -> None:
         self._worker = worker

@@ -10,7 +10,7 @@ import torch
 
 @dataclass(frozen=True)
 class LoopPlan:
-    """`anabranch.share` documents most fields."""
+    """The validated arguments of `anabranch.share`, which documents most fields."""
 
     model: torch.nn.Module
     optimizers: list[torch.optim.Optimizer]

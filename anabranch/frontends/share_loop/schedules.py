@@ -69,7 +69,7 @@ class _Scheduler:
 
 
 class Schedules:
-    """Intercepts the schedulers' `step` until `stack` closes.
+    """Keeps a script's learning-rate schedulers at the job's step, by intercepting `step` until `stack` closes.
 
     The loop calls `catch_up` before the script passes a point, and `begin` and `check` around each step.
     """

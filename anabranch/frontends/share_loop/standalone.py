@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class StandaloneLoop(Loop):
-    """What `anabranch.share` returns without a run."""
+    """The training loop that `anabranch.share` returns without a run. It only passes batches on and counts steps."""
 
     def __init__(self, plan: LoopPlan) -> None:
         super().__init__(plan)

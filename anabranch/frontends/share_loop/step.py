@@ -7,6 +7,8 @@ from dataclasses import dataclass
 
 @dataclass
 class LoopStep:
+    """Describes one pass through the body of a `share` loop, which is a real step or a rehearsal."""
+
     number: int  # the job's steps before it
     advances: bool  # Otherwise this worker is ahead of the job, and the number comes again.
     is_rehearsal: bool  # It changes no weights, and only lets the script pass a point that it must not skip.

@@ -35,10 +35,11 @@ _BY_THE_INDEX = (
 
 
 class StepMonitor:
-    """`LaunchedLoop` calls `begin`, lets the script iterate over `batches`, and calls `end` and `count`.
+    """Follows the script's own code through one step of a `share` loop, checks that step, and counts it.
 
-    In between, the script's `optimizer.step()` runs `_before_optimizer` and `_after_optimizer` for each optimizer,
-    and `_after_optimizers` once.
+    `LaunchedLoop` calls `begin`, lets the script iterate over `batches`, and calls `end` and `count`. In between, the
+    script's `optimizer.step()` runs `_before_optimizer` and `_after_optimizer` for each optimizer, and
+    `_after_optimizers` once.
 
     Attributes:
         weights: Notices weights that the script replaces.

@@ -26,9 +26,10 @@ MIN_INTERVAL = 8  # steps between them
 
 
 class StepSelector:
-    """`LaunchedLoop` calls `next_step`, and after the script's pass `pass_step` and `record_step`.
+    """Decides which of the job's steps and epochs a worker's `share` loop runs, skips or repeats.
 
-    In a loop by epochs, it also calls `skips_epoch` before each epoch and `record_epoch` after it.
+    `LaunchedLoop` calls `next_step`, and after the script's pass `pass_step` and `record_step`. In a loop by epochs,
+    it also calls `skips_epoch` before each epoch and `record_epoch` after it.
 
     Attributes:
         passed: The number of steps that lie behind this worker.

@@ -79,7 +79,6 @@ def make_current(device: torch.device) -> None:
 
 
 def describe(device: torch.device) -> str:
-    """The device in words, for the status page."""
     if device.type == "cuda":
         return torch.cuda.get_device_name(device)
     if device.type == "cpu":

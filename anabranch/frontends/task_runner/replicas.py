@@ -39,7 +39,7 @@ def replicate(task: Task, batch: int, options: MemberOptions, seed: int) -> tupl
 
 @dataclass(frozen=True)
 class SplitBatch:
-    """At most one batch per device."""
+    """A batch that is split among a machine's devices, with at most one part for each."""
 
     parts: list[Any]
 
@@ -68,7 +68,7 @@ class SplitDataset:
 
 
 class ReplicatedTask:
-    """Wraps a task whose model is on the first of `devices`."""
+    """Makes a task data-parallel, with a replica of its model on each device. The original is on the first."""
 
     def __init__(self, task: Task, devices: Sequence[torch.device], seed: int) -> None:
         self._task = task

@@ -38,7 +38,7 @@ Sent = Mapping[tuple[int, int, bytes | int], tuple[int, bytes | memoryview]]
 
 @dataclass
 class Retrained(ReplayResult):
-    """Counts contributions that have the same bits."""
+    """The result of repeating a run's training, with the count of contributions that have the same bits."""
 
     workers: int = 0
     steps: int = 0
@@ -73,7 +73,7 @@ def retrain(
 
 @dataclass
 class _Replay:
-    """The replay of one worker."""
+    """Repeats one worker's training from its trace, and compares its updates with the recorded ones."""
 
     path: Path
     versions: Versions

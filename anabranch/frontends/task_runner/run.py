@@ -36,7 +36,6 @@ log = logging.getLogger("anabranch.worker")
 
 
 def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
-    """Train until the run stops or `ending` is set."""
     options = replace(options, name=name_for(url, options.name))
     Identity(options.name or "", options.label)  # a bad name is refused before anything is waited for
     if not 0 < options.duty <= 1:
@@ -119,7 +118,6 @@ def _batch(task: Task, model: torch.nn.Module, wish: str | None, *, offload_base
 
 
 def _with_own_batches(spec: RunSpec, options: MemberOptions, task: Task, batch: int) -> tuple[Task, MemberOptions]:
-    """Rebuild a built-in task and its options with this batch size."""
     name = options.task or spec.task.name
     if name not in BUILT_IN:
         log.warning("--batch %s has no effect: with --own-data the task %s makes its own batches", batch, name)
@@ -220,7 +218,6 @@ def _train(
 def train_step(
     task: Task, model: torch.nn.Module, optimizer: torch.optim.Optimizer, batch: Any, rate: float
 ) -> torch.Tensor:
-    """One step of the inner optimizer at this learning rate; the loss."""
     from anabranch.workers.tasks.gradients import compute_gradients
 
     for group in optimizer.param_groups:

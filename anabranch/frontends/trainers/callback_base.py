@@ -38,7 +38,7 @@ _JOIN_OPTIONS = ("name", "label", "duty", "warm_start", "on_adopt", "offload_bas
 
 @dataclass(eq=False, repr=False)  # The URL contains a password.
 class CallbackBase:
-    """Owns the session while a trainer trains.
+    """Base class of the Hugging Face and Lightning callbacks, which owns the session while a trainer trains.
 
     As a context manager, it leaves without contributing if training fails, since a half-finished step is
     inconsistent. Otherwise a failed worker stays in the run until its process exits or the callback trains again.
@@ -150,7 +150,6 @@ class CallbackBase:
     def leave_job(
         self, share: JobWorker, reason: str | None = None, exit_with: type[SystemExit] = SystemExit
     ) -> NoReturn:
-        """Leave an unfinished job with a last contribution, and end the script."""
         self._let_go()
         share.leave(reason, exit_with)
 

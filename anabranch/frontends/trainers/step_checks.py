@@ -36,7 +36,10 @@ def is_plain_optimizer(optimizer: Any, is_of_library: Callable[[object], bool]) 
 
 
 class StepChecks:
-    """If `count_batch` says so, compute that micro-batch within `watching`, and `conclude` once it has gradients."""
+    """Checks that a trainer's step changes only the weights, so that one long step may replace several.
+
+    If `count_batch` says so, compute that micro-batch within `watching`, and `conclude` once it has gradients.
+    """
 
     def __init__(self, model: torch.nn.Module, worker: JobWorker, evidence: StrideEvidence) -> None:
         self._model = model

@@ -19,7 +19,10 @@ _MISSING = object()
 
 @dataclass(frozen=True)
 class Library:
-    """`attributes` maps the path from the trainer to an object to the names that we wrap, set or read on it."""
+    """The range of a trainer library's tested versions, and the attributes that Anabranch needs in it.
+
+    `attributes` maps the path from the trainer to an object to the names that we wrap, set or read on it.
+    """
 
     oldest: tuple[int, int]
     newest: tuple[int, int]

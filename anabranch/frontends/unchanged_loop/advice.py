@@ -40,7 +40,7 @@ def warn_of_a_shared_folder(stack: ExitStack) -> None:
 
 
 class Advice:
-    """Each message is shown once."""
+    """Tells the user how a loop is divided, and when more machines cannot help. Each message is shown once."""
 
     def __init__(self, limits: SliceLimits) -> None:
         self._limits = limits

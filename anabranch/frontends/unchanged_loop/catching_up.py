@@ -25,7 +25,7 @@ _IS_CATCHING_UP = "this worker is catching up, and the job has passed that point
 
 
 class CatchUp:
-    """One process's record, which lasts through all of its jobs.
+    """Records the batches, evaluations and saves that a late worker has missed, through all of its jobs.
 
     Attributes:
         missed_batches: The batches that it has passed as a spare.

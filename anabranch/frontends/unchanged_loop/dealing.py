@@ -13,7 +13,7 @@ CYCLES_PER_SHIFT = 7  # The cycle then moves by one batch, or one worker might g
 
 
 class Turns(NamedTuple):
-    """This worker's place in the cycle.
+    """This worker's places in the cycle by which the workers take turns to train whole batches.
 
     Attributes:
         cycle: Whether it trains each batch of the cycle.
@@ -40,14 +40,14 @@ def turns_of(counts: Mapping[int, int], worker: int, passes: float) -> Turns:
 
 
 class DealtBatch(NamedTuple):
-    """`share` is 0 if the batch is not this worker's. A batch `is_further` if another worker trains it too."""
+    """Whether this worker trains a batch: `share` is 0 if not. It `is_further` if another worker trains it too."""
 
     share: float
     is_further: bool = False
 
 
 class Dealer:
-    """Decides about successive batches. `owed` counts the further turns that this worker has yet to take."""
+    """Decides for each batch whether this worker trains it. `owed` counts the further turns that it must take."""
 
     def __init__(self) -> None:
         self.owed = 0.5

@@ -21,7 +21,7 @@ _COUNTED_FACT = "schedule that counts examples"
 
 
 class Guards:
-    """Checks the script after each step and pause, and raises `UsageError` unless differences are allowed."""
+    """Raises `UsageError` if a script relies on batches that this worker lacks, unless differences are allowed."""
 
     def __init__(self, facts: JobFacts, batches: BatchTracker, loss: str) -> None:
         self.schedule_check = ScheduleCheck()

@@ -61,7 +61,7 @@ def hand_over() -> None:
 
 
 class _UnchangedLoop:
-    """Passes the script's actions on to the `LoopWorker` of the current job. It observes loaders and autograd."""
+    """Observes a plain PyTorch script's loaders, backward passes and steps, for the current `LoopWorker`."""
 
     def __init__(self, declared_loss: str) -> None:
         self._declared_loss = declared_loss

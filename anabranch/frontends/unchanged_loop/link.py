@@ -34,7 +34,7 @@ LONG_OUTAGE_S = 15.0  # A shorter silence may be that of a full link.
 
 
 class LoopStatus(NamedTuple):
-    """The run's last announcement, as it concerns this worker. All positions count batches.
+    """The job's status as the host last announced it to this worker of an unchanged loop. Positions count batches.
 
     Attributes:
         part: Its items of each batch, or 0 for a spare.
@@ -106,7 +106,7 @@ def status_of(job: JobStatus, incarnation: int) -> LoopStatus:
 
 
 class RunLink:
-    """Only `status` may be read outside the training thread."""
+    """Exchanges an unchanged loop's messages with the host. Only `status` may be read outside the training thread."""
 
     def __init__(self, controls: Controls) -> None:
         self.imagined: dict[str, Any] = {}  # fields of the `status` that `brief_partner.py` replaces

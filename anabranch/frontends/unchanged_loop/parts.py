@@ -33,7 +33,7 @@ from anabranch.hook.options import launched
 
 
 class LoopSetup(NamedTuple):
-    """What is known about a loop at its first step.
+    """The model, optimizers and other facts of a script's training loop, as found at its first step.
 
     Attributes:
         loss: "mean" or "sum" if its batches may be sliced, and otherwise "".
@@ -56,7 +56,7 @@ class LoopSetup(NamedTuple):
 
 
 class LoopParts:
-    """They stay attached until `stack` closes. `LoopWorker` drives them, and `LoopMember` reads them."""
+    """Builds and holds the components that `LoopWorker` drives and `LoopMember` reads, until `stack` closes."""
 
     def __init__(self, admitted: Admitted, loop: LoopSetup, on_inference: Callable[[], None]) -> None:
         """`on_inference` is called before a trained module runs without gradients."""

@@ -12,7 +12,7 @@ from typing import Any, TypeVar, cast
 
 
 class BatchState(Enum):
-    """Whose batch it is, and how far the script has got with it."""
+    """Whether a batch is this worker's or another's, and whether it has had its backward pass."""
 
     UNDEALT = auto()
     OWN = auto()  # This worker trains it.
@@ -31,7 +31,7 @@ class StepState(Enum):
 
 
 class Shortcuts(Enum):
-    """Whether the script may get a repetition in place of another worker's batch."""
+    """Whether a worker may skip the other workers' batches, by repeating its own last result for the script."""
 
     UNPROVEN = auto()  # Every worker trains every batch, while it examines the script.
     ALLOWED = auto()
@@ -84,7 +84,7 @@ def after(state: AnyState, event: LoopEvent) -> AnyState:
 
 
 class BatchContent(Enum):
-    """What the script gets as a batch's data."""
+    """Whether the script gets a batch's real data, or a copy of an earlier batch."""
 
     LOADED = auto()
     KEPT = auto()  # It gets the loaded data, whose copies stand in for later batches.

@@ -28,7 +28,7 @@ MAX_HELD_STEPS = 16  # Updates are exchanged after so many steps, even if the sc
 
 
 class LoopWorker:
-    """Trains this worker's share of an unchanged loop. `hooks.py` reports the script's actions in this order:
+    """Trains this worker's share of an unmodified PyTorch loop. `hooks.py` reports its actions in this order:
 
     1. `before_batch`, `deliver` and `after_batch`, when the script takes a batch from a loader. `choose` has seen its
        indices then or earlier.
@@ -96,7 +96,6 @@ class LoopWorker:
         self.parts.draws.use_own()
 
     def deliver(self, source: LoaderPass, batch: TrackedBatch, data: Any) -> Any:
-        """Return what the script gets for a batch."""
         self._link.set_loading(is_loading=False)
         if self._batches.is_for_training(source):
             self._batches.further_sources.note_training_batch()

@@ -16,6 +16,8 @@ KILL_S = 10.0  # for the launcher to kill a script that has asked for that
 
 @dataclass(frozen=True)
 class BriefRun:
+    """The settings of the short trial run in which `launch --estimate` measures a script."""
+
     folder: str
     url: str  # of its own host
     owner: int  # the process that measures it
@@ -26,7 +28,6 @@ class BriefRun:
         return {VARIABLE: json.dumps(asdict(self))}
 
     def notes(self) -> dict[str, Any]:
-        """Return the latest value of everything that the script has given to `note`."""
         file = Path(self.folder, "notes")
         *lines, _unfinished = (file.read_bytes() if file.exists() else b"").split(b"\n")
         return {name: value for line in lines for name, value in json.loads(line).items()}

@@ -41,7 +41,7 @@ MAX_FILE_BYTES = 1 << 20
 
 
 class FilesSeen:
-    """The project's files as this process found them. The user may edit them while it loads or trains."""
+    """A record of the project's files as this process first read them, since the user may edit them later."""
 
     def __init__(self) -> None:
         self.run: dict[str, bytes] = {}  # modules
@@ -93,7 +93,10 @@ class FilesSeen:
 
 
 class _Open:
-    """Like `open` and unlike a function, it does not become a method in a class, and it is pickled by its name."""
+    """A replacement for the built-in `open` that records which of the project's files are read.
+
+    Like `open` and unlike a function, it does not become a method in a class, and it is pickled by its name.
+    """
 
     def __init__(self, original: Any, files: FilesSeen) -> None:
         functools.update_wrapper(self, original)
@@ -175,7 +178,7 @@ def _seed(module: Any) -> None:
 
 
 class _NotedSeed:
-    """Replaces `random.seed`, because Python's generator does not remember whether it was seeded."""
+    """A wrapper of `random.seed` that records its use, since Python's generator does not remember being seeded."""
 
     def __init__(self, original: Any) -> None:
         functools.update_wrapper(self, original)
@@ -194,7 +197,7 @@ _first_seeds: dict[str, int] = {}  # by module
 
 
 class Finder:
-    """Finds a module as the other finders do, and seeds it or attaches the callback once it has been executed."""
+    """An import hook that seeds a library, or attaches Anabranch to it, once its module has been executed."""
 
     def __init__(self, launch: dict[str, Any]) -> None:
         self._launch = launch

@@ -30,7 +30,7 @@ _runs: list[MlflowRun] = []
 
 
 class MlflowRun(TrackerRun):
-    """The script keeps its own id, which is replaced in each call."""
+    """An MLflow run that a job's workers share. The script keeps its own id, which is replaced in each call."""
 
     tracker = "MLflow"
 

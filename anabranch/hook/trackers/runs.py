@@ -32,7 +32,7 @@ HeldCall = Callable[[], object]
 
 
 class TrackedJob(Protocol):
-    """What the runs need of a worker's job."""
+    """The interface through which a shared W&B or MLflow run asks the training job which worker may log."""
 
     def agree(self, key: str, run_id: str) -> str: ...
 
@@ -59,7 +59,9 @@ def show(message: str) -> None:
 
 
 class TrackerRun(ABC):
-    """A run that the script has opened. Call `follow_lead` before each write, and hold that back if it says so.
+    """Base class for a script's W&B or MLflow run, which the workers share and only one of them writes to.
+
+    Call `follow_lead` before each write, and hold that back if it says so.
 
     Attributes:
         own_id: The id that the script has got.
@@ -188,7 +190,7 @@ class TrackerRun(ABC):
 
 
 class ScriptRuns:
-    """The runs of one script. Those of different workers belong together if they are opened in the same order."""
+    """The W&B or MLflow runs that a script has opened. Those of different workers are matched by their order."""
 
     def __init__(self) -> None:
         self.has_had_job = False

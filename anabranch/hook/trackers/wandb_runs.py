@@ -35,7 +35,7 @@ class _Row(NamedTuple):
 
 
 class _Unsent:
-    """Stands for the result of a call that is held back, as in `run.log_artifact(file).wait()`."""
+    """A dummy result for a W&B call that is held back, as in `run.log_artifact(file).wait()`."""
 
     def __getattr__(self, name: str) -> _Unsent:
         return self
@@ -45,7 +45,7 @@ class _Unsent:
 
 
 class WandbRun(TrackerRun):
-    """Serves the calls of one `Run`.
+    """A W&B run that a job's workers share. It forwards or holds back the calls of the script's `Run`.
 
     Attributes:
         original: The script's object.

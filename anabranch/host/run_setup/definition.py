@@ -17,7 +17,6 @@ log = logging.getLogger("anabranch")
 
 
 def run_in(directory: Path) -> str | None:
-    """Return the name of the run in this directory, if any."""
     try:
         return RunUrl.parse((directory / "url").read_text(encoding="utf-8")).run
     except (OSError, UnicodeDecodeError, UrlError):
@@ -49,7 +48,6 @@ async def unless_begun(url: RunUrl, settings: RunSpec) -> RunSpec | None:
 
 
 def warn_ignored(run: str) -> None:
-    """Warn that an existing run ignores settings in environment variables."""
     names = [name for name, _, _ in from_environment()]
     if names:
         log.warning(

@@ -90,7 +90,6 @@ class Remembered:
         return self.number("write-budget-gb", explicit, 0.0 if has_begun(self._directory) else WRITE_BUDGET_GB)
 
     def size_limits(self) -> LeadOptions:
-        """Return the size limits of the logs, among default options."""
         return LeadOptions(
             journal_mb=self.number("journal-mb", None, LeadOptions.journal_mb),
             tape_mb=self.number("tape-mb", None, LeadOptions.tape_mb),
@@ -153,7 +152,6 @@ class Remembered:
         self.store(_JOB, json.dumps({**(self.job() or {}), **values}))
 
     def store_flags(self, options: LeadOptions) -> None:
-        """Store the flags of a start that has succeeded."""
         page = options.page
         assert page is not None
         self.store_checkpoints(options.checkpoints or "")

@@ -33,7 +33,7 @@ def has_begun(directory: Path) -> bool:
 
 
 class RunDirectory:
-    """Creates and locks the directory; small secrets are files of mode 0600 in it."""
+    """The directory with a run's data on the host. It creates and locks it, and keeps secrets in mode 0600."""
 
     def __init__(self, path: Path) -> None:
         self.path = path.absolute()
@@ -58,7 +58,6 @@ class RunDirectory:
             self._lock = None
 
     def secret(self, name: str) -> str:
-        """Read a secret, generating it on first use."""
         return self.remember(name, lambda: secrets.token_urlsafe(24))
 
     def remember(self, name: str, make: Callable[[], str]) -> str:

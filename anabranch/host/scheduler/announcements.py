@@ -47,7 +47,7 @@ class _Received:
 
 
 class Announcements:
-    """The latest announcement of each launcher. The host runs `listen` in a task, and the page calls `shown`."""
+    """Each launcher's latest report on its machines, for the status page. The host runs `listen` in a task."""
 
     def __init__(self, redis: Redis, keys: Keys) -> None:
         self._redis = redis
@@ -58,7 +58,6 @@ class Announcements:
         self.script_curves = ScriptCurves()
 
     async def listen(self) -> None:
-        """Follow the announcements until cancelled."""
         while True:
             pubsub = self._redis.pubsub()
             try:

@@ -38,7 +38,7 @@ HOW_TO_TRAIN_AGAIN = "`anabranch launch --again` trains it anew"
 
 @dataclass(frozen=True)
 class HostSituation:
-    """The state of the current job."""
+    """The state of the host's current job, by which the host decides what to do with a new script."""
 
     phase: Phase
     busy: bool = False  # It has workers, or one is about to join.

@@ -43,9 +43,10 @@ _LAUNCHER_STATES = {"join": "training", "wait": "waiting", "refuse": "between"}
 
 @dataclass(frozen=True)
 class Dispatcher:
-    """At each poll, the host calls `update_tickets`, and then `carry_out` for each script that waits for an answer.
+    """Carries out the host's scheduling decisions: admits waiting scripts to their jobs, and starts the next job.
 
-    A script that is told to wait is decided on again at the next poll.
+    At each poll, the host calls `update_tickets`, and then `carry_out` for each script that waits for an answer. A
+    script that is told to wait is decided on again at the next poll.
     """
 
     redis: Redis
@@ -87,7 +88,6 @@ class Dispatcher:
         return None
 
     async def carry_out(self, visitor: KnownVisitor, decision: Decision) -> None:
-        """Act on a decision, and send the script its answer."""
         name = visitor.request.member
         launcher = self.visitors.launchers.get(visitor.visit.launch)
         self.tickets.remove_member(name)

@@ -22,7 +22,10 @@ MAX_NAMES_SHOWN = 8
 
 @dataclass(frozen=True)
 class ExitPolicy:
-    """A launched program may train again, so the host waits for it, unless it hangs or `linger_s` has passed."""
+    """Decides when `anabranch up` may exit after a job.
+
+    A launched program may train again, so the host waits for it, unless it hangs or `linger_s` has passed.
+    """
 
     synchronizer: Synchronizer
     visitors: Visitors

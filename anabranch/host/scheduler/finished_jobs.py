@@ -69,7 +69,7 @@ class _ReadOnlyCheckpoints(Checkpoints):
 
 
 class EarlierJob:
-    """One earlier job with its own synchronizer, which starts at once. Scripts may join when it `is_ready`."""
+    """A finished job that is served again, by a synchronizer that starts at once. Scripts join when it `is_ready`."""
 
     def __init__(self, redis: Redis, url: RunUrl, folder: Path, number: int) -> None:
         self.run = run_name(url.run, number)
@@ -102,7 +102,7 @@ class EarlierJob:
 
 
 class EarlierJobs:
-    """The earlier jobs that are being served. The dispatcher starts and marks them, and the host's loop ends them."""
+    """The finished jobs that the host serves again. The dispatcher starts them, and the host's loop ends them."""
 
     def __init__(self, redis: Redis, url: RunUrl) -> None:
         self.served: dict[int, EarlierJob] = {}  # by number

@@ -101,7 +101,6 @@ class Host:
 
     @property
     def job(self) -> int:
-        """The current job's number."""
         return self._jobs.current.number if self._jobs.all else 1
 
     async def prepare(self, url: RunUrl, options: LeadOptions) -> LeadOptions:
@@ -189,7 +188,6 @@ class Host:
         return self._announcements.launch_folder
 
     def status(self) -> dict[str, Any]:
-        """Return the host's part of the status page."""
         return {
             "job": self.job,
             "stays": self._stays,
@@ -201,11 +199,9 @@ class Host:
         }
 
     def script_curves(self) -> dict[str, Any]:
-        """Return the curves that the script of this host's launch has written for TensorBoard."""
         return self._announcements.script_curves.model_dump()
 
     def jobs(self) -> list[dict[str, Any]]:
-        """Describe the jobs that have begun."""
         begun = [job for job in self._jobs.all if job.closed or job.outlines or job.workers]
         return [job.shown(address(self._synchronizer), current=not job.closed) for job in begun]
 

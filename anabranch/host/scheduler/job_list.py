@@ -22,7 +22,7 @@ WRITE_INTERVAL_S = 15.0  # of its summary, while it trains
 
 
 class JobList:
-    """`Host.prepare` fills `all`, the host's loop calls `update_current`, and the dispatcher adds jobs."""
+    """The host's list of its jobs' records, which keeps the current job's up to date and on disk."""
 
     def __init__(self, directory: Path, news: NewsLog) -> None:
         self.directory = directory

@@ -42,7 +42,7 @@ class Metric(BaseModel):
 
 
 class JobRecord(BaseModel):
-    """The content of a job's `summary.json`. It is stored, so its fields keep their names."""
+    """A job's state and results, as in its `summary.json`. It is stored, so its fields keep their names."""
 
     number: int
     state: Literal["training", "finished", "stopped"] = "training"
@@ -93,7 +93,6 @@ class JobRecord(BaseModel):
 
 
 def folder_of(directory: Path, number: int) -> Path:
-    """Return the folder of a job within the run directory."""
     return directory / JOBS / str(number)
 
 

@@ -153,7 +153,7 @@ def _without_error_texts(value: Any) -> Any:
 
 
 class Scrubber:
-    """Scrubs the stored state of the job that has these outlines."""
+    """Removes private data that old releases have sent from the stored state of the job with these outlines."""
 
     def __init__(self, outlines: Sequence[Outline]) -> None:
         self._is_sealed = bool(outlines) and all(outline.key for outline in outlines)
@@ -168,7 +168,6 @@ class Scrubber:
         return pack(stored | {"core": self.core(stored["core"])})
 
     def core(self, data: bytes) -> bytes:
-        """Scrub the stored state of the decision core."""
         record = _without_error_texts(unpack(data))
         state = record["state"]
         job = state.get("job")

@@ -22,7 +22,7 @@ class _Use:
 
 
 class Draws:
-    """Remembers the job of each draw. The dispatcher calls `note_join`, and the host's loop posts the `notice`."""
+    """Remembers which job has used each random seed (*draw*), so that later launches get a new one."""
 
     def __init__(self) -> None:
         self._uses: dict[int, _Use] = {}  # by draw

@@ -16,7 +16,7 @@ LEAVE_S = 15.0  # for the workers of a stopped job
 
 
 class SituationReader:
-    """The host calls `read` at every poll, which is how this class learns for how long the job has been over."""
+    """Reads the current job's state for the scheduler. `read` must run at every poll, to time the job's end."""
 
     def __init__(
         self, synchronizer: Synchronizer, jobs: JobList, tickets: Tickets, *, stays: bool, linger_s: float

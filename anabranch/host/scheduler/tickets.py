@@ -9,7 +9,7 @@ from anabranch.queue.protocol.host import Outline
 
 @dataclass
 class Ticket:
-    """A script that was told to join a job, until it has left that job."""
+    """The host's record of a script that it has told to join a job, kept until the script has left that job."""
 
     job: int
     member: str
@@ -19,7 +19,7 @@ class Ticket:
 
 
 class Tickets:
-    """The dispatcher issues and removes the tickets, and the host's other parts only read them."""
+    """The list of scripts that the host has admitted to a job. Only the dispatcher changes it."""
 
     def __init__(self) -> None:
         self.all: list[Ticket] = []
@@ -33,5 +33,4 @@ class Tickets:
         self.all = [ticket for ticket in self.all if ticket.member != name]
 
     def remove_job(self, number: int) -> None:
-        """Forget the admissions to a job that has given way to the next."""
         self.all = [ticket for ticket in self.all if ticket.job != number]

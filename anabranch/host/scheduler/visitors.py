@@ -43,7 +43,7 @@ VISIT_ID = re.compile(r"[\w.-]{1,64}:[0-9a-f]{16}", re.ASCII)
 
 @dataclass
 class KnownVisitor:
-    """A launcher that stays present for its program, or a script that asks for its job."""
+    """The host's record of a connected launcher, or of a script that asks for its job."""
 
     id: str
     visit: Visit
@@ -71,7 +71,6 @@ class KnownVisitor:
         return self.visit.request is not None and (self.answer is None or self.answer.verdict == "wait")
 
     def enter(self, state: str, detail: str = "") -> None:
-        """Set the state that the page shows for a launcher."""
         if state != self.state:
             self.state = state
             self.since = time.monotonic()
@@ -79,7 +78,7 @@ class KnownVisitor:
 
 
 class Visitors:
-    """The visits that are being repeated. The host runs `listen` in a task, and reads `all` when `changed` is set."""
+    """The launchers and scripts now in contact with the host. It runs `listen`, and reads `all` once `changed`."""
 
     def __init__(self, redis: Redis, keys: Keys) -> None:
         self._redis = redis
@@ -91,7 +90,6 @@ class Visitors:
 
     @property
     def launchers(self) -> dict[str, KnownVisitor]:
-        """The visitors that are launchers, by the id of their launch."""
         return {visitor.visit.launch: visitor for visitor in self.all.values() if visitor.visit.request is None}
 
     def asking(self) -> list[KnownVisitor]:
@@ -99,7 +97,6 @@ class Visitors:
         return [visitor for visitor in self.all.values() if visitor.is_asking]
 
     async def listen(self) -> None:
-        """Follow the visits until cancelled."""
         while True:
             pubsub = self._redis.pubsub()
             try:
@@ -121,7 +118,6 @@ class Visitors:
                     await pubsub.aclose()  # type: ignore[no-untyped-call]
 
     async def _read(self, visit_id: str, *, idle: bool) -> None:
-        """Take note of a visit that is new, repeated or withdrawn."""
         key = self._keys.visit(visit_id)
         known = self.all.get(visit_id)
         if known is not None and await self._redis.exists(key):
@@ -158,7 +154,6 @@ class Visitors:
         self.all = {visit_id: visitor for visit_id, visitor in self.all.items() if visitor.seen_at > oldest}
 
     async def answer(self, visitor: KnownVisitor, answer: Answer) -> None:
-        """Store an answer where the script looks for it."""
         message = without_aliases(answer.says)
         if answer.says != message:
             answer = answer.model_copy(update={"says": message, "says_with_aliases": answer.says})

@@ -24,7 +24,7 @@ log = logging.getLogger("anabranch.run")
 
 
 class Gateway(Front):
-    """The gateway process."""
+    """The gateway process of `up --public-url`, which serves WebSocket tunnels on the status page's port."""
 
     title = "the HTTP gateway"
     module = "anabranch.queue.tunnel.gateway"
@@ -59,7 +59,6 @@ def is_mapped_port(public_url: str) -> bool:
 
 
 def mapped_url(url: RunUrl, public_url: str) -> RunUrl:
-    """Return the run's URL with the host and port of a `tcp://` address."""
     parts = urlsplit(public_url)
     return url.at((parts.hostname or "", parts.port or 0))
 

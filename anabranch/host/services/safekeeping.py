@@ -39,7 +39,10 @@ def check_final_checkpoint(synchronizer: Synchronizer) -> None:
 
 
 class Safekeeping:
-    """`up` serves `move` through its local socket at any time, and calls `finish` once before it exits."""
+    """Keeps `anabranch up` from exiting with the only copy of the model, and moves its checkpoints on request.
+
+    `up` serves `move` through its local socket at any time, and calls `finish` once before it exits.
+    """
 
     def __init__(self, directory: Path, running: Up) -> None:
         assert running.synchronizer.checkpoints is not None

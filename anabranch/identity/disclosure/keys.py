@@ -31,6 +31,8 @@ _STRETCH = 2**14  # of scrypt. A script's digest has only 40 bits, and the user'
 
 @dataclass(frozen=True)
 class Key:
+    """A secret for keyed digests (HMAC), with which workers compare values that the host cannot guess."""
+
     secret: bytes = field(repr=False)
 
     @property

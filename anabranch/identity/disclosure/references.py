@@ -15,12 +15,14 @@ WITHHELD = "#"  # also begins a reference
 
 
 class DictKey(str):
-    """An element of a path that may be data, unlike the name of a variable or attribute."""
+    """A dictionary key in the path to a script's value. Unlike a variable's name, it may be private data."""
 
     __slots__ = ()
 
 
 class References:
+    """Replaces private texts by keyed digests, which only a worker that has the same text can resolve."""
+
     def __init__(self, key: Key, literals: Callable[[], Set[str]], own_keys: Callable[[], Iterable[str]]) -> None:
         """Both functions are slow, and most records need neither."""
         self._key = key

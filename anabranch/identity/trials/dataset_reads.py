@@ -41,11 +41,11 @@ _Reading = list[tuple[str, ...]]  # For each field of the examples, it has their
 
 
 class IrreversibleRead(BaseException):
-    """A trial would consume an iterator or a queue. The dataset's own handlers must not catch this."""
+    """A test read of a dataset would consume an iterator or queue. The dataset's handlers must not catch this."""
 
 
 class _Tripwire:
-    """Stands in for an iterator or a queue during a trial."""
+    """Stands in for a dataset's iterator or queue during a test read, and raises `IrreversibleRead` if it is used."""
 
     def __getattr__(self, *_: object) -> NoReturn:
         raise IrreversibleRead

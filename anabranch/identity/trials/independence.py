@@ -45,7 +45,7 @@ QUANTILES = (0.7, 0.01, 0.1, 0.2, 0.3, 0.4, 0.55, 0.6, 0.8, 0.9, 0.95, 0.99)
 
 @dataclass(frozen=True)
 class LossTrial:
-    """How a front end's loss can be tried.
+    """A script's loss function, model and data, for testing whether the loss is a mean over examples.
 
     Attributes:
         tokens: Counts a batch's predictions, if the loss may be a mean over those.
@@ -66,7 +66,7 @@ class LossTrial:
 
 
 class MustStayWhole(Exception):
-    """Its text is the reason. It `is_proven` unless the loss only could not be tried."""
+    """Says why a batch must not be divided among workers. It `is_proven` unless the loss only could not be tried."""
 
     def __init__(self, reason: str, *, is_proven: bool = False) -> None:
         super().__init__(reason)
@@ -74,7 +74,7 @@ class MustStayWhole(Exception):
 
 
 class FailsOnOneExample(MustStayWhole):
-    """Many models squeeze their outputs, and then lose the dimension of a batch of one."""
+    """The loss fails on a batch of one example, as when a model squeezes its outputs and loses that dimension."""
 
 
 @dataclass(frozen=True)
@@ -86,7 +86,7 @@ class _Measured:
 
 
 class LossComparison:
-    """One occasion on which batches are compared with their parts. Its methods raise `MustStayWhole`.
+    """Compares the losses of batches with those of their parts on one occasion, and may raise `MustStayWhole`.
 
     Attributes:
         has_noise: Whether the loss has drawn random numbers.
@@ -228,7 +228,7 @@ class Examples:
 
 
 class _ClassWeights(TorchFunctionMode):
-    """Notices a weighted mean, which equals the plain one in every batch that lacks the rare classes."""
+    """Detects a loss with class weights, which equals the plain mean in every batch that lacks the rare classes."""
 
     are_unequal = False
 
@@ -264,7 +264,7 @@ def _draws(captured: CapturedValues) -> list[Any]:
 
 
 class MemoryTrial:
-    """Finds a recurrent memory, with which a batch must stay whole. Create it before the loss is computed."""
+    """Detects a model's recurrent state, with which a batch must stay whole. Create it before computing the loss."""
 
     def __init__(self, model: torch.nn.Module, trainer: object) -> None:
         self._model = model

@@ -33,7 +33,7 @@ RECORDERS = (
 
 
 class HasOutput(BaseException):
-    """The script's own handlers must not catch it."""
+    """Aborts a test of the loss before the script writes to a file or tracker. Its handlers must not catch this."""
 
 
 def _stop_before_output(frame: FrameType, event: str, function: Any) -> None:

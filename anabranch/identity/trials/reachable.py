@@ -39,7 +39,7 @@ _TOKENIZER = "transformers.tokenization_utils_base.PreTrainedTokenizerBase"  # I
 
 @dataclass(frozen=True)
 class IfNamed:
-    """A root that counts only if the reachable code of the project uses this name."""
+    """A starting point of the search for mutable objects, which counts only if the project's code uses this name."""
 
     name: str
     value: Any
@@ -71,7 +71,10 @@ class Slots:
 
 
 class Reachable(CapturedValues):
-    """Datasets, loaders, optimizers, tokenizers and trackers are not entered."""
+    """Lists the mutable objects that a script can reach, for a check of side effects.
+
+    Datasets, loaders, optimizers, tokenizers and trackers are not entered.
+    """
 
     def __init__(self, roots: Mapping[str, Any], without: Iterable[object] = ()) -> None:
         self.found: list[MutableObject] = []

@@ -41,7 +41,7 @@ class _Record(Protocol):
 
 
 class StateSnapshot:
-    """Create it before the script's code runs. Afterwards `change` names a difference, and `restore` undoes them all.
+    """A snapshot of a script's objects before its code runs. `change` names a difference, and `restore` undoes all.
 
     Attributes:
         obstacle: Why changes cannot be found, or "".
@@ -114,7 +114,7 @@ def _read_clocks() -> tuple[float, float, float]:
 
 
 class _Table:
-    """A dictionary, or the attributes of a class, a cell or an object with slots."""
+    """The saved entries of a dictionary, or the attributes of a class, a cell or an object with slots."""
 
     def __init__(self, found: MutableObject, is_same: Callable[[Any, Any], bool]) -> None:
         self.found = found
@@ -209,7 +209,7 @@ class _Array:
 
 
 class _File:
-    """An open file, to which a script may write its predictions."""
+    """The saved state of an open file, to which a script may write its predictions."""
 
     def __init__(self, found: MutableObject) -> None:
         self.found = found

@@ -108,7 +108,7 @@ def leave(reason: str) -> None:
 
 
 class _ProgramCheck:
-    """Ends a worker of `launch --on` that cannot train in the run. One that was started by hand gets a warning."""
+    """Checks that a launched program can train in the run. If not, it ends under --on, and else gets a warning."""
 
     def __init__(self, started: Path, own_folder: str) -> None:
         self.problem = ""  # for which the program was killed

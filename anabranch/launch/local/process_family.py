@@ -21,7 +21,7 @@ _SHELLS = frozenset({"sh", "ash", "bash", "dash", "ksh", "zsh", "csh", "tcsh", "
 
 @dataclass(frozen=True)
 class ProcessInfo:
-    """One live process."""
+    """A live process, as the operating system lists it."""
 
     pid: int
     parent: int
@@ -36,15 +36,13 @@ class ProcessInfo:
         return self.name in _SHELLS
 
     def catches(self, number: int) -> bool:
-        """Whether the process has a handler for this signal."""
         return bool(self.caught >> (number - 1) & 1)
 
 
 class Family(dict[int, ProcessInfo]):
-    """A snapshot of live processes, by pid."""
+    """A snapshot of a launched program's live processes, by pid."""
 
     def ancestors(self, process: ProcessInfo) -> Iterator[ProcessInfo]:
-        """Yield a process's ancestors within the family, beginning with its parent."""
         while process.parent in self:
             process = self[process.parent]
             yield process
@@ -68,7 +66,6 @@ def find(mark: str, parent: int | None = None) -> Family:
 
 
 def send(pids: Iterable[int], number: int) -> None:
-    """Send a signal to those of the processes that still exist."""
     for pid in pids:
         with suppress(ProcessLookupError, PermissionError):
             os.kill(pid, number)

@@ -21,7 +21,7 @@ from anabranch.queue.protocol.host import Notice
 
 
 class Draw(NamedTuple):
-    """The seed of one launch."""
+    """The random seed with which one launch starts its program."""
 
     seed: int
     group: str  # by which the later launches of the group find the seed in the host's notice

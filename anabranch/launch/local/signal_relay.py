@@ -81,7 +81,7 @@ class _Witness:
 
 @dataclass
 class _Ending:
-    """The delivery of one terminating signal. A further signal begins a new one."""
+    """The state of forwarding one terminating signal to a program's processes. A further signal begins anew."""
 
     number: int
     began: float
@@ -91,9 +91,10 @@ class _Ending:
 
 
 class SignalRelay:
-    """The supervisor calls `receive` for each signal, and `close` last.
+    """Forwards the launcher's signals to a program's trainers first, and then to its other processes.
 
-    Once there is an `ending_signal`, it also calls `pass_on_ending` at every poll.
+    The supervisor calls `receive` for each signal, and `close` last. Once there is an `ending_signal`, it also calls
+    `pass_on_ending` at every poll.
     """
 
     def __init__(self, program: int, started: Path) -> None:
@@ -107,7 +108,6 @@ class SignalRelay:
 
     @property
     def ending_signal(self) -> int:
-        """The latest terminating signal, or 0."""
         return 0 if self._ending is None else self._ending.number
 
     def witness_pids(self) -> list[int]:

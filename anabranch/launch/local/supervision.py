@@ -78,7 +78,7 @@ class _LeftoverStage(Enum):
 
 
 class _Supervisor:
-    """Waits until the program and all of its descendants have ended. `supervise` calls `run` once."""
+    """Waits until a launched program and all of its descendants have ended. `supervise` calls `run` once."""
 
     def __init__(self, program: int, started: Path, guard: int, relay: SignalRelay) -> None:
         self._program = program

@@ -28,7 +28,6 @@ def find(family: Family, started: Path) -> str:
 
 
 def describe(python: str) -> str:
-    """Return a sentence about such a Python, with the remedy."""
     path_file = path_file_of(python)
     if path_file is not None:
         return (

@@ -16,7 +16,7 @@ POLL_INTERVAL_S = 0.2
 
 
 class MergeWaits:
-    """Knows from the host's status whether the training stands still until its updates have crossed the links."""
+    """Tracks whether the training is waiting for its updates, so that file transfers can yield the network."""
 
     def __init__(self) -> None:
         self._since: float | None = None
@@ -35,7 +35,7 @@ class MergeWaits:
 
 
 class TransferPacer:
-    """Divides a transfer into short turns, which together take a `share` of the time."""
+    """Throttles a file transfer by dividing it into short bursts, which together take a `share` of the time."""
 
     def __init__(self, share: float, max_turn_bytes: int, merge_waits: MergeWaits) -> None:
         self._share = share

@@ -27,7 +27,7 @@ _PASSWORD_IN_URL = r"(?<=://)[^\s/@:]*:[^\s/@]+(?=@)"
 
 @dataclass
 class LaunchContext:
-    """One launch, as its running launcher sees it. Whoever changes the `plan` calls `store_plan`."""
+    """The state that all parts of a running launcher share. Whoever changes the `plan` calls `store_plan`."""
 
     folder: LaunchFolder
     plan: LaunchPlan
@@ -56,7 +56,6 @@ class LaunchContext:
             self._has_warned = True
 
     def enter(self, stage: LaunchStage) -> None:
-        """Record how far the launch has come."""
         if self.plan.state != stage:
             self.plan.state = stage
             self.store_plan()
@@ -89,7 +88,6 @@ class LaunchContext:
             self.plan.holdings = holdings
 
     def held(self, kind: HoldingKind) -> list[MachineHolding]:
-        """Return the record's entries of one kind."""
         return [holding for holding in self.plan.holdings if holding.kind == kind]
 
     def settle(self, settled: Sequence[MachineHolding], remaining: Sequence[MachineHolding] = ()) -> None:
@@ -122,7 +120,6 @@ class LaunchContext:
         return "|".join([*patterns, _PASSWORD_IN_URL])
 
     def hide_secrets(self, text: str) -> str:
-        """Return the text with each secret replaced by asterisks."""
         return re.sub(self.secrets(), "***", text)
 
 

@@ -69,7 +69,7 @@ async def run(
 
 
 class _Stage(Enum):
-    """What this process is doing. `LaunchPlan.state`, in contrast, says how far the launch has come, and is stored.
+    """The stage that a launcher's process is in. `LaunchPlan.state` is the stored one of the launch itself.
 
     ```text
     STARTING ──▶ SUPERVISING ──▶ CONCLUDING ──▶ FETCHING
@@ -87,7 +87,7 @@ class _Stage(Enum):
 
 
 class Controller:
-    """Takes a launch through its stages, each of which is a method that returns the next one, or the exit status.
+    """The state machine of `launch --on`. Each stage is a method that returns the next one, or the exit status.
 
     The owner calls `run` once, and `interrupt` for a signal.
     """
@@ -123,7 +123,6 @@ class Controller:
         self._signal = signal_name
 
     async def run(self) -> int:
-        """Return the launcher's exit status."""
         try:
             try:
                 status = await self._run_stages()

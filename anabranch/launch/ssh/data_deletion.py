@@ -63,7 +63,6 @@ def _spared(launch: LaunchContext, *, is_running: bool) -> list[str]:
 
 
 def mention(launch: LaunchContext) -> None:
-    """Say at the end of a launch which machines still have the user's data."""
     plan = launch.plan
     names = [name for name in plan.machines_with_data if plan.machines[name] not in (LOCAL, *plan.ended)]
     if names:

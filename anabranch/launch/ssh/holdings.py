@@ -33,7 +33,7 @@ def host_folder(number: int) -> str:
 
 
 class MachineHolding(BaseModel):
-    """One thing on one machine. It is stored, so its fields keep their names.
+    """A record of results on a remote machine that are not fetched yet. It is stored, so fields keep their names.
 
     - `files` are whatever a worker's script writes: its outputs and its checkpoints.
     - `host` is the host's model.
@@ -69,7 +69,6 @@ class MachineHolding(BaseModel):
 
 
 def summary(holdings: Iterable[MachineHolding], launch_place: str) -> str:
-    """Return a sentence that names each machine with what it holds."""
     by_machine: dict[str, list[str]] = {}
     for holding in holdings:
         by_machine.setdefault(holding.machine, []).append(holding.describe(launch_place))

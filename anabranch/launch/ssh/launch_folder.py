@@ -41,7 +41,7 @@ _DELIVERED = "delivered.json"
 
 
 class LaunchPlan(BaseModel):
-    """What the user has asked for, and how far the launch has come. It is stored, so its fields keep their names."""
+    """A launch's options and progress, as in `launch.json`. It is stored, so its fields keep their names."""
 
     format: Literal[1, 2, 3, 4, 5] = 5
     command: list[str]
@@ -122,7 +122,6 @@ class LaunchPlan(BaseModel):
 
     @property
     def host_folder(self) -> str:
-        """The name of the host's own folder on its machine."""
         return host_folder(self.host_number)
 
     @property
@@ -155,7 +154,7 @@ class LaunchPlan(BaseModel):
 
 
 class LaunchFolder:
-    """Reads and writes the files of one launch."""
+    """The project's folder `.anabranch/N`, which holds one launch's plan, logs and lock."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -174,7 +173,6 @@ class LaunchFolder:
 
     @classmethod
     def all_in(cls, root: Path) -> list[LaunchFolder]:
-        """Return the project's launches, newest first."""
         folders = [file.parent for file in (root / OURS).glob("*/launch.json") if file.parent.name.isdecimal()]
         folders.sort(key=lambda folder: int(folder.name), reverse=True)
         return [cls(folder) for folder in folders]
@@ -243,7 +241,6 @@ class LaunchFolder:
         return plan.state != "finished" and (plan.is_detached or self.has_launcher())
 
     def has_moved_host(self) -> bool:
-        """Whether its host has left the machine on which the launch began."""
         return (self.path / "host" / MOVED_HOST).exists()
 
     def plan(self) -> LaunchPlan:
@@ -257,7 +254,6 @@ class LaunchFolder:
         return plan
 
     def project(self) -> Project:
-        """Read the list of the project's files."""
         return self._read("project.json", Project)
 
     def _read(self, name: str, kind: type[M]) -> M:
@@ -306,7 +302,6 @@ class LaunchFolder:
         RunDirectory(self.path).write(_DELIVERED, json.dumps(self.delivered() | stamps))
 
     def log(self, name: str) -> Path:
-        """Return the path of a worker's or the host's log."""
         (self.path / "logs").mkdir(exist_ok=True)
         return self.path / "logs" / f"{name}.log"
 

@@ -35,7 +35,6 @@ from anabranch.launch.ssh.plan.secret_files import WithheldSecrets
 
 
 def machines_in(texts: Iterable[str], known: Mapping[str, str] | None = None) -> dict[str, str]:
-    """Name the machines of comma-separated lists, after those that are `known`."""
     machines = dict(known or {})
     for listed in texts:
         for entry in listed.split(","):

@@ -25,7 +25,6 @@ _WITHOUT_ML_DTYPES = "bfloat16 = object()\n"
 
 
 def requirements() -> list[str]:
-    """Return the packages that Anabranch needs on a machine."""
     listed = map(Requirement, metadata.requires("anabranch") or ())
     return [
         str(requirement)
@@ -66,7 +65,6 @@ def pack(to: Path) -> str:
 
 
 def copy(folder: Path) -> None:
-    """Write the package into a folder."""
     for name, data in _files():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(data)

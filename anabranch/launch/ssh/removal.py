@@ -38,7 +38,7 @@ DRAIN_S = 1200.0  # for a script to reach its next step, as after an evaluation,
 
 @dataclass
 class Removal:
-    """Serves one request. The controller runs one removal at a time, or two could rely on each other's machines."""
+    """Takes machines out of a running job. Only one runs at a time, or two could rely on each other's machines."""
 
     launch: LaunchContext
     machines: Mapping[str, Machine]

@@ -45,7 +45,6 @@ class AttachRequest:
         return self.action in (REMOVE, REMOVE_WITH_DATA)
 
     def as_options(self) -> list[str]:
-        """Return the options of `anabranch attach` that make this request."""
         listed = ",".join(self.machines)
         if self.action == REMOVE_WITH_DATA:
             return [f"--remove={listed}", "--delete-data"]

@@ -20,7 +20,7 @@ _DISKS = "disks"  # in the launch's folder, with a link to its folder on each ot
 
 
 class NoRoomHere(OSError):
-    """This is an `OSError`, because its handlers also handle a disk that fills while it is written."""
+    """The local disk has no room for fetched files. As an `OSError`, it shares the handlers of a full disk."""
 
     def __init__(self, needed_bytes: float, free_bytes: float, folder: Path | None = None) -> None:
         disk = "this disk" if folder is None else f"the disk of {folder}"
@@ -28,7 +28,7 @@ class NoRoomHere(OSError):
 
 
 class Staging:
-    """Where some fetched files wait: in the subfolder `label` of the launch's folder on each one's disk."""
+    """The temporary folders for fetched files: the subfolder `label` of the launch's folder on each one's disk."""
 
     def __init__(self, launch_folder: LaunchFolder, label: str) -> None:
         self._launch_folder = launch_folder

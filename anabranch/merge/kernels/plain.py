@@ -19,7 +19,6 @@ _PAIRS = (((np.arange(256) & 15) - 8) + 1j * ((np.arange(256) >> 4) - 8)).astype
 
 
 def widened(halves: Halves, out: Float32 | None = None) -> Float32:
-    """Convert bfloat16 to float32."""
     made = np.empty(halves.shape, np.float32) if out is None else out
     bits = made.view(np.uint32)
     bits[...] = halves
@@ -67,7 +66,6 @@ def encode(values: Float32, scales: Halves, codes: Codes, levels: Float32) -> No
 
 @np.errstate(all="ignore")
 def accumulate(scales: Halves, codes: Codes, coefficient: np.float32, total: Float32) -> None:
-    """Add a multiple of int4 values to `total`."""
     term = scratch(np.float32, total.size, "term").reshape(total.shape)
     decode(scales, codes, term)
     total += np.multiply(term, coefficient, out=term)

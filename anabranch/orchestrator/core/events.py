@@ -13,7 +13,7 @@ TimerName = Literal["round deadline", "grace", "sweep"]
 
 @dataclass(frozen=True)
 class Received:
-    """A message was read from the stream of `sender`, which is empty for operators."""
+    """Event: a message was read from the stream of `sender`, which is empty for operators."""
 
     sender: str
     entry: bytes  # stream entry id; empty for heartbeats, which are not consumed
@@ -23,7 +23,7 @@ class Received:
 
 @dataclass(frozen=True)
 class Offer:
-    """A received contribution, identified by its sender and stream entry."""
+    """A worker's update (contribution) as the synchronizer has received it, identified by sender and stream entry."""
 
     sender: str
     entry: bytes
@@ -48,7 +48,7 @@ class Offer:
 
 @dataclass(frozen=True)
 class Unreadable:
-    """An entry that could not be decoded, or is not allowed where it was."""
+    """Event: a stream entry could not be decoded, or is not allowed where it was."""
 
     sender: str
     entry: bytes
@@ -57,7 +57,7 @@ class Unreadable:
 
 @dataclass(frozen=True)
 class Started:
-    """A leader term starts. `fresh` marks a newly started process, `init_given` an initial model from a file."""
+    """Event: a leader's term starts. `fresh` marks a new process, and `init_given` an initial model from a file."""
 
     fresh: bool = True
     init_given: bool = False
@@ -65,14 +65,14 @@ class Started:
 
 @dataclass(frozen=True)
 class Returned:
-    """The stored run was loaded from a server that may have lost acknowledged writes, or from a checkpoint."""
+    """Event: the run was loaded from a server that may have lost acknowledged writes, or from a checkpoint."""
 
     reason: str
 
 
 @dataclass(frozen=True)
 class Redefined:
-    """The run has no model yet, and was started with another definition than its members know."""
+    """Event: the run has no model yet, and was started with another definition than its members know."""
 
     reason: str
 
@@ -92,7 +92,7 @@ class Fetched:
 
 @dataclass(frozen=True)
 class FetchFailed:
-    """A contribution's payload is unusable (`gone`: expired or deleted, so ask again)."""
+    """Event: a contribution's payload is unusable (`gone`: expired or deleted, so ask again)."""
 
     incarnation: int
     sender: str
@@ -121,7 +121,7 @@ class MergeFinished:
 
 @dataclass(frozen=True)
 class InitReady:
-    """Version 0 was fetched, verified and uploaded. Incarnation 0: it was read from a file."""
+    """Event: the initial model was fetched, verified and uploaded. Incarnation 0: it was read from a file."""
 
     incarnation: int
     layout_hash: str
@@ -132,7 +132,7 @@ class InitReady:
 
 @dataclass(frozen=True)
 class InitFailed:
-    """An initial model could not be fetched, or is unusable."""
+    """Event: an initial model could not be fetched, or is unusable."""
 
     incarnation: int
     reason: str
@@ -142,7 +142,7 @@ class InitFailed:
 
 @dataclass(frozen=True)
 class TimerFired:
-    """The time of a `SetTimer` has passed."""
+    """Event: the time of a `SetTimer` has passed."""
 
     name: TimerName
     round: int = 0
@@ -150,7 +150,7 @@ class TimerFired:
 
 @dataclass(frozen=True)
 class Saved:
-    """A checkpoint was written to `where`, or failed if that is empty. The other fields echo `Checkpoint`."""
+    """Event: a checkpoint was written to `where`, or failed if that is empty. Other fields echo `Checkpoint`."""
 
     where: str
     reason: str = ""
@@ -160,14 +160,14 @@ class Saved:
 
 @dataclass(frozen=True)
 class Snapshotted:
-    """A checkpoint of the model after `tokens` has begun."""
+    """Event: a checkpoint of the model after `tokens` has begun."""
 
     tokens: int
 
 
 @dataclass(frozen=True)
 class BestPublished:
-    """The best checkpoint is on the server, or the `reason` says why it is not."""
+    """Event: the best checkpoint was uploaded for the workers, or the `reason` says why it was not."""
 
     claim: Claim | None
     reason: str = ""
@@ -175,31 +175,31 @@ class BestPublished:
 
 @dataclass(frozen=True)
 class Troubled:
-    """The driver hit a non-fatal error."""
+    """Event: the synchronizer has hit a non-fatal error outside its decision core."""
 
     reason: str
 
 
 @dataclass(frozen=True)
 class MemorySeen:
-    """How full the server is, as a share of its limit (0: it has none)."""
+    """Event: a reading of the Redis server's memory use, as a share of its limit (0: it has none)."""
 
     share: float
 
 
 @dataclass(frozen=True)
 class Draining:
-    """This synchronizer is about to end: finish merges, open nothing."""
+    """Event: this synchronizer is about to shut down, so it finishes its merges and opens no round."""
 
 
 @dataclass(frozen=True)
 class Reopened:
-    """The run has stopped for its finished job, and this synchronizer stays to serve the result."""
+    """Event: the run has stopped for its finished job, and this synchronizer stays to serve the result."""
 
 
 @dataclass(frozen=True)
 class Planned:
-    """The planner's answer to `State.wants_plan`. Each note has its kind and its text."""
+    """Event: the planner has chosen how to divide the job (`State.wants_plan`). Each note has a kind and a text."""
 
     plan: JobPlan
     notes: tuple[tuple[str, str], ...] = ()

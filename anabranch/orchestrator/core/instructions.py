@@ -20,7 +20,7 @@ from anabranch.queue.protocol.messages import Init, Message
 
 @dataclass(frozen=True)
 class Instruction:
-    """Base class. An instruction with a `kind` is written to the event log."""
+    """Base class of the commands that the synchronizer's decision core emits. One with a `kind` is logged."""
 
     reason: str
     kind: ClassVar[str] = ""
@@ -28,7 +28,7 @@ class Instruction:
 
 @dataclass(frozen=True)
 class LogHints:
-    """What `reporting/event_lines.py` needs to know about an event, so that it never has to read the reason.
+    """Hints for wording an event's log line, so that `reporting/event_lines.py` never has to read the reason.
 
     Hints are neither stored nor journaled, and no decision depends on them.
     """
@@ -44,7 +44,7 @@ NOT_ON_TERMINAL = LogHints(brief="")
 
 @dataclass(frozen=True)
 class Send(Instruction):
-    """Broadcast a message. If `on_tape` is set, also log it as an event of that kind, with `details`."""
+    """Instruction to broadcast a message. With `on_tape`, it is also logged as that kind of event, with `details`."""
 
     message: Message
     on_tape: str = ""
@@ -54,7 +54,7 @@ class Send(Instruction):
 
 @dataclass(frozen=True)
 class Note(Instruction):
-    """An entry for the event log. `what` is the event kind, a stable value for filtering."""
+    """Instruction to add an entry to the event log. `what` is the event kind, a stable value for filtering."""
 
     what: str
     details: dict[str, Any] = field(default_factory=dict)
@@ -66,7 +66,7 @@ class Note(Instruction):
 
 @dataclass(frozen=True)
 class SetTimer(Instruction):
-    """Set a timer. It replaces the one of the same name and round."""
+    """Instruction to set a timer, which replaces the one of the same name and round."""
 
     name: TimerName
     after_s: float
@@ -75,14 +75,14 @@ class SetTimer(Instruction):
 
 @dataclass(frozen=True)
 class Fetch(Instruction):
-    """Download and verify a contribution. The result is `Fetched` or `FetchFailed`."""
+    """Instruction to download and verify a contribution. The result is `Fetched` or `FetchFailed`."""
 
     offer: Offer
 
 
 @dataclass(frozen=True)
 class Drop(Instruction):
-    """Discard a contribution's buffered payload."""
+    """Instruction to discard a contribution's buffered payload."""
 
     sender: str
     entry: bytes
@@ -90,7 +90,7 @@ class Drop(Instruction):
 
 @dataclass(frozen=True)
 class FetchInit(Instruction):
-    """Download and verify a worker's initial model. The result is `InitReady` or `InitFailed`."""
+    """Instruction to download and verify a worker's initial model. The result is `InitReady` or `InitFailed`."""
 
     incarnation: int
     entry: bytes
@@ -99,7 +99,7 @@ class FetchInit(Instruction):
 
 @dataclass(frozen=True)
 class Merge(Instruction):
-    """Compute and upload a fragment's next version. The result is `MergeFinished`."""
+    """Instruction to merge updates into a fragment's next version and upload it. The result is `MergeFinished`."""
 
     round: int
     fragment: int
@@ -129,7 +129,7 @@ class Merge(Instruction):
 
 @dataclass(frozen=True)
 class Consume(Instruction):
-    """Delete inbox entries that the state now reflects."""
+    """Instruction to delete the inbox entries that the state now reflects."""
 
     sender: str  # "": the control stream
     entries: tuple[bytes, ...]
@@ -137,7 +137,7 @@ class Consume(Instruction):
 
 @dataclass(frozen=True)
 class Book(Instruction):
-    """Add tokens to one column of an incarnation's ledger."""
+    """Instruction to add tokens to one column of a worker's token ledger."""
 
     incarnation: int
     fragment: int
@@ -147,7 +147,7 @@ class Book(Instruction):
 
 @dataclass(frozen=True)
 class Commit(Instruction):
-    """Make a round's result the current version of its fragment."""
+    """Instruction to make a round's result the current version of its fragment."""
 
     round: int
     fragment: int
@@ -156,7 +156,7 @@ class Commit(Instruction):
 
 @dataclass(frozen=True)
 class Birth(Instruction):
-    """Commit the initial model."""
+    """Instruction to commit the run's initial model."""
 
     kind: ClassVar[str] = "born"
     timeline: str
@@ -164,7 +164,7 @@ class Birth(Instruction):
 
 @dataclass(frozen=True)
 class NewTimeline(Instruction):
-    """The state was rolled back. Broadcast numbers jump, and every member rechecks its versions."""
+    """Instruction to start a new history after a rollback. Broadcast numbers jump, and members recheck versions."""
 
     kind: ClassVar[str] = "timeline"
     timeline: str
@@ -173,7 +173,7 @@ class NewTimeline(Instruction):
 
 @dataclass(frozen=True)
 class CloseBooks(Instruction):
-    """Close the token ledger of an ended incarnation whose contributions are all settled."""
+    """Instruction to close the token ledger of a departed worker whose contributions are all settled."""
 
     kind: ClassVar[str] = "closed"
     incarnation: int
@@ -185,7 +185,7 @@ class CloseBooks(Instruction):
 
 @dataclass(frozen=True)
 class ForgetInbox(Instruction):
-    """Stop reading an inbox that no admitted member uses."""
+    """Instruction to stop reading an inbox that no admitted member uses."""
 
     name: str
 
@@ -195,7 +195,7 @@ class ForgetInbox(Instruction):
 
 @dataclass(frozen=True)
 class Checkpoint(Instruction):
-    """Checkpoint the stored state. `command` is the operator's command id; `last` marks a run's final checkpoint."""
+    """Instruction to write a checkpoint. `command` is the operator's command id, and `last` marks the final one."""
 
     command: str = ""
     last: bool = False
@@ -203,12 +203,12 @@ class Checkpoint(Instruction):
 
 @dataclass(frozen=True)
 class PublishBest(Instruction):
-    """Upload the best checkpoint for the job's workers, and answer with `BestPublished`."""
+    """Instruction to upload the best checkpoint for the job's workers. The result is `BestPublished`."""
 
 
 @dataclass(frozen=True)
 class Ended(Instruction):
-    """The run is stopped, and its last checkpoint is written or cannot be."""
+    """Tells the synchronizer that the run is stopped, and that its last checkpoint is written or cannot be."""
 
 
 AT_ONCE = (SetTimer, Fetch, FetchInit, Drop, Merge)

@@ -16,7 +16,7 @@ COLUMNS: tuple[Column, ...] = ("applied", "rejected", "lost")
 
 @dataclass
 class Account:
-    """One incarnation's settled tokens. Each list has one count per fragment."""
+    """The applied, rejected and lost tokens of one worker's incarnation. Each list has one count per fragment."""
 
     applied: list[int] = field(default_factory=list)
     rejected: list[int] = field(default_factory=list)
@@ -48,7 +48,6 @@ def imbalance(account: Account, fragment: int, processed: int, discarded: int, p
 
 
 def weighted(figures: Sequence[int], sizes: Sequence[int]) -> float:
-    """Return the parameter-weighted mean over fragments."""
     total = sum(sizes)
     if not total:
         return 0.0

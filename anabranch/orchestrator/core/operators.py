@@ -119,7 +119,6 @@ def _admit(state: State, message: Command, by: str) -> Iterator[Instruction]:
 
 
 def _nobody(state: State, message: Command) -> Note:
-    """Refuse a command for a member that does not exist, and name those that do."""
     live = [member.name for member in state.members.values() if member.live]
     aside = {member.name for member in state.members.values() if member.standing.aside}
     names = sorted({*state.dropped, *state.doubted, *aside} if message.action == "admit" else live)

@@ -66,7 +66,7 @@ SWEEPS_PER_HEARTBEAT = 2
 
 @dataclass(frozen=True)
 class Decisions:
-    """An immutable, ordered group of decisions."""
+    """An immutable, ordered batch of the synchronizer's decisions, which is stored in one transaction."""
 
     number: int  # counted from 1 per core
     instructions: tuple[Instruction, ...]

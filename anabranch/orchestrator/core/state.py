@@ -59,7 +59,7 @@ def keep(items: list[T], item: T, most: int) -> None:
 
 @dataclass
 class LeasedRange:
-    """A leased data range. Positions count items from the range's start, in its own order."""
+    """A range of the dataset that is leased to a worker. Positions count items from its start, in its own order."""
 
     number: int
     epoch: int
@@ -98,7 +98,7 @@ class DataQueue:
 
 @dataclass
 class JobState:
-    """The job that the workers share (`job/`). Work is counted in items, after any discount."""
+    """The synchronizer's state of the training job that the workers share. Work is in items, after any discount."""
 
     recipe: JobRecipe
     dataset_items: int
@@ -120,7 +120,7 @@ class JobState:
 
 @dataclass
 class Stall:
-    """A worker of an unchanged loop has stayed at one position."""
+    """Records since when a worker of an unchanged loop has stayed at one batch, and whether others wait for it."""
 
     position: int
     since: float
@@ -131,7 +131,7 @@ class Stall:
 
 @dataclass
 class Slicing:
-    """The timers of an unchanged loop (`job/unchanged_loop.py`), and what was last announced about it."""
+    """The synchronizer's state for an unchanged loop: its workers' stalls and turns, and its last announcement."""
 
     stalls: dict[int, Stall] = field(default_factory=dict)  # by incarnation
     turns: dict[int, int] = field(default_factory=dict)  # by incarnation, if they take turns
@@ -144,7 +144,7 @@ class Slicing:
 
 @dataclass
 class ScriptEvaluation:
-    """An evaluation that counts once both its checkpoint and its result are known."""
+    """A script's evaluation at one step, which counts once both its checkpoint and its result are known."""
 
     step: int
     tokens: int | None = None
@@ -154,7 +154,7 @@ class ScriptEvaluation:
 
 @dataclass
 class JobEnd:
-    """The parts of a job's end that a new leader begins again, and the latest `evaluations`, which are stored."""
+    """The state of finishing a job and choosing its best model. A new leader gets only the latest `evaluations`."""
 
     trained_at: float | None = None
     evaluations: list[ScriptEvaluation] = field(default_factory=list)
@@ -169,7 +169,7 @@ class JobEnd:
 
 @dataclass
 class Lately:
-    """Cumulative applied, rejected and discarded tokens at the end of each recent span (`status/goodput.py`)."""
+    """A worker's cumulative applied, rejected and discarded tokens at recent times, for its recent goodput."""
 
     ends: list[list[float]] = field(default_factory=list)
     merges: int = 0  # the run's merge count at the last check
@@ -178,7 +178,7 @@ class Lately:
 
 @dataclass
 class Serving:
-    """A serving worker's deferral state (`deferral.py`). It holds no timestamps, so a new leader can reuse it."""
+    """The sync schedule of a worker that also serves inference. It has no timestamps, so it suits a new leader."""
 
     known: bool = False  # whether the pressure is known
     credit: float = 0.0  # in synchronizations; negative when over budget
@@ -198,7 +198,7 @@ class Serving:
 
 @dataclass
 class Standing:
-    """How a worker's contributions agree with the others' (`members/agreement.py`)."""
+    """How well a worker's updates agree with the others', and whether it is quarantined for that."""
 
     agreement: float = 0.0  # running mean of cosines
     idle: int = 0  # consecutive uncorrelated contributions
@@ -211,7 +211,7 @@ class Standing:
 
 @dataclass
 class Member:
-    """One incarnation."""
+    """The synchronizer's record of one worker or evaluator, from its joining to its leaving (an incarnation)."""
 
     incarnation: int
     register: Register
@@ -390,7 +390,6 @@ class Member:
         return (self.parcels if message.parcel else self.outcomes).get(message.fragment, [])
 
     def learn(self, fragment: int, processed: int, discarded: int) -> None:
-        """Update one fragment's cumulative counters."""
         old = self.known[fragment]
         if processed > old[0] or discarded > old[1]:
             self.known[fragment] = (max(old[0], processed), max(old[1], discarded))
@@ -398,7 +397,7 @@ class Member:
 
 @dataclass
 class RefusedAnswer:
-    """A refused answer on the current version. It is settled when that version is superseded."""
+    """A worker's rejected update on a fragment's current version. It is settled when that version is superseded."""
 
     tokens: int
     reason: str
@@ -407,7 +406,7 @@ class RefusedAnswer:
 
 @dataclass
 class Round:
-    """One open synchronization of one fragment."""
+    """One open synchronization round, which collects the workers' updates for one fragment of the model."""
 
     number: int
     fragment: int
@@ -462,7 +461,7 @@ class Joiner:
 
 @dataclass
 class Departed:
-    """The final token ledger of a closed incarnation, parameter-weighted."""
+    """The final token counts of a worker that has left the run, weighted by parameters."""
 
     incarnation: int
     name: str
@@ -507,7 +506,7 @@ OTHERS = "others before"  # Member names contain no spaces, so this cannot colli
 
 @dataclass
 class Earlier:
-    """Totals of a name's older incarnations, so that counters never fall when those are forgotten."""
+    """The totals of a worker's earlier memberships, so that its counters never fall when those are forgotten."""
 
     processed: float = 0.0
     applied: float = 0.0
@@ -557,7 +556,7 @@ class Scores:
 
 @dataclass
 class State:
-    """Everything that the core knows about a run. `stored_state.py` says which fields a new leader gets."""
+    """The synchronizer's whole state of a run. `stored_state.py` says which fields a new leader gets."""
 
     spec: RunSpec
     nonce: str  # identifies this leader and names the timelines that it starts
@@ -671,7 +670,6 @@ class State:
 
     @property
     def merges(self) -> int:
-        """Rounds that were merged, of all fragments."""
         return self.counts.get("all arrived", 0) + self.counts.get("grace expired", 0)
 
     @property

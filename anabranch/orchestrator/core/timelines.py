@@ -71,7 +71,7 @@ def claim_of_newer(state: State, member: Member, message: Progress) -> str | Non
 
 
 class HistoryPosition(NamedTuple):
-    """A copy's position in the run's history. A later timeline wins, because its leader knew of the loss."""
+    """How recent a copy of the run's state is. A later timeline wins, because its leader knew of the data loss."""
 
     timeline: int
     tokens: int

@@ -7,7 +7,7 @@ from anabranch.orchestrator.core.instructions import SetTimer
 
 
 class Timers:
-    """A driver passes each `SetTimer` to `set`, waits until `next_at`, and steps the events of `pop_due`."""
+    """The decision core's pending timers. A driver calls `set`, waits until `next_at`, and feeds it `pop_due`."""
 
     def __init__(self) -> None:
         self._due: dict[tuple[str, int], tuple[float, TimerFired]] = {}

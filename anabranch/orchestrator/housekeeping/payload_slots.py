@@ -62,7 +62,10 @@ async def _keep_all(context: Context, claims: Sequence[Claim]) -> None:
 
 
 class PayloadSlots:
-    """Maintains payloads for one term. `state` still references `replaced` until the term's first write."""
+    """Manages the expiry of payloads in other Redis Cluster slots, which the run's transactions cannot reach.
+
+    It lasts for one term. `state` still references `replaced` until the term's first write.
+    """
 
     def __init__(self, context: Context, model: GlobalModel, replaced: Sequence[Claim]) -> None:
         self._context = context

@@ -24,7 +24,7 @@ class _Blob(NamedTuple):
 
 
 class Retention:
-    """`BatchWriter` calls `add` at each commit, and deletes what `take_unneeded` returns."""
+    """Finds the old model versions that no worker can still be downloading, for `BatchWriter` to delete."""
 
     def __init__(self) -> None:
         self._blobs: dict[str, _Blob] = {}

@@ -36,7 +36,7 @@ class _Sender:
 
 
 class Duplicates:
-    """The similarity of each pair of tracked workers, over the merges that both were part of."""
+    """Detects workers that train on the same batches, by the similarity of their updates in common merges."""
 
     def __init__(self) -> None:
         self._senders: dict[str, _Sender] = {}

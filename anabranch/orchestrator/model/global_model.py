@@ -106,12 +106,10 @@ class GlobalModel:
         return [version for version in found if version is not None]
 
     async def take_init(self, offer: messages.Init) -> ModelVersions:
-        """Verify a worker's initial model and upload it as the synchronizer's own."""
         model = await initial.from_worker(self.store, offer)
         return model._replace(versions=await self.upload_all(model.versions))
 
     async def take_file(self, path: Path) -> ModelVersions:
-        """Verify and upload the initial model from `--init`."""
         model = await initial.from_file(self.spec, path)
         return model._replace(versions=await self.upload_all(model.versions))
 

@@ -19,7 +19,7 @@ LEADERS: tuple[Part, ...] = ("rest", "momentum")  # not read during training
 
 @dataclass
 class Version:
-    """One fragment's tensors and where their bytes are. `momentum` None: zeros, or not needed."""
+    """One version of a fragment's global weights, with its blob references. `momentum` None: zeros, or not needed."""
 
     theta: Float32  # [size]; [0] where only its payloads are known
     momentum: Float32 | None

@@ -54,6 +54,8 @@ Payload = bytes | memoryview
 
 
 class Archive(Segments):
+    """The on-disk log of every merged contribution, from which the global weights can be recomputed."""
+
     def __init__(self, directory: Path, limit_bytes: int) -> None:
         super().__init__(directory / FOLDER, limit_bytes, _LEVEL)
         self._again_at = 0.0
@@ -133,7 +135,7 @@ def _claims(version: Version) -> list[list[Any]]:
 
 @dataclass
 class Index:
-    """Each fragment's last Θ, and the payloads that workers received and sent (for `task_runner/retrain.py`)."""
+    """An index of a run's archive for replay: each fragment's last weights, and what workers received and sent."""
 
     thetas: dict[int, Float32] = field(default_factory=dict)
     worker_weights: dict[bytes, tuple[str, Payload]] = field(default_factory=dict)

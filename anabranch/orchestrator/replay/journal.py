@@ -114,6 +114,8 @@ _LEVEL = 1  # heartbeats are alike: more effort saves little
 
 
 class Journal(Segments):
+    """The on-disk log of the decision core's events and decisions, for replay."""
+
     def __init__(self, directory: Path, limit_bytes: int = LeadOptions.journal_mb * MB) -> None:
         super().__init__(directory / FOLDER, limit_bytes, _LEVEL)
 

@@ -30,7 +30,10 @@ PREFIX = "revision_"
 
 @dataclass(frozen=True)
 class RevisionRules:
-    """What a replay and its watchers need of one core. A frozen class resembles the live one, but is another."""
+    """The classes and functions of one revision of the decision core, live or frozen, for replaying its journals.
+
+    A frozen class resembles the live one, but is another.
+    """
 
     core: type[Core]
     decisions: type[Decisions]
@@ -45,7 +48,6 @@ class RevisionRules:
 
 
 def frozen_archives() -> dict[int, Path]:
-    """Return each archive by its last revision."""
     return {int(path.stem.removeprefix(PREFIX)): path for path in FROZEN_FOLDER.glob(f"{PREFIX}*.zip")}
 
 

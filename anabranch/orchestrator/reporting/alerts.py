@@ -39,7 +39,7 @@ class _Seen:
 
 @dataclass
 class Alerts:
-    """Deduplicates alerts by kind of finding."""
+    """Decides which webhook alerts to send: one when a kind of problem appears, and one when it is resolved."""
 
     run: str
     _seen: dict[str, _Seen] = field(default_factory=dict, init=False)  # by kind
@@ -81,7 +81,7 @@ def check_receiver(url: str) -> None:
 
 @dataclass
 class _Leader:
-    """The cached findings of another process that now leads."""
+    """A cache of the problems (findings) reported by another synchronizer that now leads the run."""
 
     snapshot: Callable[[], Awaitable[dict[str, Any]]]
     looked_at: float = -math.inf

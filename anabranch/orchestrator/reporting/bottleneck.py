@@ -16,6 +16,8 @@ MIN_SHARE = 0.25  # With a smaller share of the round or of H, the cause lies el
 
 
 class Bottleneck:
+    """Detects that merging or storing versions, and not the network, limits how often the run synchronizes."""
+
     def __init__(self) -> None:
         self._samples = defaultdict[int, deque[tuple[float, float]]](lambda: deque(maxlen=SAMPLES_KEPT))
 

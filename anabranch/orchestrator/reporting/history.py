@@ -47,7 +47,7 @@ _DAMAGE = (ValueError, TypeError, KeyError, IndexError, UnicodeDecodeError, msgp
 
 
 class Series:
-    """Rows at even times. When there are too many, every other one is deleted, and new ones come half as often."""
+    """A time series with rows at even times. When full, it drops every other row, and adds new ones half as often."""
 
     def __init__(self, most: int, every_s: float, rows: Iterable[Row] = ()) -> None:
         self.rows: list[Row] = list(rows)

@@ -30,7 +30,7 @@ Values = Mapping[tuple[str, ...], float | None]
 
 
 class Figure(NamedTuple):
-    """A metric read from the status snapshot."""
+    """The definition of one Prometheus metric that is read from the run's status snapshot."""
 
     name: str  # without the prefix
     kind: Literal["gauge", "counter"]
@@ -139,7 +139,6 @@ class Metrics(Collector):
                 self._adoption.observe(now - at)
 
     def event(self, event: Mapping[str, Any], now: float = 0.0) -> None:
-        """Observe a stored entry of the event log."""
         match event["kind"]:
             case "merged":
                 self._newest[event["fragment"]] = event["version"], now

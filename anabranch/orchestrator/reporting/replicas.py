@@ -13,7 +13,7 @@ TOLERATED_RESYNCS = 2  # resyncs beyond one per replica; attaching each and rest
 
 
 class Replicas:
-    """Counts recent full resyncs."""
+    """Detects lagging Redis replicas, by counting their recent full resyncs."""
 
     def __init__(self) -> None:
         self.trouble: Finding | None = None

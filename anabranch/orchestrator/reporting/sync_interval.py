@@ -19,14 +19,13 @@ class _Sample(NamedTuple):
 
 
 class SyncInterval:
-    """Counts steps as pacing does: those of the K-th fastest worker."""
+    """Measures the real sync interval in steps. Like pacing, it counts those of the K-th fastest worker."""
 
     def __init__(self) -> None:
         self.steps: float | None = None  # between two merges of a fragment; None if unknown
         self._samples = deque[_Sample]()
 
     def take(self, shown: Mapping[str, Any]) -> None:
-        """Update the measurement from a status snapshot."""
         samples = self._samples
         merges = shown["rounds"]["all arrived"] + shown["rounds"]["grace expired"]
         job = shown.get("job") or {}

@@ -37,7 +37,7 @@ Event = dict[str, Any]
 
 
 class HintedEvent(Event):
-    """An event that this process has just made. Its items are stored, and its `hints` serve only its log line."""
+    """A new entry of the event log. Its items are stored, and its `hints` serve only its log line."""
 
     def __init__(self, items: Event, hints: LogHints) -> None:
         super().__init__(items)
@@ -81,7 +81,7 @@ def plain(value: Any) -> Any:
 
 
 class Tape:
-    """Events already stored in Redis, cached for the page and appended to the rotating file `tape.jsonl`.
+    """The run's event log. Events stored in Redis are cached for the page and appended to a rotating `tape.jsonl`.
 
     Lines are written as they come, buffered while the disk is full, and fsynced on `close`. Timestamps are only
     informative. Ids continue across leaders, and a new leader fills gaps in the file from the stream.

@@ -27,7 +27,7 @@ Figures = Mapping[str, float]
 
 
 class TrackerSink(Protocol):
-    """A tracker. Calls come from one thread at a time, and may block or raise."""
+    """An experiment tracker for the run's metrics. Calls come from one thread at a time, and may block or raise."""
 
     def log(self, tokens: int, figures: Figures) -> None:
         """Log values. `tokens` never decreases for a given metric."""
@@ -36,7 +36,7 @@ class TrackerSink(Protocol):
 
 
 class TensorBoard:
-    """Event files in `where`/`name`, by tensorboardX, which needs neither torch nor TensorFlow."""
+    """Writes the run's metrics to `where`/`name` with tensorboardX, which needs neither torch nor TensorFlow."""
 
     def __init__(self, where: str, name: str, identity: str) -> None:
         self._writer = import_module("tensorboardX").SummaryWriter(
@@ -54,7 +54,7 @@ class TensorBoard:
 
 
 class WandB:
-    """A run of a project. Its own steps rise with every call, also over a resume; charts are over `tokens`."""
+    """Logs the run's metrics to W&B. Its steps rise with every call, also over a resume; charts are over `tokens`."""
 
     def __init__(self, where: str, name: str, identity: str) -> None:
         self._run = import_module("wandb").init(project=where, name=name, id=identity, resume="allow")
@@ -82,7 +82,7 @@ class Trackio:
 
 
 class MLflow:
-    """An MLflow run on MLFLOW_TRACKING_URI, resumed by its tag."""
+    """Logs the run's metrics to an MLflow run on MLFLOW_TRACKING_URI, which is resumed by its tag."""
 
     def __init__(self, where: str, name: str, identity: str) -> None:
         self._mlflow = import_module("mlflow")
@@ -155,7 +155,7 @@ async def fill(kind: str, where: str, snapshot: Callable[[], dict[str, Any]]) ->
 
 
 class _Filling:
-    """The export position of one tracker."""
+    """Exports the run's new metrics to one experiment tracker, and remembers how far it has come."""
 
     def __init__(self, kind: str, where: str) -> None:
         self.sink: TrackerSink | None = None

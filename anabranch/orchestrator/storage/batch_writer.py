@@ -45,7 +45,7 @@ from anabranch.queue.protocol.record_changes import RecordChanges
 
 @dataclass(eq=False, repr=False)
 class BatchWriter:
-    """Builds the transactions of a term. `Term` executes them, so building one changes nothing on the server.
+    """Builds the Redis transactions that store the core's decisions. Only `Term` executes them.
 
     `opening` begins the term's first transaction. `describe` then builds one for each batch of decisions, in this
     order: the effects of its instructions (`_write`), its entries in the event log, the deletion of old versions, and

@@ -38,7 +38,10 @@ IDLE_S = 60.0  # after which an open file is closed and the connection is checke
 
 
 class CheckpointService:
-    """Answers one request at a time. The last file stays open, so that pruning does not cut a download short."""
+    """Serves the list of checkpoints and their files to the run's owner, one request at a time.
+
+    The last file stays open, so that pruning does not cut a download short.
+    """
 
     def __init__(self, context: Context) -> None:
         self._context = context

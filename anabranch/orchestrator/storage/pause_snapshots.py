@@ -21,7 +21,10 @@ END_POLL_S = 5.0
 
 
 class PauseSnapshots:
-    """The term runs `serve`, and passes each proposal of a fact to `note`."""
+    """Keeps the global weights of each evaluation or save on the host, and serves them to late workers.
+
+    The term runs `serve`, and passes each proposal of a fact to `note`.
+    """
 
     def __init__(self, context: Context, state: State, global_model: GlobalModel) -> None:
         self._context = context

@@ -41,7 +41,7 @@ T = TypeVar("T")
 
 @dataclass
 class Stored:
-    """A run as read from its keys. The state is empty if the run does not exist."""
+    """A run's definition and state as read from Redis. The state is empty if the run does not exist."""
 
     state: State
     record: RunRecord

@@ -45,7 +45,6 @@ def member_rules(keys: Keys, name: str) -> list[str]:
 
 
 def role_rules(keys: Keys) -> dict[str, list[str]]:
-    """Return the ACL rules of each role."""
     shown = (keys.spec, keys.lease, keys.epoch, keys.state, keys.ledger, keys.history, keys.broadcast, keys.tape)
     reader = [*(f"%R~{key}" for key in (*shown, keys.control, *(f"{begins}*" for begins in keys.blobs)))]
     reader += ["-@all", "+@read", *_GREETING, "+info", "+time"]
@@ -79,7 +78,6 @@ async def renew_rules(redis: Redis, invitation: Invitation, also: Sequence[str] 
 
 
 async def invited(redis: Redis, run: str) -> list[Invitation]:
-    """List the run's invitations by name."""
     users: Any = await _acl(redis, "USERS")
     found = [Invitation.of_user(user.decode(errors="replace")) for user in users]
     return sorted((i for i in found if i is not None and i.run == run), key=lambda invitation: invitation.name)
@@ -133,7 +131,7 @@ async def keep_users(redis: Redis) -> bool:
 
 
 class UsersNotManaged(ServerError):
-    """The URL may not run `ACL` commands. `problem` is the message without its remedy."""
+    """The URL's Redis user may not run `ACL` commands. `problem` is the message without its remedy."""
 
     def __init__(self, problem: str) -> None:
         super().__init__(

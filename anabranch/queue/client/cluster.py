@@ -50,14 +50,14 @@ Ask = Callable[[Address], Awaitable[str | None]]
 
 
 class Follower(Protocol):
-    """Connections that rely on others to find the slot's owner."""
+    """Connections that do not look up their Redis Cluster node, and are told when the slot's owner changes."""
 
     def leave(self, node: Address) -> None:
         """Abort transfers to any node other than the new owner. Thread-safe."""
 
 
 class Slot:
-    """The slot of one run, shared by all connections of a process."""
+    """Tracks which Redis Cluster node owns a run's hash slot. All connections of a process share it."""
 
     def __init__(self, run: str, hosts: Sequence[Address], payload_slot: int = 0) -> None:
         self.extra_slots: tuple[int, ...] | None = None  # additional payload slots; None until known
@@ -202,7 +202,7 @@ def spread_slots(run: str, nodes: int) -> tuple[int, ...]:
 
 
 class Following(AbstractConnection):
-    """redis-py's asyncio connection that goes to the node that has the run: see `following`."""
+    """An asyncio connection of redis-py that goes to the cluster node that has the run: see `following`."""
 
     slot: Slot
     kind: type[Any]  # the underlying connection class
@@ -297,7 +297,6 @@ class Following(AbstractConnection):
 
 
 def following(kind: type[Any], slot: Slot, greet: Callable[[Any], Awaitable[None]]) -> type[Any]:
-    """Mix `Following` into a connection class."""
     return type("Following", (Following, kind), {"slot": slot, "kind": kind, "greet": staticmethod(greet)})
 
 

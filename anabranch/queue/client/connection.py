@@ -70,7 +70,6 @@ async def _greet(connection: Any) -> None:
 
 
 def _greet_plainly(connection: Any) -> None:
-    """`_greet` on a blocking connection."""
     try:
         connection.on_connect()
     except NoPermissionError:
@@ -81,7 +80,7 @@ def _greet_plainly(connection: Any) -> None:
 
 
 class _Guard:
-    """Verifies the certificate before sending a password, and makes an ended invitation a permanent error."""
+    """Checks a Redis server's certificate before the password is sent. An ended invitation is a permanent error."""
 
     def __init__(self, url: RunUrl) -> None:
         self._url = url
@@ -153,7 +152,7 @@ class _Guard:
 
 
 class ServerInstance:
-    """One instance of a server process, identified by its `run_id`.
+    """One lifetime of a Redis server's process, identified by its `run_id`.
 
     Connections bound to it reject any other instance. After a restart or failover, acknowledged writes may be
     missing, and the leader must check for that before it writes.
@@ -175,7 +174,6 @@ class ServerInstance:
             raise ServerChanged("the server was restarted or replaced")
 
     def greet_plainly(self, connection: Any) -> None:
-        """`greet` on a blocking connection."""
         _greet_plainly(connection)
         connection.send_command("INFO", "server")
         try:
@@ -199,7 +197,7 @@ class ServerInstance:
 
 
 class RunClient(Redis):
-    """The client of one run, created by `connect`. Permanent error replies raise `CommandRefused`."""
+    """The Redis client of one run, created by `connect`. Permanent error replies raise `CommandRefused`."""
 
     def __init__(
         self,

@@ -21,7 +21,7 @@ _POLL_S = 0.02
 
 
 class NotStored(ServerError):
-    """A change is in effect, but a restart of the server could undo it."""
+    """A change is in effect but not on the Redis server's disk, so a restart could undo it."""
 
 
 async def confirm_appended(redis: Redis) -> None:

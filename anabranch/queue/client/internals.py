@@ -27,7 +27,6 @@ def socket_of(connection: Any) -> Any:
 
 
 def tls_of(connection: Any) -> Any:
-    """Return an asyncio connection's `ssl.SSLObject`."""
     return connection._writer.get_extra_info("ssl_object")
 
 
@@ -104,7 +103,6 @@ def with_shared_tls(kind: type[Any], *, is_pinned: bool) -> type[Any]:
 
 
 def with_shared_tls_blocking(kind: type[Any], *, is_pinned: bool) -> type[Any]:
-    """Like `with_shared_tls`, for blocking connections."""
 
     class SharedTlsBlocking(kind):  # type: ignore[misc]
         def _wrap_socket_with_ssl(self, sock: Any) -> Any:
@@ -125,7 +123,6 @@ def tunneled(kind: type[Any], open_tunnel: Callable[[], Future[Address]]) -> typ
 
 
 def tunneled_blocking(kind: type[Any], open_tunnel: Callable[[], Future[Address]]) -> type[Any]:
-    """Like `tunneled`, for blocking connections."""
 
     class TunneledBlocking(kind):  # type: ignore[misc]
         def _connect(self) -> Any:

@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 
 class Outages:
-    """Tracks a process's current outages, so that one shared by many tasks is logged once."""
+    """Tracks a process's current outages of the Redis server, so that one shared by many tasks is logged once."""
 
     def __init__(self, log: logging.Logger) -> None:
         self._log = log

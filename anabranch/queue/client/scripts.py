@@ -39,13 +39,12 @@ class PayloadMissing(WriteRefused):
 
 
 def load_script(name: str) -> str:
-    """The source of `lua/<name>.lua`."""
     return (resources.files("anabranch.queue.client") / "lua" / f"{name}.lua").read_text(encoding="utf-8")
 
 
 @dataclass
 class Transaction:
-    """Checks and writes to be carried out as one. Key names are collected for KEYS."""
+    """Checks and writes that one Lua script carries out atomically on Redis. Key names are collected for KEYS."""
 
     keys: Keys
     script_keys: list[str] = field(default_factory=list)
@@ -108,7 +107,6 @@ class Transaction:
         self._add("trim", key, max_length)
 
     def drop_if_empty(self, key: str) -> None:
-        """Delete a stream that holds no entry."""
         self._add("drop_if_empty", key)
 
     def set(self, key: str, value: bytes) -> None:
@@ -154,7 +152,7 @@ class Written:
 
 @dataclass(frozen=True)
 class Released:
-    """A payload in another slot that has been unreferenced `since` a `time.monotonic` value."""
+    """A payload in another Redis Cluster slot that has been unreferenced `since` a `time.monotonic` value."""
 
     claim: Claim
     ttl_s: float
@@ -163,14 +161,14 @@ class Released:
 
 @dataclass(frozen=True)
 class LeaseHolder:
-    """The lease's owner and remaining time."""
+    """The synchronizer that holds the leader's lease, and the lease's remaining time."""
 
     owner: str
     left_s: float
 
 
 class FencedWriter:
-    """Writes for the leader: numbers its writes within its epoch, and refuses to go on once another leads."""
+    """The leader's writer to Redis. It numbers its writes within its epoch, and refuses once another leads."""
 
     def __init__(self, redis: Redis, keys: Keys, owner: str) -> None:
         self._redis = redis

@@ -31,7 +31,7 @@ _AT_ONCE_BYTES = 4 * 2**20  # reply budget of `_read_sparingly`
 
 @dataclass(frozen=True)
 class StreamEntry:
-    """One stream entry."""
+    """One entry of a Redis stream."""
 
     stream: str
     id: bytes
@@ -63,7 +63,7 @@ class _Allowance:
 
 
 class StreamReader:
-    """Several streams read together, each from its own cursor.
+    """Reads several Redis streams together, each from its own cursor.
 
     Reads may overlap (a blocking one and a drain): an entry at or before the cursor is dropped, so each is
     handed out once.

@@ -33,6 +33,8 @@ async def read_notice(redis: Redis, keys: Keys) -> Notice | None:
 
 
 class Visitor:
+    """The client with which a launcher or script shows the host that it is present, and asks for its job."""
+
     def __init__(self, redis: Redis, keys: Keys, name: str, visit: Visit) -> None:
         self._redis = redis
         self._keys = keys

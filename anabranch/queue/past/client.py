@@ -33,7 +33,7 @@ Offers = dict[str, dict[int, int]]
 
 
 class SnapshotClient:
-    """Its methods wait through outages, until they are cancelled."""
+    """Downloads a job's earlier weights for a late worker. Its methods wait through outages until cancelled."""
 
     def __init__(
         self, redis: Redis, keys: Keys, name: str, outages: Outages, holders: Callable[[], Collection[str]]

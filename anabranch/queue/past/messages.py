@@ -27,13 +27,12 @@ def pause_fact(position: int) -> str:
 
 
 def position_of(fact: str) -> int | None:
-    """The inverse of `pause_fact`."""
     found = _PAUSE_FACT.fullmatch(fact)
     return int(found[1]) if found else None
 
 
 class SnapshotRequest(BaseModel):
-    """Asks one holder for a piece of a snapshot. Without a `holder`, it asks all of them what they have."""
+    """A late worker's request for a piece of earlier weights. Without a `holder`, it asks all what they have."""
 
     id: str
     holder: str = ""

@@ -32,7 +32,7 @@ SMALL_BYTES = 1 << 16  # unless it is this small.
 
 @dataclass(eq=False)
 class SnapshotServer:
-    """Serves a store under the holder's name.
+    """Serves stored snapshots of a job's earlier weights to late workers, under the holder's name.
 
     Attributes:
         late_workers: Returns the names of the workers that may ask.

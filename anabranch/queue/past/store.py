@@ -60,9 +60,10 @@ def _room_request() -> int | None:
 
 
 class SnapshotStore:
-    """Snapshots by the position of their pause. A full store thins them out evenly. Any thread may call it.
+    """A temporary file of a job's earlier weights, by position. When full, it thins them out evenly.
 
-    One thread does all file operations in their order, so `add` never waits, and `read` finds whatever was added.
+    Any thread may call it. One thread does all file operations in their order, so `add` never waits, and `read` finds
+    whatever was added.
     """
 
     def __init__(self) -> None:

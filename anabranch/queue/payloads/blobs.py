@@ -75,7 +75,6 @@ def make_claim(
 
 
 def digest_of(data: memoryview, chunk_bytes: int) -> bytes:
-    """Compute the digest that a blob reference would have with this chunk size."""
     return _hash(b"".join(_hash(part) for part in _chunks(data.cast("B"), chunk_bytes)))
 
 
@@ -98,7 +97,7 @@ def check_claim(claim: Claim, limit_bytes: int) -> None:
 
 
 class RedisBlobs:
-    """Blobs as plain string keys of the run's own server."""
+    """Stores large payloads as hashed chunks, in plain string keys of a Redis server."""
 
     def __init__(self, redis: Redis, keys: Keys) -> None:
         self._redis = redis
@@ -274,7 +273,6 @@ class RedisBlobs:
         return bytes(data)
 
     async def has(self, claim: Claim) -> bool:
-        """Whether every chunk is there."""
         there = self._at(blob_slot(claim.id))
         return all(await at_once(there._redis, [("EXISTS", key) for key in chunk_keys(self._keys, claim)]))
 

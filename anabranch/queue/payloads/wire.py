@@ -82,7 +82,7 @@ class Throttle:
 
 
 class Wires:
-    """Opens at most `WIRES` connections for each direction, so that no download waits for an upload."""
+    """A pool of Redis connections for payloads: up to `WIRES` per direction, so no download waits for an upload."""
 
     def __init__(
         self, url: RunUrl, name: str, greet: Callable[[Any], None], connect_s: float, tls: dict[str, Any]
@@ -117,7 +117,6 @@ class Wires:
         self._throttles = other._throttles
 
     def leave(self, node: Address) -> None:
-        """Abort transfers to other nodes."""
         for wire in self._wires:
             if wire.node not in (None, node):
                 wire.give_up()
@@ -177,7 +176,7 @@ class Wires:
 
 
 class Wire:
-    """One connection, and the thread that uses it."""
+    """One blocking Redis connection for payload chunks, and the thread that uses it."""
 
     def __init__(self, connection: Any, up: Throttle | None = None, down: Throttle | None = None) -> None:
         self._connection = connection

@@ -68,7 +68,7 @@ class _Model(BaseModel):
 
 
 class Notice(_Model):
-    """Says that a host serves this run."""
+    """The host's notice that it serves this run, with its first unfinished job and the random seeds in use."""
 
     first_job: Count  # the first job that is not finished
     salt: Text = ""  # of the host's random draws (`launch/local/seeds.py`)
@@ -83,7 +83,7 @@ Role = Literal["value", "word", "path", "machine"]
 
 
 class Input(_Model):
-    """An argument, an environment variable or an entry of a settings file."""
+    """One input of a script, for comparing scripts: an argument, a variable or an entry of a settings file."""
 
     name: Text
     digest: Text
@@ -95,7 +95,7 @@ class Input(_Model):
 
 
 class Outline(_Model):
-    """What a call of `train` would train (`identity/outline.py`). It is sealed before it is sent."""
+    """A fingerprint of what a script would train, for matching it with a job. It is sealed before it is sent."""
 
     revision: Count = 0
     key: Text = ""  # identifies the key of its digests, once it is sealed (`identity/disclosure/outlines.py`)
@@ -152,6 +152,8 @@ class AssignmentRequest(_Model):
 
 
 class Visit(_Model):
+    """The message by which a launcher or a script shows the host that it is present."""
+
     launch: Text = ""  # identifies the launcher, if there is one
     machine: Text = ""
     label: Text = ""
@@ -206,6 +208,8 @@ class ScriptFile(_Model):
 
 
 class Announcement(_Model):
+    """A launcher's report to the host on its machines, files and curves, for the status page."""
+
     OWNER: ClassVar[str] = "_launcher"  # names the key of a launcher without an invitation; no member has this name
 
     machines: list[MachineState] = Field(default=[], max_length=MACHINES_ANNOUNCED)
@@ -218,6 +222,8 @@ class Announcement(_Model):
 
 
 class Answer(_Model):
+    """The host's reply to a script that asks for its job: join, wait or be refused."""
+
     verdict: Literal["join", "wait", "refuse"]
     job: Count = 0
     run: Text = ""  # the name under which that job is served

@@ -66,7 +66,6 @@ SPECS = PREFIX + "{*/0}:spec"  # every run's definition, as a pattern
 
 
 def run_of(key: str) -> str:
-    """Return the run that a key belongs to."""
     return key.removeprefix(PREFIX + "{").rpartition("/")[0]
 
 
@@ -84,7 +83,7 @@ def blob_slot(blob_id: str) -> int:
 
 
 class Keys:
-    """Key names of one run."""
+    """The names of one run's Redis keys."""
 
     def __init__(self, run: str) -> None:
         self.run = run
@@ -142,7 +141,6 @@ class Keys:
         return f"{self.at(blob_slot(blob_id))}blob:{owner}:{blob_id}:{chunk}"
 
     def at(self, slot: int) -> str:
-        """Return the key prefix of a payload slot."""
         if slot:
             return f"{self.everywhere}{slot:04x}}}:"
         return self.prefix

@@ -70,7 +70,7 @@ class _Body(BaseModel):
 
 
 class _Extended(_Body):
-    """A body with `Later` fields. This does what `Field(exclude_if=...)` does from pydantic 2.12."""
+    """Base class that omits `Later` fields at their defaults, as `Field(exclude_if=...)` does from pydantic 2.12."""
 
     @model_serializer(mode="wrap")
     def _without_empty_fields(self, serialize: Callable[[Self], dict[str, Any]]) -> Any:
@@ -87,7 +87,7 @@ def _later_fields(body: type[_Body]) -> list[str]:
 
 
 class Message(_Body):
-    """Base of everything that can be an envelope's body."""
+    """Base class of the messages between workers, operators and the synchronizer: the bodies of envelopes."""
 
     type: ClassVar[str]  # the envelope's type tag; defaults to the class name in snake case
     introduced: ClassVar[int] = 1  # the first schema that has this message
@@ -112,7 +112,7 @@ class Claim(_Body):
 
 
 class Figures(_Body):
-    """A worker's cumulative ledger columns for one fragment, in whole tokens."""
+    """A worker's cumulative counts of processed, discarded and pending tokens for one fragment."""
 
     processed: Figure
     discarded: Figure
@@ -129,7 +129,7 @@ class Load(_Body):
 
 
 class Lease(_Body):
-    """A data range for one incarnation. Positions count items in the range's own order, from its start."""
+    """A range of the dataset that is assigned to one worker. Positions count items in the range's own order."""
 
     number: Count  # increases with each lease
     epoch: Count
@@ -158,7 +158,7 @@ TunedRates = Annotated[list[Rate], Field(max_length=MAX_TUNED_RATES)]  # Prodigy
 
 
 class JobRecipe(_Extended):
-    """A job as one machine would train it. An item is an example, or a micro-batch of a custom batch sampler."""
+    """A job's length and batch on one machine. An item is an example, or a micro-batch of a custom batch sampler."""
 
     steps: Annotated[int, Field(ge=0, le=2**31)]  # 0 for a task, whose length is `data.epochs`, or an unchanged loop
     batch: Items
@@ -194,7 +194,7 @@ SLOW_PAUSE_S = 1.0
 
 
 class LoopTimes(_Extended):
-    """What a job's worker has measured since it joined. Outside an unchanged loop, a batch is a step of the job."""
+    """A worker's report of where its time has gone since it joined. Outside an unchanged loop, a batch is a step."""
 
     batches: Count  # of the script, which it has passed in that time
     elapsed_s: Seconds
@@ -207,7 +207,7 @@ class LoopTimes(_Extended):
 
 
 class ScriptPace(_Extended):
-    """Where a worker of an unchanged loop is in its script. A position counts the script's training batches."""
+    """The position and timing that a worker of an unchanged loop reports. A position counts training batches."""
 
     position: Count
     missed: Count = 0  # batches that it has passed without training them
@@ -220,7 +220,7 @@ class ScriptPace(_Extended):
 
 
 class Capacity(_Extended):
-    """The steps that a job's worker can make, in items, and its measured speed."""
+    """A worker's report of the batch sizes that it can train, in items, and of its measured speed."""
 
     least: Items  # A smaller step would be unsafe, or hardly faster.
     most: Items
@@ -245,7 +245,7 @@ Holding = Annotated[list[RangeProgress], Field(max_length=256)]
 
 
 class Register(Message):
-    """Asks for an incarnation. `nonce` tells two processes with one name apart."""
+    """A worker's or evaluator's request to join the run. `nonce` tells two processes with one name apart."""
 
     since: ClassVar[dict[str, int]] = {"task": 2, "evaluates": 4, "quantization": 5, "step": 7, "beside": 7}
 
@@ -295,7 +295,7 @@ class Contribution(Message):
 
 
 class Decline(Message):
-    """A worker cannot answer a call."""
+    """A worker's message that it cannot send the update that a round has called for."""
 
     incarnation: Count
     fragment: Count
@@ -319,7 +319,7 @@ ANY_DATASET = "0" * 16  # the fingerprint of a script's dataset, whose content t
 
 
 class RangeRequest(Message):
-    """Requests `wanted` more ranges of the shared dataset. The first `recipe` that arrives becomes the run's job."""
+    """A worker's request for more ranges of the dataset. The first `recipe` that arrives becomes the run's job."""
 
     since: ClassVar[dict[str, int]] = {"recipe": 5, "capacity": 5, "own_data": 5, "initial": 10}
 
@@ -353,7 +353,7 @@ FactValue = Annotated[bytes, Field(max_length=FACT_LIMIT)]
 
 
 class Proposal(Message):
-    """Proposes a fact of the job. The run keeps the first value of each key, and answers with `Facts`."""
+    """A worker's value for a key that the job shares. The run keeps the first one, and answers with `Facts`."""
 
     introduced = 6
     since: ClassVar[dict[str, int]] = {"transient": 9}
@@ -366,7 +366,7 @@ class Proposal(Message):
 
 
 class FactsRequest(Message):
-    """Requests one page of the job's facts."""
+    """A worker's request for one page of the job's shared key-value facts."""
 
     introduced = 6
 
@@ -404,7 +404,7 @@ class Evaluated(Message):
 
 
 class Farewell(Message):
-    """The member leaves; nothing follows."""
+    """A member's last message, with which it leaves the run."""
 
     incarnation: Count
     figures: Annotated[list[Figures], Field(max_length=1024)] = []
@@ -416,7 +416,7 @@ class Farewell(Message):
 
 
 class Progress(Message):
-    """A heartbeat with metrics, sent 1 to 10 times per second. Lists have one item per fragment."""
+    """A worker's heartbeat with its metrics, sent 1 to 10 times per second. Lists have one item per fragment."""
 
     since: ClassVar[dict[str, int]] = {
         "transfer_s": 2, "diverged": 2, "evaluating": 4, "learning_rate": 4, "capacity": 5,
@@ -469,7 +469,7 @@ FULL = "the run is full"  # prefix of a refusal that lasts until a member leaves
 
 
 class Refused(Message):
-    """A registration that was turned away."""
+    """The synchronizer's rejection of a request to join the run."""
 
     name: Name
     nonce: Nonce
@@ -478,14 +478,14 @@ class Refused(Message):
 
 
 class Closed(Message):
-    """These incarnations have ended. A surviving process registers again and reloads the model."""
+    """Announces that these memberships have ended. A surviving process registers again and reloads the model."""
 
     incarnations: list[int]
     reason: Text
 
 
 class SendInit(Message, _Extended):
-    """Asks one worker for version 0."""
+    """Asks one worker to upload its weights as the run's initial model (version 0)."""
 
     incarnation: Count
     together: Later[list[Name]] = []  # from schema 10: the workers that divide the upload, with this one last
@@ -508,13 +508,13 @@ class PeerState(Message):
 
 
 class Born(Message):
-    """The initial model is available in `state`."""
+    """Announces to the workers that the initial model is available in `state`."""
 
     timeline: Label
 
 
 class Call(Message, _Extended):
-    """Opens a round: send me this fragment, based on this version."""
+    """The synchronizer's request for the workers' updates of one fragment on version `base`. It opens a round."""
 
     since: ClassVar[dict[str, int]] = {"distant": 2}
 
@@ -558,7 +558,7 @@ class Verdict(_Extended):
 
 
 class Merged(Message, _Extended):
-    """A round closed and its fragment has a new version: both facts in one entry."""
+    """Announces that a round has closed and that its fragment has a new version, both in one entry."""
 
     since: ClassVar[dict[str, int]] = {"difference": 2}
 
@@ -575,7 +575,7 @@ class Merged(Message, _Extended):
 
 
 class Verdicts(Message):
-    """Outcomes outside a merge, for late or rejected contributions."""
+    """Announces the outcomes of late or rejected contributions, outside a merge."""
 
     verdicts: list[Verdict]
 
@@ -588,7 +588,7 @@ class Abandoned(Message):
 
 
 class Resend(Message):
-    """A contribution's payload is gone: send it again."""
+    """Asks a worker to send a contribution again, because its payload is gone."""
 
     since: ClassVar[dict[str, int]] = {"parcel": 2}
 
@@ -623,7 +623,7 @@ class Evaluate(Message):
 
 
 class Leases(Message):
-    """Data ranges for one incarnation, or why there are none."""
+    """The synchronizer's grant of dataset ranges to one worker, or why there are none."""
 
     incarnation: Count
     timeline: Label
@@ -638,7 +638,7 @@ JobStage = Literal["training", "stopping", "closing", "trained"]  # see `orchest
 
 
 class Positions(_Extended):
-    """Where the workers of an unchanged loop are."""
+    """The batch that each worker of an unchanged loop has reached, as the synchronizer announces it."""
 
     workers: list[int]  # the position of each of the job's `incarnations`
     decider: Count  # the stored name of `lead`
@@ -675,7 +675,7 @@ class JobStatus(Message, _Extended):
 
 
 class Facts(Message):
-    """Facts of the job: the one that was proposed, or a requested `page` of `pages`."""
+    """The synchronizer's reply with the job's shared key-value facts: the one proposed, or a requested `page`."""
 
     introduced = 6
 
@@ -685,7 +685,7 @@ class Facts(Message):
 
 
 class Setting(Message):
-    """A mutable setting changed."""
+    """Announces the new value of one of the run's mutable settings."""
 
     type = "set"
     key: Label
@@ -693,11 +693,11 @@ class Setting(Message):
 
 
 class Pause(Message):
-    pass
+    """Tells all workers to pause their training."""
 
 
 class Resume(Message):
-    pass
+    """Tells all workers to resume their training after a pause."""
 
 
 class Stop(Message):
@@ -708,7 +708,7 @@ class Stop(Message):
 
 
 class Head(Message):
-    """The run's current status."""
+    """The stored summary of a run's current status, which a member reads when it joins or has missed messages."""
 
     since: ClassVar[dict[str, int]] = {"job": 5}
 
@@ -722,7 +722,7 @@ class Head(Message):
 
 
 class FragmentHead(Message):
-    """One fragment's current version and where Θ is."""
+    """The stored record of one fragment's current version, with the blob reference of its weights."""
 
     type = "fragment"
     version: Count
@@ -734,7 +734,7 @@ Outcome = tuple[int, bool, int]  # base version or pushed update number, whether
 
 
 class Own(Message):
-    """One incarnation's recent outcomes and leases. `leave` holds the reason if an operator has drained it."""
+    """The stored record of one worker's recent outcomes and leases. `leave` has the reason if it is being drained."""
 
     nonce: Nonce
     outcomes: list[Verdict]

@@ -28,7 +28,7 @@ class _Whole:
 
 
 class RecordChanges:
-    """Tracks the last full value that one writer stored for each record."""
+    """Encodes large, slowly changing records as diffs against the last full value that this writer has stored."""
 
     def __init__(self, pack_record: Callable[[Any], bytes]) -> None:
         self._pack = pack_record

@@ -44,7 +44,6 @@ DAMAGE = (ArithmeticError, AttributeError, LookupError, RecursionError, TypeErro
 
 
 def error_summary(error: BaseException) -> str:
-    """Summarize a parsing error."""
     return f"{type(error).__name__} {' '.join(str(error).split()):.200}"
 
 
@@ -121,7 +120,7 @@ class RunRecord:
 
 @dataclass(frozen=True)
 class FragmentRecord:
-    """One fragment's version as a member fetches it."""
+    """The version number and blob references with which a worker downloads one fragment of the global model."""
 
     version: int
     theta: Claim
@@ -131,7 +130,7 @@ class FragmentRecord:
 
 @dataclass(frozen=True)
 class RunView:
-    """`state` as a member reads it."""
+    """The run's stored state as one member reads it: the status, the fragments' versions and its own record."""
 
     head: Head
     fragments: tuple[FragmentRecord, ...]  # empty until the initial model exists
@@ -160,7 +159,6 @@ def read_record(kind: type[M], data: bytes | None, run: str) -> M:
 
 
 async def read_tape(redis: Redis, keys: Keys, after: int, page: int = 1000) -> list[dict[str, Any]]:
-    """Read the events with an id above `after`, oldest first."""
     newest_first: list[dict[str, Any]] = []
     end = "+"
     while True:

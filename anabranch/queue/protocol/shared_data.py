@@ -19,7 +19,7 @@ CHUNK_BYTES = 512 * 1024  # Every server accepts values of this size.
 
 
 class SharedArchive(BaseModel):
-    """A shared file or folder."""
+    """The manifest entry of a data file or folder that a run's owner shares with the workers as a ZIP archive."""
 
     source: str  # the value of the task option that it replaces
     is_folder: bool

@@ -28,7 +28,7 @@ def rewritten_from(parameters: int) -> int:
 
 @dataclass(frozen=True)
 class Repaired:
-    """The bytes `cut` from `file`, and the backup `copy`."""
+    """The result of repairing Redis's append-only file: the bytes `cut` from `file`, and the backup `copy`."""
 
     file: Path
     cut: int

@@ -77,7 +77,7 @@ MALLOC = {
 
 @dataclass(frozen=True)
 class ServerOptions:
-    """How an embedded server runs. `port=None` picks a free one; `unix_socket` means no TCP port at all."""
+    """The options of the embedded Valkey server. `port=None` picks a free one; `unix_socket` means no TCP port."""
 
     directory: Path
     host: str = "127.0.0.1"
@@ -99,11 +99,11 @@ def watchdog_command(argv: list[str], marker: Path | None = None) -> list[str]:
 
 
 class _UnreadableFile(ServerError):
-    """The server ended because it cannot read its own data."""
+    """The embedded Valkey server has exited because it cannot read its own data file."""
 
 
 class EmbeddedServer:
-    """One server: `async with EmbeddedServer(ServerOptions(directory))`, or `start()` and `stop()`."""
+    """A Valkey (Redis) server in a child process. Use it with `async with`, or call `start` and `stop`."""
 
     def __init__(self, options: ServerOptions) -> None:
         self.options = options
@@ -135,7 +135,6 @@ class EmbeddedServer:
 
     @property
     def watchdog_pid(self) -> int:
-        """The pid of the process that watches over the server."""
         if self._process is None:
             raise ServerError("the server was never started")
         return self._process.pid

@@ -82,7 +82,6 @@ def _wrote_last(data: Path) -> tuple[int, int] | None:
 
 
 def _installed() -> ServerProgram | None:
-    """Return the Valkey on PATH, if any."""
     found = shutil.which(NAME)
     if found is None:
         return None

@@ -57,7 +57,7 @@ class _End(asyncio.Protocol):
 
 
 class _Outer(_End):
-    """The client side. Reading is paused until the server side is connected."""
+    """The client's side of a connection through the TLS proxy. It reads nothing until the server is connected."""
 
     def __init__(self, server: int) -> None:
         self._server = server

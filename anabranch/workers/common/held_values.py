@@ -14,7 +14,7 @@ MAX_VALUES = 4096  # within one object, whose outer levels come first
 
 
 class HeldValue(NamedTuple):
-    """A value under a `key` of a container, or in an attribute of another `holder`.
+    """A value found inside a script's object: under a `key` of a container, or in an attribute of a `holder`.
 
     The items of a sequence share its `name`, because a value may move through them.
     """

@@ -126,7 +126,6 @@ def text_folder(directory: str | Path | None, length: int, encoding: str = "") -
 
 
 def text_windows(corpus: ByteCorpus, length: int) -> TokenWindows:
-    """The training bytes of a corpus, in windows of `length`."""
     return TokenWindows(corpus.train, length, hashlib.sha256(corpus.train.data).hexdigest())
 
 

@@ -106,14 +106,13 @@ def place_of(directory: Path | None) -> Path:
 
 @dataclass
 class Beyond:
-    """Counts the data that the size limit cuts off."""
+    """Counts the files and bytes of a corpus that are left unread because of its size limit."""
 
     files: int = 0
     size: int = 0
     first: Path | None = None
 
     def add(self, path: Path, read: int = 0) -> None:
-        """Record a file of which only `read` bytes were used."""
         self.files += 1
         self.size += max(0, path.stat().st_size - read)
         self.first = self.first or path
@@ -217,7 +216,6 @@ def _single(path: Path) -> list[Path]:
 
 
 def _with_column(files: list[Path], column: str) -> list[Path]:
-    """Keep the files that have the column, and warn about the others."""
     columns = columns_of_each(files)
     found = [path for path in columns if spelled(column, columns[path])]
     without = next((path for path in columns if not spelled(column, columns[path])), None)
@@ -246,7 +244,6 @@ def _ask_for_column(path: Path) -> str:
 
 
 def _readable(files: Iterable[Path]) -> Iterator[Path]:
-    """Yield the files that look like text."""
     texts = Counter[str]()
     others = Counter[str]()
     for path in files:

@@ -37,7 +37,10 @@ T = TypeVar("T")
 
 
 class Diary:
-    """Written by the training thread, and flushed before each contribution so that a crash loses nothing needed."""
+    """Writes the trace from which a worker's training can be replayed.
+
+    The training thread writes it, and flushes it before each contribution so that a crash loses nothing needed.
+    """
 
     def __init__(self, folder: Path, name: str, about: dict[str, Any]) -> None:
         try:

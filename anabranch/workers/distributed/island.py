@@ -59,7 +59,7 @@ _FLAGS = 6
 
 
 class _Others(Companion):
-    """Collects the changes that rank 0 has yet to broadcast, including those made while idle."""
+    """Rank 0's session hooks, which collect the changes to broadcast to the other ranks, also while idle."""
 
     def __init__(self) -> None:
         self._adopted: set[int] = set()
@@ -106,7 +106,6 @@ class _Others(Companion):
         return self._took_over
 
     def take_adopted(self) -> list[int]:
-        """Fragments that were adopted since the last call."""
         adopted = sorted(self._adopted)
         self._adopted.clear()
         return adopted
@@ -151,8 +150,8 @@ def share_of(indices: Indices, rank: int, ranks: int) -> Indices:
 
 
 class Island(Participation):
-    """The `Participation` of all ranks in `group` (default: the world). Attributes such as `tokens` are updated at
-    each `step` and are equal on all ranks."""
+    """The session of all torch.distributed ranks in `group` (default: the world), which act as one worker. Attributes
+    such as `tokens` are updated at each `step` and are equal on all ranks."""
 
     stopped: str | None = None
     paused: bool = False
@@ -403,7 +402,6 @@ class Island(Participation):
             yield tokens
 
     def report_heldout(self, loss: float, tokens: int) -> None:
-        """Report the mean of the ranks' held-out losses."""
         mean = self._ranks.sum([float(loss)])[0] / self._ranks.size
         if self._leader is not None:
             self._leader.report_heldout(mean, tokens)

@@ -39,7 +39,7 @@ def group_beside(numbers: list[int]) -> dist.ProcessGroup:
 
 
 class Ranks:
-    """One rank's view of the group. All methods except `send` and `receive` are collective."""
+    """Sends control messages between a worker's ranks. All methods except `send` and `receive` are collective."""
 
     def __init__(self, group: dist.ProcessGroup | None) -> None:
         numbers = dist.get_process_group_ranks(group or dist.group.WORLD)
@@ -92,19 +92,16 @@ class Ranks:
         return result
 
     def broadcast_object(self, value: Any) -> Any:
-        """Broadcast rank 0's `value`."""
         box = [value if self.rank == 0 else None]
         self.together(lambda: dist.broadcast_object_list(box, self.first, group=self.group))
         return box[0]
 
     def all_gather_object(self, value: T) -> list[T]:
-        """Gather every rank's `value`."""
         box: list[Any] = [None] * self.size
         self.together(lambda: dist.all_gather_object(box, value, group=self.group))
         return box
 
     def send(self, value: object, rank: int, group: dist.ProcessGroup | None = None) -> None:
-        """Send `value` to a rank, blocking until it calls `receive`."""
         self.together(lambda: dist.send_object_list([value], group=group or self.group, group_dst=rank))
 
     def receive(self, rank: int, group: dist.ProcessGroup | None = None) -> Any:
@@ -113,7 +110,6 @@ class Ranks:
         return box[0]
 
     def broadcast_error(self, error: Exception | None) -> Exception:
-        """Broadcast rank 0's `error`."""
         result = self.broadcast_object(_wire(error) if error is not None else None)
         if error is not None:
             return error

@@ -30,7 +30,7 @@ class _Asked(IntEnum):
 
 
 class ShardedState:
-    """Exists on every rank, and is the session's `StateStore` on rank 0."""
+    """Sends and receives a sharded model's optimizer state on every rank. Rank 0's is the session's `StateStore`."""
 
     def __init__(self, store: ShardedStore, ranks: Ranks, make_own: Callable[[Layout], OptimizerState]) -> None:
         self._store = store

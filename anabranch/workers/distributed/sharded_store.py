@@ -61,7 +61,7 @@ _PACKED = (_Order.QUANTIZE, _Order.LOAD_PACKED, _Order.REBASE_PACKED)
 
 
 class _Details(NamedTuple):
-    """The arguments of a packed command. Updates are numbered in the order of their quantization."""
+    """The arguments of rank 0's command on quantized data. Updates are numbered in the order of quantization."""
 
     updates: list[int]
     needed: list[int]  # updates to which rank 0 still has a reference
@@ -70,7 +70,7 @@ class _Details(NamedTuple):
 
 
 class _Prefetch(IntEnum):
-    """When the vectors of a command are sent."""
+    """Whether rank 0 sends a command's vectors to the other ranks with it, or has sent them ahead."""
 
     NOW = 0
     BEFORE = 1  # they were prefetched
@@ -105,7 +105,7 @@ def places_of(model: torch.nn.Module, ranks: int) -> dict[str, Place]:
 
 
 class _Turn:
-    """Lets one of rank 0's threads send commands at a time, and only while the other ranks are listening."""
+    """A lock that lets one of rank 0's threads send commands at a time, and only while the other ranks listen."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -142,7 +142,7 @@ class _Turn:
 
 
 class ShardedStore(PackedParameters):
-    """Exists on every rank, and is the session's `ParameterStore` on rank 0."""
+    """The `ParameterStore` of a model that is sharded (FSDP2). Each rank has one, and the session uses rank 0's."""
 
     def __init__(
         self,

@@ -22,7 +22,7 @@ Form = Literal["fp32", "bf16", "int4"]
 
 
 class Shares:
-    """The shares of one fragment, as bytes. Packed forms require consecutive shards."""
+    """Splits a fragment's bytes among the ranks, and joins them again. Packed forms require consecutive shards."""
 
     def __init__(self, fragment: Fragment, places: Sequence[Mapping[str, Place]], givers: Sequence[int]) -> None:
         """`places` locates each rank's shards, and the shards of the `givers` make up the model."""
@@ -40,7 +40,6 @@ class Shares:
         return np.unique(np.concatenate([cover.shared for cover in self.covers]))
 
     def size(self, rank: int, form: Form) -> int:
-        """Count the bytes of the share of a rank other than 0."""
         if form != "fp32":
             return encoded_bytes(form, self.covers[rank].size)
         places = [self._places[rank][tensor.name] for tensor in self.fragment.tensors if not tensor.is_buffer]

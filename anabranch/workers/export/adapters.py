@@ -164,7 +164,6 @@ def scale_of(described: Mapping[str, Any], module: str, rank: int) -> float:
 
 
 def base_of(task: Mapping[str, Any], config: Path | None, declared: Mapping[str, Any]) -> str | None:
-    """Return the base model that `--config` names, or else the adapter's config or the task."""
     if config is not None and _adapter_config(config) is None:
         return str(config if config.is_dir() else config.parent)
     of_task = task.get("options", {}).get("model")

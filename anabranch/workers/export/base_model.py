@@ -22,7 +22,7 @@ _OF_FILES = ("dtype", "torch_dtype", "quantization_config", "use_cache")  # A wo
 
 @dataclass(frozen=True)
 class Base:
-    """`model` is in float32 and has the run's vocabulary size. `dtype` is the one in its files."""
+    """The base model of a run's adapters, in float32 and with the run's vocabulary size. `dtype` is its files'."""
 
     model: Any
     name: str

@@ -55,7 +55,10 @@ WITH_WEIGHTS = (CONFIG, INDEX, "*.safetensors")
 
 @dataclass(frozen=True)
 class ExportOptions:
-    """`config` is a config.json or its folder. The default is the run's stored config, or `task.options.model`."""
+    """The options of `anabranch export`.
+
+    `config` is a config.json or its folder. The default is the run's stored config, or `task.options.model`.
+    """
 
     format: Format = "hf"
     config: Path | None = None
@@ -260,7 +263,6 @@ def _config_of_run(restored: Restored) -> tuple[dict[str, Any], Path | None]:
 
 
 def _read_config(source: Path) -> tuple[dict[str, Any], Path]:
-    """The config, and the folder that it is in."""
     path = source / CONFIG if source.is_dir() else source
     try:
         config = json.loads(path.read_bytes())

@@ -14,7 +14,7 @@ log = logging.getLogger("anabranch.worker")
 
 
 class Broadcast:
-    """Reads from the position set by `to_end`."""
+    """A worker's reader of the synchronizer's broadcast stream, from the position set by `to_end`."""
 
     def __init__(self, connection: RunConnection) -> None:
         self._connection = connection

@@ -138,12 +138,10 @@ class Client:
 
     @property
     def tokens(self) -> int:
-        """The last known number of globally merged tokens."""
         return self._lasting.tokens
 
     @property
     def job(self) -> messages.JobStatus | None:
-        """The last announcement of the run's job."""
         return self._lasting.job
 
     @property
@@ -167,7 +165,6 @@ class Client:
 
     @property
     def bytes_sent(self) -> int:
-        """Payload bytes of contributions."""
         return self._lasting.bytes_sent
 
     def figures(self) -> dict[str, float | None]:

@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, eq=False)
 class RunConnection:
-    """The connections of one member. They are opened lazily."""
+    """A worker's or evaluator's connections to the run's Redis server. They are opened lazily."""
 
     url: RunUrl
     keys: Keys
@@ -91,7 +91,6 @@ class RunConnection:
         )
 
     async def post(self, message: messages.Message, schema: int) -> None:
-        """Put a message into this member's inbox, which the synchronizer reads."""
         inbox = self.keys.contributions(self.name)
         data = self.encode(message, schema)
         await self.persist(lambda: self.redis.xadd(inbox, {"m": data}), f"send a {message.type}")
@@ -118,7 +117,6 @@ class RunConnection:
         return await self.persist(lambda: self.redis.get(self.keys.epoch), "read the run")
 
     async def is_led(self) -> bool:
-        """Whether a synchronizer holds the lease."""
         return bool(await self.persist(lambda: self.redis.exists(self.keys.lease), "read the run"))
 
     async def read_run(self) -> RunRecord | None:

@@ -82,7 +82,7 @@ def pause_s(heartbeat_s: float, *, calm: bool, spacing_s: float = math.inf, awai
 
 
 class Heartbeats:
-    """Sends heartbeats until it is cancelled."""
+    """Sends a worker's periodic heartbeats to the synchronizer, until it is cancelled."""
 
     def __init__(
         self,

@@ -45,7 +45,7 @@ class _Stage(Enum):
 
 
 class Incarnation:
-    """Follows the run's broadcast, and passes each message to the part that it concerns.
+    """One membership of a worker in a run, from joining to leaving. It dispatches the run's broadcast messages.
 
     The `Client` calls it in the I/O thread, in this order:
 
@@ -134,7 +134,6 @@ class Incarnation:
 
     @property
     def has_model(self) -> bool:
-        """Whether the run has its initial model."""
         return self._initialization.has_model
 
     @property

@@ -18,7 +18,7 @@ log = logging.getLogger("anabranch.worker")
 
 
 class IncarnationEnded(Exception):
-    """Ends the incarnation and its tasks, but not the process."""
+    """Raised when a worker's membership in the run has ended. It ends that one's tasks, but not the process."""
 
     def __init__(self, reason: str, *, must_tell_run: bool = False) -> None:
         super().__init__(reason)
@@ -27,7 +27,7 @@ class IncarnationEnded(Exception):
 
 @dataclass
 class LastingState:
-    """The run's status and the client's callbacks. The I/O thread writes them, and any thread may read them."""
+    """The state that a worker keeps when it rejoins. The I/O thread writes it, and any thread may read it."""
 
     on_change: Callable[[], None]  # a call, a version or the end of the run arrived
     wants_warm_start: bool
@@ -62,7 +62,6 @@ class LastingState:
         self.bytes_sent += size
 
     def update_from(self, head: messages.Head) -> None:
-        """Take the run's status from its stored state."""
         self.tokens = head.tokens
         self.paused = head.paused
         self.job = head.job

@@ -27,7 +27,7 @@ ANSWERS_KEPT = 4  # answers kept per base, since a merge may include any of them
 
 @dataclass(frozen=True)
 class NewVersion:
-    """A fetched and verified version of one fragment."""
+    """A downloaded and verified version of one fragment of the global model."""
 
     fragment: int
     version: int
@@ -38,7 +38,7 @@ class NewVersion:
 
 @dataclass(frozen=True)
 class _Snapshot:
-    """A Δ taken ahead of its call."""
+    """A fragment's update (Δ), encoded before the synchronizer has asked for it."""
 
     work: UnmergedWork
     base_digest: bytes
@@ -50,7 +50,7 @@ def _no_trace(what: str, *details: object) -> None:
 
 
 class Learner:
-    """Adopts new versions into one incarnation's parameters, and turns their changes into contributions.
+    """Applies new global weights to a worker's parameters, and turns their local changes into contributions.
 
     The I/O thread only queues work. It calls `receive` for every call of the run, and then `call` if that addresses
     this worker. For each downloaded version, it calls `expect` and then `offer`.
@@ -286,7 +286,6 @@ class Learner:
         return max(due, key=lambda f: (f in arrived, f == self._downloading, unsent[f], -f))
 
     def _push(self, fragment: int) -> Outgoing:
-        """Build a pushed update from the fragment's unsent work."""
         buffer_elements = self._buffers_in_pushes(fragment)
         if buffer_elements:
             self.store.pushing(fragment)
@@ -319,7 +318,6 @@ class Learner:
         return self._shape(fragment).buffer_size
 
     def _pushed(self, fragment: int) -> list[EncodedDelta]:
-        """List the pushed updates whose work is still in the parameters."""
         with self._lock:
             return list(self._pushes.get(fragment, ()))
 

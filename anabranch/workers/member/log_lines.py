@@ -48,7 +48,6 @@ class Waiting:
 
     @property
     def waited_s(self) -> float:
-        """How long the present wait has lasted."""
         return time.monotonic() - self._since
 
 
@@ -64,7 +63,7 @@ def part_of(sizes: Sequence[int], there: Sequence[bool], spent_s: float) -> str:
 
 
 class MemberLog:
-    """Formats a process's totals across all of its incarnations."""
+    """Writes a worker's progress lines and final summary, with totals across all of its incarnations."""
 
     def __init__(self, vitals: Vitals) -> None:
         self._vitals = vitals

@@ -62,7 +62,7 @@ async def is_beside(url: RunUrl) -> bool:
 
 @dataclass(frozen=True)
 class Identity:
-    """The attributes that a member registers with."""
+    """The name, role and capabilities with which a worker or evaluator registers in a run."""
 
     name: str
     label: str = ""
@@ -96,7 +96,7 @@ JITTER = 0.75, 1.25  # spreads the retries of members that started together
 
 @dataclass(frozen=True)
 class AcceptedRegistration:
-    """A successful registration. `broadcast` is positioned before the request."""
+    """The result of a worker's successful registration in a run. `broadcast` is positioned before the request."""
 
     number: int
     nonce: bytes
@@ -105,7 +105,7 @@ class AcceptedRegistration:
 
 
 class Registration:
-    """One request for admission."""
+    """A worker's request to join a run, which is repeated until the synchronizer answers."""
 
     def __init__(
         self,

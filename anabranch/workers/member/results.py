@@ -16,7 +16,7 @@ MAX_AT_ONCE = 32  # Messages share a round trip, so that a distant worker keeps 
 
 
 class Results:
-    """`submit` queues a message, and `flush` waits until all were sent."""
+    """A queue that sends a worker's reports and proposals to the run in order. `flush` waits until all are sent."""
 
     def __init__(self, post_all: Callable[[Sequence[Message]], Awaitable[None]], tasks: compat.TaskGroup) -> None:
         self._post_all = post_all

@@ -20,7 +20,7 @@ DAMAGED_HEARTBEATS = 3  # An incarnation ends if the state stays damaged for so 
 
 @dataclass(eq=False, repr=False)
 class StateReader:
-    """Reads the state as one incarnation sees it. Only the I/O thread uses it."""
+    """Reads the run's stored state from the server, for one incarnation of a worker. Only the I/O thread uses it."""
 
     connection: RunConnection
     admission: AcceptedRegistration

@@ -120,7 +120,7 @@ def decay(store: NumpyStore, step: int) -> float | None:
 
 @dataclass(frozen=True)
 class Pace:
-    """How a synthetic worker behaves."""
+    """The speed and the number of a synthetic worker's simulated steps."""
 
     step_s: float = 0.01
     tokens: int = 64
@@ -129,7 +129,7 @@ class Pace:
 
 @dataclass(frozen=True)
 class SharedItems:
-    """A dataset that the run hands out; each step takes a batch of it."""
+    """A synthetic worker's dataset, which the run hands out. Each step takes a batch of it."""
 
     items: int
     batch: int
@@ -138,7 +138,7 @@ class SharedItems:
 
 
 class SyntheticWorker:
-    """A whole worker in a few coroutines: a client and a loop of simulated steps."""
+    """A worker without torch, for tests and benchmarks: a real client and a loop of simulated steps."""
 
     def __init__(
         self,
@@ -174,7 +174,6 @@ class SyntheticWorker:
         reason: Callable[[], str | None] = lambda: None,
         on_joined: Callable[[], None] = lambda: None,
     ) -> None:
-        """Train until the run stops or `ending()` is true, then leave within `drain_s()`."""
         async with AsyncExitStack() as stack:
             record = await self.client.open(stack)
             layout = record.layout or SyntheticOptions.parse(record.spec.task.options).layout(record.spec)

@@ -33,7 +33,7 @@ _HALF = (torch.float16, torch.bfloat16)
 
 
 class _Form(NamedTuple):
-    """Buffers of one form can be handled as one vector."""
+    """The kind, dtype and device of a buffer. Buffers that share them can be handled as one vector."""
 
     kind: Kind
     dtype: torch.dtype
@@ -41,7 +41,7 @@ class _Form(NamedTuple):
 
 
 class FragmentBuffers:
-    """The buffers at the end of one fragment, as a flat float32 vector. Nothing here waits for a device.
+    """Synchronizes the module buffers of one fragment, as a flat float32 vector. Nothing here waits for a device.
 
     Each BatchNorm has three small buffers, so a fragment may have dozens. They share their operations where possible.
     """
@@ -112,7 +112,6 @@ class FragmentBuffers:
                 there.copy_(piece if there.ndim == 1 else piece.view(there.shape))
 
     def _with_counters(self, values: torch.Tensor, counted: torch.Tensor) -> torch.Tensor:
-        """Return a copy of `values` in which the counters are those of `counted`."""
         pieces = list(values.split_with_sizes(self._sizes))
         others = counted.split_with_sizes(self._sizes)
         for at in self._counters:

@@ -62,7 +62,6 @@ def compare(selection: Selection, ours: Mapping[str, Any], run: Mapping[str, Any
 
 
 def differences(selection: Selection, ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[ModelDifference]:
-    """Yield the differences, given the descriptions of this model and of the run's."""
     for check in (_labels, _vocabulary, _adapters, _configuration, _settings, _revision):
         yield from _tolerantly(check(ours, run))
     yield from _tolerantly(_frozen(selection, ours, run))

@@ -44,7 +44,7 @@ def run_of(shape: tuple[int, ...], place: Place) -> range | None:
 
 
 class Cover:
-    """One rank's cover of one fragment.
+    """The int4 quantization groups of one fragment that one rank's shards touch.
 
     Attributes:
         size: The number of elements, including those of other ranks.

@@ -62,7 +62,7 @@ _OUTSIDE = _Origin(has_outside=True)
 
 
 class Dataflow(TorchFunctionMode):
-    """The trace of one step."""
+    """Traces the torch operations of one step, to find tensors that carry a recurrent state between batches."""
 
     def __init__(
         self, kept: Kept, suspects: Iterable[str], batches: Iterable[torch.Tensor], last: Dataflow | None = None

@@ -40,7 +40,6 @@ _DISPENSABLE = ("buffers", "frozen", "files", "vocabulary", "extra")  # dropped 
 
 
 def described(model: torch.nn.Module) -> dict[str, Any]:
-    """Describe the architecture of any model."""
     inner = unwrapped(model)
     tables = {id(m.weight) for m in inner.modules() if isinstance(m, torch.nn.Embedding | torch.nn.EmbeddingBag)}
     extra = model.extra if isinstance(model, Selection) else {}

@@ -20,12 +20,11 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 def accelerators(tensors: Iterable[torch.Tensor]) -> set[torch.device]:
-    """Return the devices of these tensors, except the CPU."""
     return {tensor.device for tensor in tensors if not tensor.is_cpu}
 
 
 class Memory(NamedTuple):
-    """Bytes of one device."""
+    """The usable, allocated and peak memory of one device, in bytes."""
 
     usable: int  # by this process, including those that it holds
     allocated: int

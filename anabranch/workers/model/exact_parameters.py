@@ -39,12 +39,11 @@ def choose_exact(model: torch.nn.Module) -> set[str]:
 
 
 def rounded_dtypes(model: torch.nn.Module, exact: Collection[str]) -> set[torch.dtype]:
-    """Return the types of the trained parameters that are not exact."""
     return {parameter.dtype for name, parameter in trainable(model) if name not in exact}
 
 
 class ExactParameters:
-    """The exact parameters of one fragment, as a flat float32 vector. Nothing here waits for a device.
+    """A fragment's small parameters that are never rounded, as a flat float32 vector. Nothing waits for a device.
 
     Attributes:
         base: Their values in the last version that was adopted.
@@ -67,7 +66,6 @@ class ExactParameters:
         return values
 
     def separated(self, values: torch.Tensor) -> Iterator[tuple[str, torch.nn.Parameter, torch.Tensor]]:
-        """Yield each parameter with its name and its part of `values`."""
         for (name, parameter), piece in zip(self._named, values.split_with_sizes(self._sizes), strict=True):
             yield name, parameter, piece
 

@@ -9,7 +9,7 @@ from anabranch.merge.kernels import kernels_for
 
 
 class Int4:
-    """A payload in the wire format, as a uint8 tensor on any device. Every `span` must start at a group boundary."""
+    """An int4-quantized vector in the wire format, as a uint8 tensor. Every `span` must start at a group boundary."""
 
     def __init__(self, raw: torch.Tensor, weights: int) -> None:
         groups = -(-weights // SHARING)

@@ -78,7 +78,7 @@ def memory_of(tensor: torch.Tensor) -> object:
 
 
 class Versions:
-    """Remembers the identity and version of tensors, without keeping them alive."""
+    """Detects which tensors were replaced or written, by their identity and version. It keeps none of them alive."""
 
     def __init__(self, kept: Mapping[str, list[torch.Tensor]]) -> None:
         self._marks = {

@@ -24,7 +24,7 @@ _PARTIAL = 0.95  # and so is one below this share of the distance that the train
 
 
 class LoadedWeights:
-    """Watches the parameters of one session. Call it in the training thread."""
+    """Detects weights that a script has loaded or swapped between two steps. Call it in the training thread."""
 
     def __init__(self, parameters: Sequence[torch.nn.Parameter], optimizers: Sequence[torch.optim.Optimizer]) -> None:
         trained = [p for p in parameters if p.requires_grad and local(p).numel()]

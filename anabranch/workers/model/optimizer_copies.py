@@ -45,7 +45,7 @@ _State = tuple[str, Any]  # where a tensor is: ("state", key), ("group", key) or
 
 @dataclass
 class OptimizerCopies:
-    """The copies in one optimizer: entries of each parameter's state, and tensors that are kept elsewhere."""
+    """The copies of parameters that an optimizer keeps in its state or elsewhere, such as master weights."""
 
     optimizer: torch.optim.Optimizer | None = None
     keys: frozenset[str] = frozenset()  # in `optimizer.state[parameter]`
@@ -78,7 +78,7 @@ class OptimizerCopies:
 
 
 class Adopter:
-    """Writes values to parameters and their copies, and calls `on_adopt`."""
+    """Writes new global values to the parameters and to the optimizer's copies of them, and calls `on_adopt`."""
 
     def __init__(self, copies: OptimizerCopies | None = None, on_adopt: OnAdopt | None = None) -> None:
         self.copies = copies or OptimizerCopies()
@@ -133,7 +133,6 @@ def has_hooks(optimizer: object) -> bool:
 
 
 def optimizers_of(argument: Optimizers) -> list[torch.optim.Optimizer]:
-    """List the optimizers of an argument that may be one, several or none."""
     if isinstance(argument, Sequence):
         return list(argument)
     if argument is None:
@@ -321,7 +320,7 @@ def _tensors(value: Any, depth: int = 3) -> Iterator[torch.Tensor]:
 
 @dataclass
 class _Rehearsal:
-    """An optimizer of the same kind over stand-ins."""
+    """A new optimizer of the script's kind on dummy parameters, to find out whether it keeps copies of them."""
 
     optimizer: torch.optim.Optimizer
     parameters: list[torch.nn.Parameter]

@@ -103,7 +103,7 @@ def unpacked(data: memoryview) -> State:
 
 
 class OptimizerState:
-    """The optimizer state in this process, which may be one rank's shard."""
+    """Exports and imports this process's optimizer state for warm starts. It may be one rank's shard."""
 
     def __init__(
         self,

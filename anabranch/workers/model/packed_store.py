@@ -36,7 +36,7 @@ BASE_DTYPES = {"bf16": torch.bfloat16, "fp32": torch.float32}
 
 
 class _Piece(NamedTuple):
-    """The overlap of a parameter and a chunk."""
+    """The part of a parameter that lies in one chunk of a fragment's flat vector."""
 
     name: str
     parameter: torch.nn.Parameter
@@ -45,7 +45,7 @@ class _Piece(NamedTuple):
 
 
 class _Quantized(EncodedDelta):
-    """An update that stays beside the base for error feedback, and is copied to the host only if it is sent."""
+    """An int4 update that stays beside the base for error feedback, and is copied to the host only if it is sent."""
 
     def __init__(self, payload: Int4, size: int, exact: int) -> None:
         download = deferred_download(payload.raw)
@@ -54,7 +54,10 @@ class _Quantized(EncodedDelta):
 
 
 class PackedStore(TorchStore, PackedParameters):
-    """Requires consecutive shards. The inherited float32 methods still work, and keep their bases on the host."""
+    """A `TorchStore` that works on bf16 and int4 data in chunks, without expanding a fragment to float32.
+
+    It requires consecutive shards. The inherited float32 methods still work, and keep their bases on the host.
+    """
 
     def __init__(
         self,

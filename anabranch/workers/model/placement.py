@@ -31,7 +31,7 @@ MARGIN_TIMES = 8
 
 
 class BasePlacement:
-    """Used by the training thread only.
+    """Decides whether a worker's copy of the global weights is in GPU or host memory, in the training thread only.
 
     Attributes:
         is_resident: Whether base weights and unmerged updates belong on the device.

@@ -153,7 +153,6 @@ def reshard(model: torch.nn.Module) -> None:
 
 
 def _fsdp_modules(model: torch.nn.Module) -> list[Any]:
-    """List the modules wrapped by `fully_shard`."""
     fsdp = sys.modules.get("torch.distributed.fsdp")
     if fsdp is None or not torch.distributed.is_initialized():  # Trainers import it even for a single process.
         return []
@@ -169,7 +168,6 @@ def _is_plain(parameter: Any) -> bool:
 
 
 def shapes(model: torch.nn.Module) -> list[tuple[str, Sequence[int]]]:
-    """List the trainable (name, shape) pairs for `layout_for`."""
     return [(name, tuple(p.shape)) for name, p in trainable(model)]
 
 
@@ -269,7 +267,6 @@ def _kind(buffer: torch.Tensor, *, is_copied: bool) -> Kind | None:
 
 
 def names_in(layout: Layout) -> list[list[str]]:
-    """List the tensor names of each fragment."""
     return [[tensor.name for tensor in fragment.tensors] for fragment in layout.fragments]
 
 
@@ -280,7 +277,6 @@ def layout_of(
     exact: Collection[str] = (),
     base: BaseCodec = "bf16",
 ) -> Layout:
-    """Compute the layout of the model's trainable parameters and these buffers."""
     named = [*shapes(model), *((name, tuple(buffer.shape)) for name, buffer in buffers.items())]
     copied = {name for name, buffer in buffers.items() if buffer.is_copied}
     return layout_for(spec, named, {name: buffer.kind for name, buffer in buffers.items()}, exact, copied, base)

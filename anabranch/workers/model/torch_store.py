@@ -37,7 +37,7 @@ _Value = tuple[str, torch.nn.Parameter, torch.Tensor]  # a parameter with its na
 
 
 class TorchStore:
-    """Keeps a flat float32 base of each tensor: 4 extra bytes per parameter, on its device or on the host.
+    """A torch model's `ParameterStore`. Its float32 base takes 4 bytes per parameter, on the device or the host.
 
     A half-precision parameter rounds adopted values, so its base is rounded too, and Δ is exactly zero until it
     trains. Buffers keep their unmerged changes by another rule (`buffers.py`). For a sharded model, fragments
@@ -105,12 +105,10 @@ class TorchStore:
 
     @property
     def parameters(self) -> list[torch.nn.Parameter]:
-        """The synchronized parameters."""
         return [part[1] for parts in self._parts for part in parts]
 
     @property
     def tensors(self) -> list[torch.Tensor]:
-        """The synchronized parameters and buffers."""
         return [*self.parameters, *(tensor for buffers in self._buffers for tensor in buffers.tensors)]
 
     @property
@@ -242,7 +240,6 @@ class TorchStore:
 
     @torch.no_grad()
     def reset(self, fragment: int) -> None:
-        """Go back to the base."""
         self._put((name, p, self._bases[name]) for name, p, _, _ in self._parts[fragment])
         self._buffers[fragment].reset()
 

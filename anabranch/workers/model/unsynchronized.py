@@ -46,7 +46,7 @@ def _shown(names: list[str]) -> str:
 
 
 class Watch:
-    """Watches one session's model. Call it in the training thread."""
+    """Warns once about each of a model's tensors that changes unsynchronized. Call it in the training thread."""
 
     def __init__(
         self,

@@ -52,7 +52,7 @@ def set_state(generator: Any, state: Any) -> None:
 
 
 class PrivateGenerators:
-    """States of the host's global generators, and of further ones, that are in force only within `used`."""
+    """Private states of the CPU's global random generators and of further ones, in force only within `used`."""
 
     def __init__(self, seed: int, further: Mapping[Any, int] | None = None) -> None:
         """`further` maps each of those generators to its own seed."""

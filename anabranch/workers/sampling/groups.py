@@ -13,7 +13,10 @@ from torch.utils.data import DataLoader
 
 @dataclass(frozen=True)
 class Groups:
-    """With `reuse`, one step of the job is a generation together with all optimizer steps that train on it."""
+    """How a GRPO or RLOO trainer groups its generated completions by prompt.
+
+    With `reuse`, one step of the job is a generation together with all optimizer steps that train on it.
+    """
 
     loader: DataLoader[Any]  # draws each prompt once, in batches of one generation
     per_step: int  # generations in one optimizer step

@@ -26,6 +26,8 @@ def has_numbered_batches(loader: Any) -> bool:
 
 
 class HeldOut:
+    """Loads a script's evaluation batches by their numbers, which are the same on every worker."""
+
     def __init__(self, loader: DataLoader[Any], limit: int | None = None) -> None:
         """Only the first `limit` batches count."""
         assert loader.batch_sampler is not None

@@ -29,7 +29,7 @@ _REMEDY = "set max_steps, or limit_train_batches to the batches of an epoch"
 
 
 class Batches(IterableDataset[Any]):
-    """Each iteration is the next pass over the script's iterable.
+    """Presents a script's iterable of batches as a torch dataset. Each iteration is its next pass.
 
     Attributes:
         is_single_pass: Whether counting has shown that the script's later epochs are empty, as those of a generator.

@@ -56,7 +56,7 @@ def sampler_of(loader: DataLoader[Any]) -> Any:
 
 
 class BatchOrder:
-    """The order of a map-style dataset for all ranks together."""
+    """The order in which a script's sampler draws a map-style dataset for all ranks, the same on every worker."""
 
     def __init__(
         self, loader: DataLoader[Any], ranks: int, limit: int | None = None, *, subclasses: bool = True
@@ -167,7 +167,6 @@ class BatchOrder:
         return earlier + items
 
     def first(self, count: int) -> list[Any]:
-        """Return the first items of the order that `check` drew."""
         return self._first[:count]
 
     def endless(self, seed: int) -> Iterator[Any]:

@@ -56,7 +56,6 @@ class Pass:
 
     @property
     def examples(self) -> int:
-        """Estimate how many examples are kept."""
         return len(self._kept) * self._shape.kept // self._window
 
     def begin(self, *, to_the_end: bool) -> None:
@@ -99,7 +98,7 @@ class Pass:
 
 @dataclass(frozen=True)
 class Shape:
-    """Which items of a pass an epoch uses."""
+    """Limits on how many items of a pass over a sampler are kept in memory and used in an epoch."""
 
     kept: int  # examples
     full_batches_of: int = 1  # items, if a smaller last batch is dropped
@@ -117,6 +116,8 @@ class Behavior:
 
 
 class Passes:
+    """Draws and caches a sampler's order for each epoch, so that every worker gets the same one."""
+
     def __init__(self, sampler: Any, dataset: Any, full_batches_of: int, most: int | None) -> None:
         self.sampler = sampler
         self.first_epoch = 0  # in which the script begins, and a sequential sampler thus makes its first pass

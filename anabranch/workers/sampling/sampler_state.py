@@ -17,7 +17,6 @@ SEARCHED = 4096  # elements up to which a container is searched for further ones
 
 
 def nested(sampler: Any) -> Iterator[Any]:
-    """Yield a sampler and those that it wraps."""
     yield sampler
     for name in ("batch_sampler", "sampler"):
         inner = getattr(sampler, "__dict__", {}).get(name)
@@ -32,7 +31,7 @@ def set_epoch(sampler: Any, epoch: int) -> None:
 
 
 class SamplerState:
-    """A sampler's attributes and containers as they are now. Its dataset does not belong to them."""
+    """A restorable snapshot of a sampler's attributes and containers, without its dataset."""
 
     def __init__(self, sampler: Any, dataset: object) -> None:
         self._sampler = sampler
@@ -73,7 +72,6 @@ class SamplerState:
         }
 
     def counters(self) -> list[int]:
-        """Return the current values of the integer attributes."""
         return [value for attributes in self._attributes for value in attributes.values() if type(value) is int]
 
     def restore(self) -> None:

@@ -29,7 +29,7 @@ Plan = list[list[Any]]  # the items of each micro-batch; empty if the positions 
 
 
 class BatchSource(Protocol):
-    """The data of a job's worker. Call `begin` once, and for each step `expect` and later `load` or `drop`."""
+    """Loads a job worker's micro-batches. Call `begin` once, and for each step `expect`, then `load` or `drop`."""
 
     micro: int  # items in one micro-batch of all ranks
     ahead: int  # steps to plan beyond the next one
@@ -118,7 +118,7 @@ class _Step:
 
 
 class DatasetSource:
-    """Runs a copy of the script's loader, with its class and options, on the planned micro-batches."""
+    """The `BatchSource` of a map-style dataset. It runs a copy of the script's loader on the planned indices."""
 
     _recipe: JobRecipe
     _loaded: _Step

@@ -26,7 +26,7 @@ DESCRIPTION_TIMEOUT_S = 30.0  # for reading the description of a run that has ju
 
 @dataclass(eq=False, repr=False)
 class Arrival:
-    """Blocks the training thread while a session joins.
+    """Waits in the training thread for a joining worker's admission, the global model and any warm start.
 
     `Session.start` calls `await_admission`, `compare_with_initial_model` and `await_warm_start`, in this order. After
     a head start, the run has no model to compare with yet, and `StepBoundary` makes that call once it has.

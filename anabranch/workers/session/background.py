@@ -24,7 +24,10 @@ Prepare = Callable[[RunRecord], tuple[ParameterStore, Layout]]
 
 
 class Background:
-    """Runs the client until `end`, the end of the run, or an `error`. The training thread calls all methods."""
+    """A session's I/O thread, which runs the client until `end`, an `error` or the run's end.
+
+    The training thread calls all methods.
+    """
 
     def __init__(self, client: Client, prepare: Prepare, wake: threading.Event) -> None:
         """`prepare` builds the parameter store from the run's record. `wake` is set when the thread exits."""

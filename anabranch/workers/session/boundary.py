@@ -21,7 +21,7 @@ from anabranch.workers.session.weight_checks import WeightChecks
 
 
 class ModelStage(Enum):
-    """How the local model relates to the run's."""
+    """Whether a worker's model is ahead of the run's initial one, follows the global model, or is final."""
 
     AHEAD = auto()  # It trains in a head start, and has not been compared with the run's model, which is on its way.
     FOLLOWING = auto()  # It adopts the run's versions, and contributes to them.
@@ -30,7 +30,7 @@ class ModelStage(Enum):
 
 @dataclass(eq=False, repr=False)
 class StepBoundary:
-    """Adopts the versions and answers the calls that the I/O thread has queued in the `Learner`.
+    """Synchronizes a model between two steps: applies the versions and answers the calls queued in the `Learner`.
 
     The training thread calls `run` after each step, and repeatedly while it joins, idles or waits for data. It calls
     `joined` once the run has admitted it. After `load_final`, `run` does nothing.

@@ -26,7 +26,7 @@ class WeightWatch(Protocol):
 
 
 class Controls(NamedTuple):
-    """`Participation._on_rank_0` passes these to its function. They are valid only in the training thread."""
+    """The internals of a session that a job may use between two steps, on rank 0 and in the training thread."""
 
     membership: Membership
     move: Callable[[RunUrl, bool], None]  # joins another run, given whether this worker supplies its model

@@ -18,7 +18,7 @@ Loss = torch.Tensor | float | None
 
 @dataclass(eq=False, repr=False)
 class DeviceReads:
-    """Reads the loss and checks the weights, with at most one wait per step.
+    """Reads the loss from the GPU and checks that the weights are finite, with at most one wait per step.
 
     `Session.step` calls `wait` before it reads the clock, because the wait is training time. It passes the result to
     `read_loss`.

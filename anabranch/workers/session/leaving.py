@@ -23,7 +23,7 @@ log = logging.getLogger("anabranch.worker")
 
 @dataclass(eq=False, repr=False)
 class Departure:
-    """Takes a session out of its run.
+    """Takes a worker out of its run: sends its last updates, and loads the latest global model.
 
     The training thread calls `close` between two steps. Any other thread may call `abandon` at any time. Whichever
     comes first ends the I/O thread, and the other then finds nothing left to send.

@@ -15,7 +15,7 @@ NOT_JOINED = "the session has not joined; use anabranch.join or `with Session(..
 
 
 class Membership:
-    """The training thread's access to the run. The other parts of a session share one instance.
+    """A session's connection to its run: the client and its I/O thread. The session's parts share one instance.
 
     `renew` replaces `client` and `background` when the session joins or moves, so no part keeps a reference to them.
 
@@ -60,6 +60,5 @@ class Membership:
         return adopted
 
     def report_soon(self) -> None:
-        """Ask the I/O thread for an early heartbeat."""
         if not self.client.will_report:  # Waking the I/O thread costs this one the interpreter's lock.
             self.background.call_soon(self.client.progressed)

@@ -15,6 +15,8 @@ WITHIN_STEPS = 1000  # within so many of the job's steps.
 
 
 class Recovery:
+    """Decides whether a worker whose training has diverged goes back to the last merged weights or gives up."""
+
     def __init__(self) -> None:
         self._setbacks: int | None = None
         self._diverged_at: deque[float] = deque(maxlen=MAX_DIVERGENCES)

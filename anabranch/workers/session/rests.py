@@ -18,7 +18,7 @@ MAX_YIELDED_SHARE = 0.95  # fraction of time; keeps the worker from stalling com
 
 @dataclass(eq=False, repr=False)
 class Rests:
-    """Idles the training thread of one session."""
+    """Idles a worker between steps, for its duty cycle or to yield to inference on the same machine."""
 
     duty: float
     vitals: Vitals

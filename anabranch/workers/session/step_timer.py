@@ -33,7 +33,6 @@ class StepTimer:
         self.step_began_at = clocks.monotonic()
 
     def count_training(self, vitals: Vitals, now: float) -> float:
-        """Count the time since the step began as training, and return it."""
         trained_s = now - self.step_began_at
         vitals.train_s += trained_s
         return trained_s

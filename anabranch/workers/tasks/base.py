@@ -138,7 +138,7 @@ class Recipe:
 
 @dataclass(frozen=True)
 class CosineSchedule:
-    """Linear warm-up, then a cosine from `peak` to `floor`, then `floor`. Lengths are in global tokens."""
+    """A learning-rate schedule in global tokens: linear warm-up, a cosine from `peak` to `floor`, then `floor`."""
 
     peak: float
     floor: float

@@ -68,7 +68,7 @@ class GPTConfig(Recipe):
 
 
 class _Block(nn.Module):
-    """Attention and feed-forward, each behind a norm and on the residual stream."""
+    """A transformer block: attention and feed-forward, each behind a norm and on the residual stream."""
 
     def __init__(self, config: GPTConfig) -> None:
         super().__init__()
@@ -99,7 +99,7 @@ def _rotate(x: torch.Tensor, cos: torch.Tensor, sin: torch.Tensor) -> torch.Tens
 
 
 class GPT(nn.Module):
-    """Bytes in, logits of the next byte out."""
+    """A small byte-level transformer language model, which returns the logits of the next byte."""
 
     trains_from_scratch = True  # `merge.matrix = "auto"` then means "orthogonal"
     cos: torch.Tensor
@@ -183,7 +183,6 @@ class GPTTask:
         return self.config.rate(global_tokens)
 
     def sample(self, model: nn.Module, prompt: str, length: int, temperature: float, seed: int) -> str:
-        """Generate `length` bytes after `prompt`, replacing invalid UTF-8."""
         return generate(model, self.config, prompt.encode(), length, temperature, seed).decode(errors="replace")
 
     def _corpus(self) -> ByteCorpus:

@@ -127,7 +127,10 @@ class HFConfig(Recipe):
 
 
 class HFTask:
-    """A `base.SharedTask` with packed text: windows span files, which are separated by the end token."""
+    """The task `hf`, which fine-tunes a Hugging Face causal language model (a `base.SharedTask`).
+
+    Text is packed: windows span files, which are separated by the end token.
+    """
 
     def __init__(self, options: Mapping[str, Any] | None = None) -> None:
         """Validate the options and the model's location, without loading anything."""
@@ -317,7 +320,6 @@ class HFTask:
         return TokenWindows(self._tokens.train, self._window, self._tokens.fingerprint)
 
     def batches(self, seed: int, worker: str) -> Iterator[TokenBatch | AnswerBatch]:
-        """Random windows of the training tokens, or conversations, drawn by a generator of (seed, worker)."""
         rng = generator_of(seed, worker)
         while self.config.chat:
             train = self._conversations[0]
@@ -451,7 +453,6 @@ class HFTask:
         return text
 
     def _answer(self, model: Any, question: str, length: int, temperature: float, seed: int) -> str:
-        """Generate an answer, prefixed with a newline."""
         asked = [{"role": "user", "content": question}]
         text = self.tokenizer.apply_chat_template(asked, tokenize=False, add_generation_prompt=True)
         inputs = self.tokenizer(text, add_special_tokens=False, return_tensors="pt").to(

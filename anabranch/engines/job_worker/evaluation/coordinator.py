@@ -34,7 +34,7 @@ class EvaluatingWorker(Protocol):
 
 
 class EvaluationCoordinator:
-    """A front end reaches it as `worker.evaluation`, and makes the same calls on all ranks.
+    """Coordinates a script's evaluations with the other workers. All ranks call it, as `worker.evaluation`.
 
     A plain loop calls `begin`, evaluates, and calls `report`.
 

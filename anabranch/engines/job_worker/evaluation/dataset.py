@@ -41,7 +41,7 @@ _CHANGES = "it changes {}, which would lack the other workers' batches"
 
 
 class CannotDivide(BaseException):
-    """Ends a divided evaluation, and says why. The script's own handlers must not catch it."""
+    """An evaluation cannot be divided among the workers after all. The script's handlers must not catch this."""
 
 
 class BatchEvaluator(Protocol):
@@ -56,7 +56,7 @@ class BatchEvaluator(Protocol):
 
 @dataclass(frozen=True)
 class Unevaluated:
-    """Takes the place of a result. The front end lets its trainer evaluate this batch as it does alone."""
+    """A marker for an evaluation batch without a shared result, which the trainer evaluates as it does alone."""
 
     batch: Any
 

@@ -26,7 +26,9 @@ MAX_DELEGATED_SLOWDOWN = 5.0  # A worker waits for another's evaluation for so m
 
 
 class EvaluationDivider:
-    """It exists on rank 0. For each evaluation, the `EvaluationCoordinator` and the front end call, in this order:
+    """Decides on rank 0 whether a worker shares an evaluation, leaves it to another, or makes it alone.
+
+    For each evaluation, the `EvaluationCoordinator` and the front end call, in this order:
 
     1. `delegate`, if nothing depends on the result. The evaluation is over for this worker if another makes it.
     2. `prepare`, which meets the other workers on one version of the model.

@@ -31,7 +31,7 @@ Evaluate = Callable[[list[int]], Iterator[Any]]
 
 
 class EvaluationParts:
-    """The parts of one dataset's evaluation. Call `gather` once.
+    """Divides the batches of one evaluation among the workers, and gathers their results. Call `gather` once.
 
     Attributes:
         own: The results that this worker has computed, by batch. They take precedence.

@@ -18,7 +18,7 @@ from anabranch.workers.model.tensors import plain_name, reshard, unwrapped
 
 
 class OptimizerGuard:
-    """Watches the steps of every optimizer in the process, until `stack` closes."""
+    """Detects optimizers and parameters that train without being synchronized, until `stack` closes."""
 
     def __init__(
         self, model: torch.nn.Module, worker: JobWorker, step: Callable[[], LoopStep | None], stack: ExitStack

@@ -8,7 +8,6 @@ _LIBRARIES = ("anabranch", "torch", "accelerate")
 
 
 def script_line() -> str:
-    """Name the line of the script that is running."""
     frame = inspect.currentframe()
     while frame is not None and str(frame.f_globals.get("__name__")).partition(".")[0] in _LIBRARIES:
         frame = frame.f_back

@@ -37,7 +37,9 @@ class ParameterLayout(NamedTuple):
 
 
 class SettingsGuard:
-    """`StepMonitor` calls `begin`, then `collect` and `after_optimizer` around each optimizer's step, and `end`.
+    """Watches how a script changes its learning rates, parameter groups and `requires_grad` within steps.
+
+    `StepMonitor` calls `begin`, then `collect` and `after_optimizer` around each optimizer's step, and `end`.
 
     Attributes:
         own: The settings that an optimizer changes by itself.

@@ -26,7 +26,10 @@ _PRECISIONS = (torch.float32, torch.float16, torch.bfloat16)  # An evaluation ma
 
 
 class WeightsGuard:
-    """Call `note` after each legitimate change of the weights, and one of the checks before the next one."""
+    """Detects a script that replaces its model's weights during the job.
+
+    Call `note` after each legitimate change of the weights, and one of the checks before the next one.
+    """
 
     def __init__(self, optimizers: OptimizerStep, stack: ExitStack) -> None:
         self._all = [

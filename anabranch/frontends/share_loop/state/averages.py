@@ -45,7 +45,10 @@ class _Average:
 
 
 class WeightAverages:
-    """All ranks call `begin` and `end` around every step. `handover.py` repairs gaps of more than `most_skipped`."""
+    """Corrects a loop's exponential moving averages of the weights for the steps that this worker skips.
+
+    All ranks call `begin` and `end` around every step. `handover.py` repairs gaps of more than `most_skipped`.
+    """
 
     def __init__(
         self, worker: JobWorker, inventory: TensorInventory, references: References, most_skipped: int

@@ -27,7 +27,7 @@ SAMPLED_TENSORS = 16  # tensors of each holder
 
 @dataclass
 class TensorContainer:
-    """A module, dictionary or list of tensors."""
+    """A module, dictionary or list of tensors that a script keeps beside its model, such as an EMA."""
 
     kind: str
     tensors: Tensors
@@ -70,7 +70,7 @@ def _paired(own: Tensors, model: Tensors) -> dict[str, str]:
 
 
 class WeightCopies:
-    """`synchronized` has the names of the run's tensors, once the worker has joined."""
+    """Finds a loop's copies of the weights. After joining, `synchronized` has the names of the run's tensors."""
 
     def __init__(self, plan: LoopPlan, variables: LoopVariables) -> None:
         self._plan = plan
@@ -160,7 +160,6 @@ class WeightCopies:
         return on_host([sample(self.weights[name] if of_model else holder.tensors[own[name]]) for name in names])
 
     def pairs(self, holder: TensorContainer) -> list[tuple[torch.Tensor, torch.Tensor]]:
-        """Return each tensor of a copy with the model's."""
         return [(holder.tensors[name], self.weights[original]) for name, original in holder.originals.items()]
 
     # --- transfer -----------------------------------------------------------------------------------------

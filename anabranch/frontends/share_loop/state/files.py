@@ -32,7 +32,10 @@ MAX_FILES = 16  # that are followed between two records
 
 
 class SavedFiles:
-    """While the worker `is_late`, it passes a point of the job with the weights of a later one."""
+    """Tracks the files of a loop's `torch.save`, and keeps a worker from loading one that it has missed.
+
+    While the worker `is_late`, it passes a point of the job with the weights of a later one.
+    """
 
     def __init__(
         self,

@@ -42,9 +42,10 @@ ReceivedTensors = tuple[Path, bytes, bool]  # a holder's path and data, and whet
 
 
 class Handover:
-    """A worker that misses changes calls `skipped` or `missed`, and then `receive` between its steps.
+    """Sends a loop's moving averages and saved copies of weights to the workers that have missed their changes.
 
-    Every worker calls `serve` between its steps, and at the end either `unify` or `leave`.
+    A worker that misses changes calls `skipped` or `missed`, and then `receive` between its steps. Every worker calls
+    `serve` between its steps, and at the end either `unify` or `leave`.
 
     Attributes:
         gap: The most steps in a row that a moving holder may miss.
@@ -197,7 +198,6 @@ class Handover:
         return -1
 
     def leave(self, step: int) -> None:
-        """Leave everything to the next worker."""
         if self._entries and is_rank_0() and self._worker.has_trained:
             self._announce()
             paths = sorted(self._entries, key=lambda path: self._entries[path].is_moving)

@@ -34,7 +34,9 @@ class VariableEntry:
 
 
 class TensorInventory:
-    """Construct it before joining, while a new average still equals the model.
+    """Tracks the changes of a loop's unsynchronized tensors, such as an EMA, and which ones this worker missed.
+
+    Construct it before joining, while a new average still equals the model.
 
     Attributes:
         entries: The holders that have changed on some worker, or that the script has passed as `ema`.

@@ -42,10 +42,11 @@ def plain_state(plan: LoopPlan, holders: dict[Path, TensorContainer]) -> Any:
 
 
 class StepRecords:
-    """A *point* is an epoch, a step that `every` marks, or a step at a regular interval.
+    """Records how a script's state changes at each *point* of its loop, for the workers that skip that point.
 
-    A worker that passes a point calls `record` after it. One that is behind the job asks `can_skip`, and then calls
-    `replay`, or `pass_late` if its own script must run there after all.
+    A point is an epoch, a step that `every` marks, or a step at a regular interval. A worker that passes a point
+    calls `record` after it. One that is behind the job asks `can_skip`, and then calls `replay`, or `pass_late` if
+    its own script must run there after all.
     """
 
     _values: ValueTracker
@@ -124,7 +125,6 @@ class StepRecords:
         return self._worker.on_rank_0(lambda: self._values.has_counted(self._variables.find(), first, number))
 
     def record(self, point: str, step: int, calls: list[Any]) -> None:
-        """Record what the script has changed since the last point."""
         if step < self._plan.steps:
             self._schedules.catch_up(step)
         found = self._variables.find()

@@ -32,7 +32,7 @@ _DATA = (torch.Tensor, np.ndarray, dict, list, tuple, str, float, int)
 
 @dataclass(frozen=True)
 class _Other:
-    """A value that cannot be sent."""
+    """A placeholder for the value of a script's variable that cannot be sent to other workers."""
 
     identity: int = 0  # 0 for data
     acts: bool = False  # It may take part in training, as a loss or a transform does.
@@ -79,7 +79,7 @@ def _summary(value: Any) -> Any:
 
 
 class ValueTracker:
-    """`take` describes the changes since the last `note`, and `apply` repeats those of another worker."""
+    """Tracks a loop's plain variables. `take` returns the changes since `note`, and `apply` repeats a peer's."""
 
     def __init__(self, variables: LoopVariables, found: Found) -> None:
         self._variables = variables
@@ -192,7 +192,6 @@ def device_of(model: torch.nn.Module) -> torch.device:
 
 
 def describe_all(found: Found, roots: Container[str]) -> list[Change]:
-    """Describe all values below these roots, whether or not they have changed."""
     plain = ((path, encoded(value)) for path, value in found.items() if path[0] in roots and type(value) is not dict)
     return [[path, "set", value, None] for path, value in plain if value is not UNSENT]
 

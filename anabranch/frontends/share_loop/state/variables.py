@@ -44,7 +44,7 @@ _MODULE_INTERNALS = frozenset(vars(torch.nn.Module())) - {"training"}
 
 
 class LoopVariables:
-    """`frame` contains the loop, or else it consumes the `generator` that does."""
+    """Finds the variables that a loop can reach. `frame` contains the loop, or consumes the `generator` that does."""
 
     def __init__(self, plan: LoopPlan, frame: FrameType) -> None:
         self._plan = plan

@@ -60,7 +60,7 @@ def is_one_epoch(batches: float, epoch_batches: int) -> bool:
 
 
 class Countdown:
-    """Learns how many batches one count stands for, which may be a step or an epoch.
+    """Predicts a loop's end from a scheduler or progress bar, by learning how many batches one count stands for.
 
     Attributes:
         reading: The latest one.

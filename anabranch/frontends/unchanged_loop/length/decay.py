@@ -16,7 +16,7 @@ CAUTION = 0.9  # Many schedules end at a tenth of their peak.
 
 
 class _Lengths(NamedTuple):
-    """The length of the fall by each shape, as seen after `steps` of it."""
+    """The length of a learning-rate decay if it is linear and if it is a cosine, estimated after `steps` of it."""
 
     steps: int
     linear: float
@@ -24,7 +24,7 @@ class _Lengths(NamedTuple):
 
 
 class DecayEnd:
-    """Call `observe` after each step.
+    """Predicts the step at which a decaying learning rate reaches zero. Call `observe` after each step.
 
     Attributes:
         steps_left: Until the expected end. It is at most 0 if none is known.

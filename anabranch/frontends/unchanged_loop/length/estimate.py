@@ -17,7 +17,7 @@ ENDLESS_BATCHES = 1e9
 
 
 class LengthEstimate:
-    """Call `observe` after each step. Of several ends that the script reveals, the earliest counts.
+    """Estimates how many batches a script will train: the earliest end that it reveals. It observes each step.
 
     Attributes:
         expected_batches: The final position, which is the present one if the script reveals nothing.

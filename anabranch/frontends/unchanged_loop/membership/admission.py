@@ -32,7 +32,7 @@ LEAD_TIMEOUT_S = 3600.0  # The lead worker's model may have to cross a slow link
 
 
 class Admitted(NamedTuple):
-    """A worker's place in an unchanged loop. `responses` is None if the job scales its steps by fixed factors."""
+    """The session and job settings of a worker that has joined. With fixed step factors, `responses` is None."""
 
     session: Participation
     controls: Controls

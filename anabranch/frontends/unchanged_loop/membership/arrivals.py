@@ -16,7 +16,10 @@ SPARES_SHARE = 0.01  # and for this share of the job's time.
 
 
 class Arrivals:
-    """Call `note_workers` after each step, and `wait` before each pause."""
+    """Lets a job's first evaluations and saves wait for the workers that are only a few seconds late.
+
+    Call `note_workers` after each step, and `wait` before each pause.
+    """
 
     def __init__(self, link: RunLink, expected_workers: int) -> None:
         self._link = link

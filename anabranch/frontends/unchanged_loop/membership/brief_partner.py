@@ -19,6 +19,8 @@ _CAUTIOUS_TURNS = Turns((True, False), passes=math.sqrt(2))  # A longer stride w
 
 
 class BriefPartner:
+    """Makes the only worker of `launch --estimate` behave as if it had a partner, to time divided work."""
+
     def __init__(self, link: RunLink, limits: SliceLimits) -> None:
         self._link = link
         self._limits = limits

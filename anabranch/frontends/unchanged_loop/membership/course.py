@@ -29,7 +29,10 @@ WORKER_FACTS = (_END_FACT, _MISSED_FACT, NAME_FACT, SKIPS_FACT)  # An incarnatio
 
 
 class Course:
-    """Call `after_step` and `before_pause` during a job, and `note_end` when the script has made its last step."""
+    """Compares where the workers' scripts end, since each stops by its own values and they may disagree.
+
+    Call `after_step` and `before_pause` during a job, and `note_end` when the script has made its last step.
+    """
 
     def __init__(self, link: RunLink, facts: JobFacts, batches: BatchTracker, *, is_first_job: bool) -> None:
         self._link = link

@@ -32,7 +32,7 @@ LEAD_FACTS = (_LAST_POSITION_FACT, _LAST_WEIGHTS_FACT)
 
 
 class JobEnding:
-    """Closes the session and `stack`, in one of `finish`, `leave`, `abandon` and `close`.
+    """Ends a worker's part in a job: `finish`, `leave`, `abandon` or `close` closes its session and `stack`.
 
     Attributes:
         is_open: Whether the worker is still in its job.

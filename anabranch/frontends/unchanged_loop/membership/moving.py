@@ -31,7 +31,7 @@ _LEFT_BEHIND = (*WORKER_FACTS, *LEAD_FACTS)  # The workers get other numbers, an
 
 
 class WeightsPosition:
-    """Knows up to which batch the weights are trained. Only on a worker that trains is that the script's position.
+    """Tracks up to which batch the weights are trained, which is the script's position only if it trains.
 
     A spare that catches up has later weights, and one with a slow link has earlier ones.
     """
@@ -68,7 +68,7 @@ def check_lost_batches(position: int, trained: int) -> None:
 
 
 class HostMove:
-    """One loop's moves. Update `weights` after each step, and call `follow` once the link `is_host_lost`."""
+    """Moves a running loop to a new host. Update `weights` after each step, and `follow` once the host is lost."""
 
     def __init__(self, admitted: Admitted, stack: ExitStack) -> None:
         self.weights = WeightsPosition(admitted.link)

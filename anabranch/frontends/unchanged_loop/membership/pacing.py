@@ -25,7 +25,10 @@ RETRY_S = 20.0  # A spare's speed is measured again after this time, which doubl
 
 
 class Pacing:
-    """Call `begin_step` and `end_step` around each step, and then `report` and `await_others`."""
+    """Reports a worker's position and speed, and keeps it from getting too far ahead of the others.
+
+    Call `begin_step` and `end_step` around each step, and then `report` and `await_others`.
+    """
 
     def __init__(
         self,

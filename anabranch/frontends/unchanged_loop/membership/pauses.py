@@ -60,7 +60,9 @@ def checksum_of(tensors: Iterable[torch.Tensor]) -> int:
 
 
 class Pauses:
-    """Call `begin` at each trigger, and `end` before the next optimizer step.
+    """Gives the model the merged weights whenever the script pauses its training to evaluate or save.
+
+    Call `begin` at each trigger, and `end` before the next optimizer step.
 
     Attributes:
         is_paused: Whether a pause has begun, and not ended.

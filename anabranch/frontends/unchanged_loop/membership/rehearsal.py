@@ -15,7 +15,10 @@ OWN_COPY_S = 5.0  # The copy is replaced after so long, since the versions wait 
 
 
 class Rehearsal:
-    """Call `before_step` before each rehearsed step, and `after_step` once the weights may change after it."""
+    """Lets a spare worker train a private copy of the weights, which the job never gets.
+
+    Call `before_step` before each rehearsed step, and `after_step` once the weights may change after it.
+    """
 
     def __init__(self, admitted: Admitted, pauses: Pauses) -> None:
         self._session = admitted.session

@@ -14,7 +14,7 @@ from anabranch.frontends.unchanged_loop.membership.speed import BatchTimes
 
 @dataclass
 class _TimedStep:
-    """The times are those of the backward passes, each with all that has happened since the one before."""
+    """The times of one step's backward passes, each with all that has happened since the one before."""
 
     trained: int = 0
     batches: int = 0
@@ -23,7 +23,7 @@ class _TimedStep:
 
 
 class StepTiming:
-    """Call `begin` and `end` around each step, and `end_pass` after each backward pass. The results go to `speed`."""
+    """Times a loop's steps for `speed`. Call `begin` and `end` around each, and `end_pass` after each backward."""
 
     def __init__(self, speed: BatchTimes, accelerators: Iterable[torch.device]) -> None:
         devices = list(accelerators)

@@ -14,7 +14,7 @@ OUTSIDE_STEPS = frozenset({SyncTrigger.EVAL_MODE, SyncTrigger.STATE_DICT, SyncTr
 
 
 class TriggerFilter:
-    """Tells the triggers that interrupt the training from those that every step has."""
+    """Tells the calls that signal an evaluation or a save from those that a script makes in every step."""
 
     def __init__(self) -> None:
         self._last: dict[SyncTrigger, tuple[int, bool]] = {}  # the step of each trigger, and whether it counted then
@@ -36,7 +36,7 @@ class TriggerFilter:
 
 
 class EvaluationPass:
-    """Knows the triggers that only continue a pass over an evaluation's loader.
+    """Recognizes the later batches of a running evaluation, so that they do not trigger a pause again.
 
     A pause compares all weights at each trigger, and waits for the device. Those of every batch need not do that.
     """
@@ -57,7 +57,7 @@ class EvaluationPass:
 
 
 class SyncPredictor:
-    """Predicts the next pause from the last two, as for a script that evaluates after each epoch."""
+    """Predicts a script's next evaluation or save from the last two, as when it evaluates after each epoch."""
 
     def __init__(self, start: int) -> None:
         self._last = start

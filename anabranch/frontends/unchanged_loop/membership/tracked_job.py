@@ -12,7 +12,7 @@ from anabranch.workers.common.notes import show
 
 
 class TrackedLoop:
-    """The `TrackedJob` of an unchanged loop."""
+    """Tells an unchanged loop's W&B or MLflow runs whether this worker logs for the job (a `TrackedJob`)."""
 
     def __init__(self, admitted: Admitted) -> None:
         self._link = admitted.link

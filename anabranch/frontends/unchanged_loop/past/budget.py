@@ -8,8 +8,10 @@ GAIN = 1.5  # A snapshot must take the worker this many times as far as the job 
 
 
 class DownloadBudget:
-    """Suppose that a job pauses every 100 batches, and trains 200 during one download. The worker would never arrive,
-    so it takes only every third snapshot.
+    """Limits a late worker's downloads of earlier weights, so that it catches up with a job that keeps going.
+
+    Suppose that a job pauses every 100 batches, and trains 200 during one download. The worker would never arrive, so
+    it takes only every third snapshot.
     """
 
     def __init__(self) -> None:

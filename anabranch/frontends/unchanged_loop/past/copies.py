@@ -13,7 +13,7 @@ from anabranch.frontends.unchanged_loop.membership.pauses import checksum_of
 
 
 class ModelCopy:
-    """A module with the same parameter names and shapes as a trained one. The script may replace its tensors."""
+    """A copy of a trained module with its names and shapes, such as an EMA. The script may replace its tensors."""
 
     def __init__(self, module: torch.nn.Module, original: torch.nn.Module, synchronized: set[int]) -> None:
         self._module = weakref.ref(module)

@@ -20,12 +20,14 @@ from anabranch.workers.member.versions.adoption import Float32
 
 
 class Snapshot(NamedTuple):
+    """The model's weights at an earlier evaluation or save, downloaded for a late worker."""
+
     position: int
     values: Float32
 
 
 class Wanted(NamedTuple):
-    """What an exact snapshot of a pause must have."""
+    """The requirements for an exact snapshot of the weights at an earlier evaluation or save."""
 
     size_bytes: int
     needs_worker: bool  # The host's snapshot may lack some steps, or some bits.
@@ -45,7 +47,10 @@ def _is_exact(offers: Offers, holder: str, position: int, wanted: Wanted) -> boo
 
 
 class SnapshotExchange:
-    """Call `connect` after each step, since the worker may have joined again or moved to another host."""
+    """Serves and downloads snapshots of the job's earlier weights, for workers that join late.
+
+    Call `connect` after each step, since the worker may have joined again or moved to another host.
+    """
 
     def __init__(self, admitted: Admitted, store: SnapshotStore, model_bytes: int) -> None:
         self._controls = admitted.controls

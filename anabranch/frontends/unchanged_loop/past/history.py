@@ -19,7 +19,7 @@ MEMORY_SHARE = 0.2  # of the free memory, for one snapshot
 
 
 class RecordedPause(NamedTuple):
-    """The weights with which a pause has begun.
+    """Identifies the weights that the model had when an evaluation or a save began.
 
     Attributes:
         checksum: That of the model's parameters.
@@ -33,7 +33,7 @@ class RecordedPause(NamedTuple):
 
 
 class Actions(NamedTuple):
-    """What a script has done within a pause.
+    """What a script has done during one pause in its training: its saves, and any swap of weights.
 
     Attributes:
         saves: How often it has saved a file or read a state dict.
@@ -49,7 +49,10 @@ def fits_in_memory(size_bytes: int) -> bool:
 
 
 class PauseHistory:
-    """The facts outlast the host, because the workers carry them to the next one."""
+    """The list of a job's evaluations and saves, for workers that join late.
+
+    It is kept as facts of the job. These outlast the host, because the workers carry them to the next one.
+    """
 
     def __init__(self, admitted: Admitted, weights: SnapshotWeights, store: SnapshotStore) -> None:
         self._facts = admitted.facts

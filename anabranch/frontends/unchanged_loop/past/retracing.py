@@ -25,7 +25,7 @@ HOLD_S = 5.0  # The job's new versions wait in memory for so long.
 
 
 class Retracing:
-    """Call `move_to` whenever the weights may change.
+    """Gives a late worker's model the job's earlier weights. Call `move_to` whenever the weights may change.
 
     Attributes:
         is_active: Whether the model has earlier weights. It must then neither train nor adopt a version.

@@ -17,7 +17,7 @@ from anabranch.workers.session.controls import Controls
 
 
 class SnapshotWeights:
-    """Its methods name the model's copies by their numbers."""
+    """Copies weights between a model and a snapshot. Its methods name the model's copies by their numbers."""
 
     def __init__(self, controls: Controls, copies: list[ModelCopy]) -> None:
         assert controls.store is not None

@@ -22,7 +22,7 @@ class AttributeUse(Enum):
 
 
 class AttributeWatch:
-    """Stands for one attribute in a class until `stack` closes. The values stay in the instances.
+    """A descriptor that records the uses of one attribute until `stack` closes. Values stay in the instances.
 
     Attributes:
         uses: Those of each instance, by its id. There are none if the class cannot be watched.

@@ -55,7 +55,6 @@ def script_thread() -> threading.Thread:
 
 
 def watch_backward(observer: BackwardObserver, stack: ExitStack) -> None:
-    """Report backward passes and calls of `torch.autograd.grad` until `stack` closes."""
     watch_passes(observer, stack)
     _watch_gradients(observer, stack)
 

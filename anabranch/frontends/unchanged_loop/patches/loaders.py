@@ -29,7 +29,7 @@ MAX_REMEMBERED = 1 << 17  # A pass may be endless, so only this many of its batc
 
 
 class LoaderPass:
-    """One pass of an iterator over its loader.
+    """The state of one iteration over a script's `DataLoader`.
 
     Attributes:
         batch_size: That of a full batch, or None if the loader does not name it.
@@ -128,7 +128,7 @@ def _has_torch_sampler(batches: Any) -> bool:
 
 
 class LoaderObserver(Protocol):
-    """Any thread may call these methods."""
+    """Receives the passes and batches of every `DataLoader`. Any thread may call its methods."""
 
     def ordering(self) -> AbstractContextManager[None]:
         """Surround whatever may draw an order of the examples."""
@@ -148,7 +148,6 @@ class LoaderObserver(Protocol):
 
 
 def watch_loaders(observer: LoaderObserver, stack: ExitStack) -> None:
-    """Report to the observer until `stack` closes."""
     _watch_passes(observer, stack)
     _watch_draws(observer, stack)
     _watch_batches(observer, stack)
@@ -181,7 +180,7 @@ def _watch_passes(observer: LoaderObserver, stack: ExitStack) -> None:
 
 
 class _NotLoaded(Exception):
-    """Leaves an iterator without processes between the draw of the indices and the reading of their examples."""
+    """Raised in a single-process loader to skip a batch after its indices are drawn, before its examples are read."""
 
 
 def _watch_draws(observer: LoaderObserver, stack: ExitStack) -> None:

@@ -10,7 +10,7 @@ from anabranch.workers.common.patching import replace
 
 
 class MemoryErrors:
-    """It counts until `stack` closes."""
+    """Counts the GPU's out-of-memory errors, which a script may catch, until `stack` closes."""
 
     def __init__(self, stack: ExitStack) -> None:
         self._count = 0

@@ -29,7 +29,7 @@ OnCall = Callable[["Interceptor", torch.nn.Module, Callable[[], Any], Any], Any]
 
 
 class Interceptor:
-    """Takes the place of one module's `_compiled_call_impl`.
+    """Intercepts the calls of one torch module, by taking the place of its `_compiled_call_impl`.
 
     Attributes:
         size: The number of the module's parameters, which stands for the cost of a call.
@@ -65,7 +65,7 @@ class Interceptor:
 
 
 class ModuleCalls:
-    """Passes each outermost call in the current thread to `on_call`, once `search` has found its module.
+    """Passes this thread's calls of the outermost torch modules to `on_call`, once `search` has found them.
 
     A call within a backward pass, as by an activation checkpoint, goes to `on_recomputation`.
 

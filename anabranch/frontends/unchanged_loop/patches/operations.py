@@ -25,7 +25,7 @@ OnOperation = Callable[[Any, Sequence[Any], dict[str, Any], Any], None]
 
 
 class OpaqueKernel(NamedTuple):
-    """An observer gets this as the function after a kernel, all of whose results may depend on all of its inputs."""
+    """Stands for a custom kernel in a trace of operations. All of its results may depend on all of its inputs."""
 
     written: list[torch.Tensor]
 
@@ -152,7 +152,10 @@ def observed_by(observer: OnOperation) -> Iterator[None]:
 
 
 class _Depth(ContextDecorator):
-    """The compiler may be watching the caller's frames, but must not compile the change of modes."""
+    """A context that suspends or resumes the tracing of torch operations.
+
+    The compiler may be watching the caller's frames, but must not compile the change of modes.
+    """
 
     def __init__(self, change: int) -> None:
         self._change = change

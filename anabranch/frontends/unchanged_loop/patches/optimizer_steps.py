@@ -30,7 +30,6 @@ class StepObserver(Protocol):
 
 
 def watch_steps(observer: StepObserver, stack: ExitStack) -> None:
-    """Report to the observer until `stack` closes."""
     add_hooks = Optimizer.profile_hook_step
     scaled_step = torch.amp.GradScaler.step
     attempts = 0

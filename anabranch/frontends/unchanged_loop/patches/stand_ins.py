@@ -15,7 +15,7 @@ WATCHED_BATCHES = 2  # A script that reads ahead changes a batch only after it h
 
 
 class StandIn:
-    """Call `keep` with a real batch, and `copy` for each batch that it stands in for.
+    """Keeps a loader's last real batch, and hands out copies of it in place of the other workers' batches.
 
     A copy has new containers. It shares the tensors' memory, unless the script was seen to write into a batch.
 

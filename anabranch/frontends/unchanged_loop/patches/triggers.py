@@ -20,7 +20,7 @@ SAVE_MARGIN = 1.05  # A file has more than its tensors.
 
 
 class SyncTrigger(Enum):
-    """What shows that the script is about to use its model for something else than a step."""
+    """The signs that a script is about to evaluate, save or load its model instead of training it."""
 
     OTHER_LOADER = auto()
     EVAL_MODE = auto()

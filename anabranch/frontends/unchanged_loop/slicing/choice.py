@@ -15,7 +15,10 @@ from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
 
 
 class SliceChoice:
-    """Any thread may call `choose`. The training thread calls `exchange` after each step."""
+    """Gives this worker its slice of each batch, if all checks allow the batch to be split.
+
+    Any thread may call `choose`. The training thread calls `exchange` after each step.
+    """
 
     def __init__(
         self, limits: SliceLimits, check: SliceCheck, batches: BatchTracker, examination: Examination
@@ -32,7 +35,6 @@ class SliceChoice:
         return self.check.allows_slices and self._evidence.allows_slices and not self._batches.combines_loaders
 
     def choose(self, source: LoaderPass, indices: Any, batch: TrackedBatch, status: LoopStatus) -> Any:
-        """Return the indices to load."""
         batch.take()
         if not status.others or not self._may_slice(source, batch) or self.check.wants_whole_batch():
             return indices

@@ -28,7 +28,7 @@ DECISIVE_ERRORS = 6.0
 
 
 class DeclarationVerdict(Enum):
-    """What the losses of slices show."""
+    """Whether the observed losses confirm the user's `--loss`, which declares a mean or a sum."""
 
     CONFIRMED = auto()
     OTHER_KIND = auto()  # The loss is a sum instead of a mean, or the reverse.
@@ -37,7 +37,9 @@ class DeclarationVerdict(Enum):
 
 
 class LossCheck:
-    """Call `wants_whole_batch` for each batch that could be sliced, and `observe` for each one that is trained.
+    """Checks that the script's loss is the mean or sum that `--loss` declares, by comparing slices with batches.
+
+    Call `wants_whole_batch` for each batch that could be sliced, and `observe` for each one that is trained.
 
     Attributes:
         verdict: Its result, or None while it needs further losses.

@@ -34,7 +34,6 @@ class LossTerm(Enum):
 
 
 def terms_of(loss: torch.Tensor, examples: int) -> set[LossTerm]:
-    """Return the kinds of term in the loss of so many examples."""
     terms: set[LossTerm] = set()
     for node, divisions in _term_nodes(loss):
         terms.update(_term_at(node, examples, is_divided=bool(divisions)))

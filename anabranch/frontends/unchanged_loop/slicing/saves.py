@@ -19,7 +19,7 @@ ANY_FILE = ""
 
 
 class _Change(NamedTuple):
-    """From this position on, the script has seen this share of each batch."""
+    """A change in the share of each batch that this worker's script sees, from a position on."""
 
     position: int
     share: float
@@ -27,7 +27,10 @@ class _Change(NamedTuple):
 
 
 class SaveHistory:
-    """Call `after_step` and `note_save` during a job, and `problem` at its end."""
+    """Detects a script that has stopped saving its best model because its slices of the batches have grown.
+
+    Call `after_step` and `note_save` during a job, and `problem` at its end.
+    """
 
     def __init__(self, position: int) -> None:
         self._start = position

@@ -20,7 +20,7 @@ TOLERANCE = 0.4  # of the exponent, which is 1 for a counter of examples and 0 f
 
 
 class ScheduleCheck:
-    """Call `observe` after each step that this worker has trained.
+    """Detects a learning rate that follows a count of examples. Call `observe` after each step trained here.
 
     Attributes:
         follows_examples: Whether the rate has changed in proportion to the sizes of the steps.

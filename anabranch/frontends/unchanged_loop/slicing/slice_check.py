@@ -21,7 +21,7 @@ _CONFIRMED_FACT = "kind of loss is confirmed"
 
 
 class SliceObstacle(Enum):
-    """Why slices would change a script's result. Workers exchange their positions, so add new ones at the end."""
+    """The reasons not to split a script's batches. Workers exchange their positions, so add new ones at the end."""
 
     WEIGHTED_MEAN = "its loss has class weights, or divides by another value of the whole batch"
     MIXED_TERMS = "its loss mixes a sum over the examples with a mean or a penalty"
@@ -44,9 +44,10 @@ _OF_VERDICT = {
 
 
 class SliceCheck:
-    """The worker reports each batch that it loads and trains, and calls `exchange` after each step.
+    """Decides whether a job's batches may be split among the workers without changing the result.
 
-    What one worker finds applies to all of them.
+    The worker reports each batch that it loads and trains, and calls `exchange` after each step. What one worker
+    finds applies to all of them.
     """
 
     def __init__(self, facts: JobFacts, model: torch.nn.Module, loss: str, *, is_known_tool: bool) -> None:

@@ -20,7 +20,7 @@ MIN_KEPT_SHARE = 0.85  # of its part that a worker must train if it rounds that 
 
 
 class SliceLimits(NamedTuple):
-    """The sizes that a slice may have."""
+    """The sizes that a worker's slice of a batch may have."""
 
     batch: int
     least: int
@@ -50,7 +50,10 @@ def limits_for(
 
 
 class Slicer:
-    """Keeps to a few sizes, because each may compile the model. The slices then overlap a little, or leave a gap."""
+    """Selects this worker's slice of a batch's indices.
+
+    It keeps to a few sizes, because each may compile the model. The slices then overlap a little, or leave a gap.
+    """
 
     def __init__(self, limits: SliceLimits) -> None:
         self._limits = limits

@@ -10,7 +10,10 @@ import torch
 
 
 class KnownTool(NamedTuple):
-    """A training matches if it has all of these. A name that ends with a dot stands for a whole package."""
+    """A training tool whose loss is known to be a mean or a sum, with the names that identify it.
+
+    A training matches if it has all of these. A name that ends with a dot stands for a whole package.
+    """
 
     loss: str
     model: str

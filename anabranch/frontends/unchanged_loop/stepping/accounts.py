@@ -32,7 +32,9 @@ _UNEVEN = "some parameters would get too few steps, as when each task has its ow
 
 
 class StepAccounts:
-    """A *turn* is what is dealt as one: a batch, or a whole step.
+    """Compares the script's optimizer steps with those that this worker's steps stand for, to find a shortfall.
+
+    A *turn* is what is dealt as one: a batch, or a whole step.
 
     Attributes:
         needs_whole_steps: Whether the batches of a step must stay together.

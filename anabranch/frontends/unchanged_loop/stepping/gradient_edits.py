@@ -30,7 +30,9 @@ TOLERANCE = 0.03  # bfloat16 rounds each norm by up to 0.4 %.
 
 
 class GradientEdits:
-    """Call `begin_step` for each divided step, `mark` after its backward passes, `before_step` and `end_step`.
+    """Detects a script whose own code changes its gradients by more than a constant factor, as by clipping.
+
+    Call `begin_step` for each divided step, `mark` after its backward passes, `before_step` and `end_step`.
 
     Attributes:
         reason: Why the script's steps must stay whole, or "".

@@ -12,7 +12,10 @@ from anabranch.frontends.unchanged_loop.tracking.registry import parameters_of
 
 
 class GradientHooks:
-    """Call `note_step` for a step while the hooks `are_running`, and `end_pass` after each backward pass."""
+    """Follows optimizers that step inside the parameters' gradient hooks, during the backward pass.
+
+    Call `note_step` for a step while the hooks `are_running`, and `end_pass` after each backward pass.
+    """
 
     def __init__(self, evidence: Evidence, parameters: list[torch.Tensor]) -> None:
         self._evidence = evidence

@@ -14,7 +14,7 @@ from anabranch.frontends.unchanged_loop.tracking.registry import parameters_of
 
 
 class BackwardPasses:
-    """Call `begin` and `end` around each pass of a training batch.
+    """Weighs each backward pass, by 0 for another worker's batch. Call `begin` and `end` around each.
 
     Attributes:
         last_loss: That of this worker's last batch.

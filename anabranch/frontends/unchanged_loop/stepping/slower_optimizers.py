@@ -19,7 +19,7 @@ SAMPLED_PARAMETERS = 4
 
 @dataclass
 class _Gradients:
-    """What an optimizer's gradients contain."""
+    """The batches that have contributed to an optimizer's accumulated gradients."""
 
     sampled: list[torch.Tensor]
     state: list[tuple[int, int] | None] = field(default_factory=list)  # after the last backward pass
@@ -36,7 +36,10 @@ class _Gradients:
 
 
 class SlowerOptimizers:
-    """Call `before_backward` and `after_backward` around each pass, and `batches_of` before each optimizer's step."""
+    """Follows the optimizers that accumulate gradients while another one steps, as in a GAN.
+
+    Call `before_backward` and `after_backward` around each pass, and `batches_of` before each optimizer's step.
+    """
 
     def __init__(self, optimizers: Iterable[torch.optim.Optimizer]) -> None:
         self._gradients: dict[int, _Gradients] = {}

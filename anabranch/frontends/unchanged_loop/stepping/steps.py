@@ -16,7 +16,9 @@ from anabranch.frontends.unchanged_loop.tracking.registry import parameters_of
 
 
 class ScaledSteps:
-    """A step begins with its first real backward pass, and ends once the optimizers have stepped.
+    """Follows the script's optimizer steps, and scales or suppresses each for this worker's share of the data.
+
+    A step begins with its first real backward pass, and ends once the optimizers have stepped.
 
     Attributes:
         state: What the optimizers do in the current step.
@@ -63,7 +65,6 @@ class ScaledSteps:
         return not are_the_same or any(one.requires_grad for one in self._local[id(optimizer)])
 
     def begin(self, batch: TrackedBatch) -> None:
-        """Begin a real step."""
         self.state = after(self.state, LoopEvent.TRAIN)
         self._step.begin(self.strides.begin(batch.share, batch.size, batch.whole))
         if batch.size < batch.whole or (batch.share < 1 and self.strides.accumulation > 1):
@@ -96,7 +97,6 @@ class ScaledSteps:
         return self._step.is_stepping
 
     def has_stepped(self, optimizer: Any = None) -> bool:
-        """Whether this optimizer, or else any, has made the current step."""
         if optimizer is None:
             return bool(self._step.made)
         return id(optimizer) in self._step.made

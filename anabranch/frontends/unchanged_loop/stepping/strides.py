@@ -30,7 +30,7 @@ REMEMBERED_STEPS = 4  # The accumulation of the next step is estimated from so m
 
 @dataclass
 class _Observers:
-    """These watch the real steps of one optimizer."""
+    """The measurements of one optimizer's real steps that limit how far its learning rate may be scaled."""
 
     invariance: ScaleInvariance = field(default_factory=ScaleInvariance)
     damping: StrideDamping = field(default_factory=StrideDamping)
@@ -38,7 +38,7 @@ class _Observers:
 
 
 class Strides:
-    """Computes the factors of each real step.
+    """Computes the factors on the gradient and learning rate that make up for the other workers' batches.
 
     Attributes:
         noises: For each optimizer, the estimate that its steps must feed with their gradients.
@@ -133,7 +133,6 @@ class Strides:
         return exchange_tuned_rates(self._scalings, job, capacity)
 
     def end(self, batches: int) -> None:
-        """End a step of so many batches, whether it was real or not."""
         self._accumulations.append(batches)
         for observers in self._observers.values():
             observers.damping.forget_step()

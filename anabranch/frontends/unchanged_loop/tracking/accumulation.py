@@ -17,7 +17,7 @@ MIN_PASSES = 3  # Two alike passes may be a batch and its perturbed copy.
 
 
 class AccumulationCheck:
-    """Watches the first passes of one step. Call `before_backward` and `after_backward` around each.
+    """Finds out whether the first backward passes of one step accumulate independent batches.
 
     The passes are independent if each has a new graph that reaches the same parameters and nothing else, and if the
     script leaves the gradients alone between them.

@@ -24,7 +24,9 @@ INTERLEAVED_USES = 16  # A script that turns to another loader twice within so m
 
 
 class BatchTracker:
-    """Call `receive` for each batch that the script gets, `use` at each backward pass, and `end_step` after a step.
+    """Matches backward passes with batches, and so finds the training loader and the script's position.
+
+    Call `receive` for each batch that the script gets, `use` at each backward pass, and `end_step` after a step.
 
     Attributes:
         position: The batches that this process has used. It is the same on all workers at one point of the script.
@@ -88,7 +90,6 @@ class BatchTracker:
 
     @property
     def has_loader(self) -> bool:
-        """Whether the script's steps take their batches from a loader."""
         return self.source is not None and self._steps_without_batch <= MAX_STEPS_PER_BATCH
 
     @property
@@ -309,7 +310,6 @@ class BatchTracker:
 
     @property
     def step_batches(self) -> list[TrackedBatch]:
-        """The batches that the current step has used so far."""
         return self._step
 
     def end_step(self) -> list[TrackedBatch]:

@@ -15,7 +15,10 @@ from anabranch.workers.common.patching import replace
 
 
 class ScriptFailures:
-    """Construct it early, because `sys.exit(main())` looks the function up before `main` runs."""
+    """Finds out at Python's exit whether the script has failed.
+
+    Construct it early, because `sys.exit(main())` looks the function up before `main` runs.
+    """
 
     def __init__(self, stack: ExitStack) -> None:
         self._exits_with_error = False

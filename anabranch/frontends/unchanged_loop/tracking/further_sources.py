@@ -18,7 +18,10 @@ from anabranch.frontends.unchanged_loop.tracking.graphs import nodes_of
 
 @dataclass
 class _Candidate:
-    """`next_node` is the number of the first node of autograd after its latest batch, until that is looked up."""
+    """A second loader that may turn out to supply training data.
+
+    `next_node` is the number of the first node of autograd after its latest batch, until that is looked up.
+    """
 
     batches: int = 0
     next_node: int | None = None
@@ -26,7 +29,10 @@ class _Candidate:
 
 
 class FurtherSources:
-    """The training thread calls the methods in the order in which they stand here."""
+    """Tells a script's further sources of training data from the loaders of its evaluations.
+
+    The training thread calls the methods in the order in which they stand here.
+    """
 
     def __init__(self) -> None:
         self._loaders: WeakSet[Any] = WeakSet()

@@ -12,7 +12,7 @@ from anabranch.workers.common.notice import ShutdownNotice
 
 
 class Interruptions:
-    """Watches the signals until `stack` closes. The script's own handlers still run."""
+    """Records the signals that a script gets, until `stack` closes. The script's own handlers still run."""
 
     def __init__(self, notice: ShutdownNotice, stack: ExitStack) -> None:
         self._notice = notice

@@ -10,7 +10,7 @@ from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
 
 
 class ScriptMode:
-    """The worker reports the script's actions. Any thread may call `is_training_batch`.
+    """Tells from a script's actions whether it is training or evaluating. Any thread may ask `is_training_batch`.
 
     Attributes:
         is_evaluating: Whether the script has paused, and has not trained a batch since.

@@ -19,7 +19,10 @@ PROBLEM = (
 
 
 class OtherOptimizerCheck:
-    """Call `observe` at each backward pass or `autograd.grad` before the script's first optimizer step."""
+    """Detects a script that updates its weights without a torch optimizer.
+
+    Call `observe` at each backward pass or `autograd.grad` before the script's first optimizer step.
+    """
 
     def __init__(self) -> None:
         self._passes = 0

@@ -14,7 +14,7 @@ from anabranch.frontends.unchanged_loop.patches.construction import watch_instan
 
 
 class Trained(NamedTuple):
-    """What a script trains.
+    """The model that a script trains, with its optimizers.
 
     Attributes:
         model: The outermost module with the optimizers' parameters, or a list of them if there are several.
@@ -37,7 +37,10 @@ def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
 
 
 class Registry:
-    """It keeps nothing alive, and adds nothing to the objects, which the script may copy or pickle."""
+    """Records a script's modules, optimizers and schedulers as they are built, to find the model that it trains.
+
+    It keeps nothing alive, and adds nothing to the objects, which the script may copy or pickle.
+    """
 
     def __init__(self, stack: ExitStack) -> None:
         self._modules: WeakValueDictionary[int, torch.nn.Module] = WeakValueDictionary()

@@ -9,8 +9,11 @@ HARMLESS_LAG = 32  # Statistics may trail the weights by so many of the script's
 
 
 class RunningStatistics:
-    """With a momentum of 0.03, the statistics trail the weights by 33 batches. For one of four workers, that would be
-    133 of the script's batches, which ruins the evaluations of a short job."""
+    """Raises BatchNorm's momentum, so that its statistics keep up although a worker sees only some batches.
+
+    With a momentum of 0.03, the statistics trail the weights by 33 batches. For one of four workers, that would be
+    133 of the script's batches, which ruins the evaluations of a short job.
+    """
 
     def __init__(self, model: torch.nn.Module) -> None:
         modules = model.modules()

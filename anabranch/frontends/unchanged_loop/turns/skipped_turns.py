@@ -80,7 +80,10 @@ class _Tally:
 
 
 class SkippedTurns:
-    """Call `before_backward` for each pass of a training batch, and `settle` between two steps."""
+    """Detects and makes up for batches that the script skips only on this machine, as for lack of memory.
+
+    Call `before_backward` for each pass of a training batch, and `settle` between two steps.
+    """
 
     def __init__(self, link: RunLink, facts: JobFacts, tracker: BatchTracker, memory_errors: MemoryErrors) -> None:
         self._link = link

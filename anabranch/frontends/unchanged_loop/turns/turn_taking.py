@@ -38,7 +38,9 @@ REMEMBERED_STEPS = 4  # An epoch's last step may be shorter than the others.
 
 
 class TurnTaking:
-    """The worker calls these methods in the order in which they stand here. Any thread may call `choose`.
+    """Lets the script train this worker's batches, and gives it a repetition in place of each other worker's.
+
+    The worker calls these methods in the order in which they stand here. Any thread may call `choose`.
 
     Attributes:
         batch: The batch that the script is processing, or None between two passes over its loader.
@@ -336,7 +338,6 @@ class TurnTaking:
             self._end_batch()
 
     def end_step(self) -> list[TrackedBatch]:
-        """Return the step's batches."""
         batches = self.batches_of_step()
         self.step_batches = []
         self._step_lengths.append(len(batches))

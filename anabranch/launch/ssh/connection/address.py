@@ -19,7 +19,7 @@ _ADDRESS = re.compile(
 
 @dataclass(frozen=True)
 class Address:
-    """`[USER@]HOST[:PORT]`. The parts that are not given are empty, and come from the user's SSH configuration."""
+    """A machine's SSH address, `[USER@]HOST[:PORT]`. Empty parts come from the user's SSH configuration."""
 
     user: str  # with its @
     host: str

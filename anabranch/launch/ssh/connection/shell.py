@@ -39,7 +39,7 @@ _MAX_BLOCK_BYTES = 1 << 17
 
 
 class MachineShell:
-    """Runs scripts on one machine. All other methods are for use within the block of `connected`.
+    """Runs shell scripts on one machine, over SSH or locally. Use it within the block of `connected`.
 
     One SSH connection carries all commands and forwarded ports. `socket` is a free path for controlling it.
     """

@@ -107,7 +107,6 @@ def write(process: Process, data: bytes) -> None:
 
 
 def last_line(text: str) -> str:
-    """Return the last line that is not blank."""
     for line in reversed(text.splitlines()):
         if line.strip():
             return line.strip()

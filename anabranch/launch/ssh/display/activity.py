@@ -45,7 +45,7 @@ class MachineTask:
 
 
 class MachineActivity:
-    """The tasks of one machine. They may overlap, and the latest is the one that is shown."""
+    """What the launcher is doing with one machine, for display. Of overlapping tasks, the latest is shown."""
 
     def __init__(self, hide_secrets: Callable[[str], str] = str) -> None:
         self._hide_secrets = hide_secrets

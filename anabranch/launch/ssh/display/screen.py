@@ -52,7 +52,7 @@ def _visible(data: bytes) -> str | None:
 
 
 class Screen:
-    """Redraws the machines and the progress bar in a terminal. Any other output gets a summary at intervals."""
+    """The launcher's display of machines and progress: redrawn in a terminal, or else summarized at intervals."""
 
     def __init__(self) -> None:
         self.started_at = time.monotonic()  # The command creates its screen before it plans the launch.
@@ -69,12 +69,10 @@ class Screen:
         self._shown_at = time.monotonic()
 
     def notify(self, text: str) -> None:
-        """Show one of the launcher's own messages."""
         with suppress(OSError):  # A closed terminal must not keep the launcher from stopping its workers.
             self._console.print(Text.from_ansi(f"anabranch: {without_passwords(text)}"))
 
     def output(self, line: str) -> None:
-        """Show a line of the script."""
         with suppress(OSError):
             if self._console.is_terminal and sys.stdout.isatty():
                 self._console.print(Text.from_ansi(line))
@@ -98,7 +96,6 @@ class Screen:
         self._time_line = time_line(status)
 
     def machines(self, states: list[MachineState], launch: LaunchHeading | None = None) -> None:
-        """Update the table of machines, and redraw the screen."""
         self._machines = [state.shown() for state in states]
         self._heading = "" if launch is None else heading(launch.model_dump())
         self._show()
@@ -150,6 +147,5 @@ class Screen:
         return Group(*rows, bar, *own_bars)
 
     def end_progress(self) -> None:
-        """Remove the table and the progress bar."""
         with suppress(OSError):
             self._live.stop()

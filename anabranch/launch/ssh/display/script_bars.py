@@ -13,7 +13,10 @@ _CONTROLS = re.compile(r"\x1b\[[\d;?]*[A-Za-z]?|[\x00-\x1f]")
 
 
 class ScriptBars:
-    """A bar is drawn after a carriage return. A nested one then moves the cursor up, once for each level."""
+    """Parses the progress bars in a script's output.
+
+    A bar is drawn after a carriage return. A nested one then moves the cursor up, once for each level.
+    """
 
     def __init__(self) -> None:
         self._bars: dict[int, str] = {}  # by level

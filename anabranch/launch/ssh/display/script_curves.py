@@ -20,7 +20,7 @@ _IMPORTANT = re.compile(r"loss|acc|val(?!ue)|test|metric|reward", re.IGNORECASE)
 
 
 class _ThinnedCurve:
-    """Keeps evenly spaced points, and the newest."""
+    """A downsampled curve of a metric, which keeps evenly spaced points and the newest."""
 
     def __init__(self) -> None:
         self._kept: list[tuple[int, float]] = []
@@ -43,7 +43,7 @@ class _ThinnedCurve:
 
 
 class CurveReader:
-    """Follows growing files. As in TensorBoard, those of one folder continue each other.
+    """Reads the scalars of growing TensorBoard files. As in TensorBoard, those of a folder continue each other.
 
     Attributes:
         curves: The result of the latest `read`.
@@ -58,13 +58,11 @@ class CurveReader:
         self._by_tag_and_folder = defaultdict[tuple[str, str], _ThinnedCurve](_ThinnedCurve)
 
     async def follow(self, script_files: Callable[[], list[str]]) -> None:
-        """Run until cancelled."""
         while True:
             await asyncio.sleep(READ_INTERVAL_S)
             await asyncio.to_thread(self.read, script_files())
 
     def read(self, script_files: Iterable[str]) -> None:
-        """Read what is new in the event files among these."""
         names = {name for name in script_files if ".tfevents." in os.path.basename(name)}
         for name in sorted(names - self._unreadable):
             try:

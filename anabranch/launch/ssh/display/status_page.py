@@ -40,7 +40,7 @@ _POLL_INTERVAL_S = 0.2  # for a host that is starting
 
 @dataclass
 class LaunchDescription:
-    """Decides what the host learns. Its functions are called every second, and must not block."""
+    """Describes a launch for the host's status page. Its functions are called every second, and must not block."""
 
     folder: LaunchFolder
     plan: LaunchPlan

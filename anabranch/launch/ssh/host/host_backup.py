@@ -38,7 +38,7 @@ _REACHED = "reached"
 
 
 class HostBackup:
-    """The launching machine's record of a remote host.
+    """Keeps a remote host's last step and checkpoint on the launching machine, in case that host is lost.
 
     While that host runs, `OwnHosting` runs `track_progress` and `keep_copy` in tasks. `Relocation` calls the rest.
     """
@@ -49,7 +49,6 @@ class HostBackup:
         self._copy = HostCopy(self.folder, launch.merge_waits)
 
     def last_seen_step(self) -> int:
-        """Return the step that `track_progress` has last recorded, or 0."""
         return int(self._read(_REACHED) or 0)
 
     def copy_age_s(self) -> float | None:
@@ -93,7 +92,6 @@ class HostBackup:
         return ""
 
     async def track_progress(self, host: HostProcess) -> None:
-        """Record the job's step, until cancelled."""
         plan = self._launch.plan
         while True:
             await asyncio.sleep(STATUS_INTERVAL_S)

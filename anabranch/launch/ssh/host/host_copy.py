@@ -33,9 +33,10 @@ _COPY = "copy"
 
 
 class HostCopy:
-    """One launch's copy. `HostBackup` calls `update` repeatedly, and `restore` or `upload` if the host must move.
+    """The launching machine's copy of a remote host's latest checkpoint.
 
-    `Retrieval` calls `finish` when the launch has ended without results that replace the host's model.
+    `HostBackup` calls `update` repeatedly, and `restore` or `upload` if the host must move. `Retrieval` calls
+    `finish` when the launch has ended without results that replace the host's model.
     """
 
     def __init__(self, folder: Path, merge_waits: MergeWaits | None = None) -> None:
@@ -117,7 +118,6 @@ class HostCopy:
         return True
 
     async def upload(self, machine: Machine, run: str) -> None:
-        """Make the copy the run directory `run` on a machine."""
         paths = sorted(path for path in self._link.rglob("*") if path.is_file())
         files = [[str(path.relative_to(self._link)), path.stat().st_size, path.stat().st_mtime_ns] for path in paths]
         size = size_text(sum(path.stat().st_size for path in paths))
@@ -142,7 +142,6 @@ class HostCopy:
         return max(self._link.glob("checkpoints/*/theta.safetensors"), default=None)
 
     def remove(self) -> None:
-        """Delete the copy."""
         self._link.unlink(missing_ok=True)
         self._delete_unused_copies()
 

@@ -49,7 +49,7 @@ class _Life(Enum):
 
 
 class HostProcess:
-    """`anabranch up` on one machine. A host that moves gets a new instance.
+    """The launcher's handle on the host process, `anabranch up`. A host that moves gets a new instance.
 
     `OwnHosting` calls `start`, and later `stop` or `abandon`. Each attempt within its task starts the host through a
     keeper, or follows the one that may be running. It then reads the host's addresses from the run directory, and
@@ -103,7 +103,6 @@ class HostProcess:
 
     @property
     def directory(self) -> str:
-        """The run directory on the host's machine."""
         return f"{self._keeper_folder}/{self._run_name}"
 
     @property
@@ -265,7 +264,6 @@ class HostProcess:
         self._has_addresses = True
 
     async def _forward(self, port: int, preferred: int = 0) -> int:
-        """Return the port of this machine that leads to one of the host's."""
         if not self.is_remote:
             return port
         local_port = self._ports.setdefault(port, preferred or free_port())

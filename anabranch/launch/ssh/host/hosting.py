@@ -18,7 +18,7 @@ from anabranch.queue.client.url import RELAY_ADDRESS, RunUrl
 
 @dataclass(frozen=True)
 class Route:
-    """How a machine reaches a host at the moment."""
+    """The network route by which a worker's machine currently reaches the host."""
 
     url: RunUrl
     needs_launcher: bool  # It leads to or through the launching machine, and so may change with each connection.
@@ -96,7 +96,6 @@ class Hosting:
         """Return once the host is on none of these machines. Raises an `AnabranchError` if it cannot move."""
 
     async def route(self, machine: Machine) -> Route:
-        """Wait for the host, and return a machine's way to it."""
         url = await self.url()
         direct_url = url if _depends_on_address(url) else await self._direct_url(machine, url)
         route = Route(direct_url or await self._tunnel_to(url, machine), needs_launcher=direct_url is None)

@@ -39,7 +39,7 @@ _POLL_INTERVAL_S = 0.02
 
 
 class _Stage(Enum):
-    """PLACING ──▶ SERVING, and from either of them ──▶ MOVING ──▶ SERVING."""
+    """The state of a launch's own host: PLACING ──▶ SERVING, and from either of them ──▶ MOVING ──▶ SERVING."""
 
     PLACING = auto()  # The host may yet give way to another machine.
     SERVING = auto()  # Workers may be sent to it.

@@ -20,7 +20,7 @@ MIN_SPEEDUP_ON_SLOW_LINKS = 0.5  # An equal machine must pass despite that error
 
 @dataclass(frozen=True)
 class Link:
-    """The route from the launching machine to another, in bytes per second."""
+    """The measured speed (bytes per second) and latency between the launching machine and another."""
 
     up: float
     down: float
@@ -28,7 +28,6 @@ class Link:
 
     @property
     def update_s(self) -> float:
-        """The time in which one update crosses the link."""
         return self.round_trip_s + UPDATE_BYTES / min(self.up, self.down)
 
 

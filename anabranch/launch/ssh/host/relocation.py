@@ -34,7 +34,9 @@ MAX_REPEATED_S = 3600.0  # A job goes back by more than this only if the user as
 
 
 class Relocation:
-    """One move. `OwnHosting` calls `run` once, and later gives the `discarded` hosts to `delete_host`.
+    """Moves a launch's host to another machine, because its own is lost or is being given back.
+
+    `OwnHosting` calls `run` once, and later gives the `discarded` hosts to `delete_host`.
 
     Attributes:
         host: The latest attempt's host, or else the former one.

@@ -254,7 +254,6 @@ async def _echo(machine: Machine, hosts: Sequence[str], port: int, token: str) -
 
 
 async def addresses_of(machine: Machine) -> list[str]:
-    """Return the addresses at which other machines may reach this one."""
     hosts = dict.fromkeys([await machine.shell.host_name(), *machine.facts.addresses])
     return [host for host in hosts if not is_loopback(host)]
 

@@ -20,6 +20,8 @@ from anabranch.launch.ssh.remote import moving_scripts
 
 
 class Survivor(NamedTuple):
+    """A worker whose script keeps running while the host moves to another machine."""
+
     machine: Machine
     name: str
     report: WeightsReport | None  # None between two jobs, and after the last
@@ -86,5 +88,4 @@ async def _survey(machine: Machine, workers: list[str], question: Question) -> l
 
 
 async def call(machine: Machine, action: str, **arguments: Any) -> Any:
-    """Call a function of `remote/moving_scripts.py`."""
     return await machine.call_remote(action, moving_scripts.__name__, places=machine.worker_path(""), **arguments)

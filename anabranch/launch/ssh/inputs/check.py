@@ -44,7 +44,7 @@ _ASSIGNMENT = re.compile(r"^\s*(?:export\s+)?(\w+)\s*=(.*)", re.MULTILINE)
 
 @dataclass(frozen=True)
 class Sought:
-    """One note of a script, with what its machine has there now."""
+    """A path or variable that a remote worker's script has looked up, with what its machine has there now."""
 
     kind: str
     pattern: str
@@ -61,7 +61,7 @@ class Sought:
 
 @dataclass
 class Findings:
-    """The result of one look at a worker."""
+    """The inputs that a remote worker's script has found missing or different from the user's, in one check."""
 
     offset: int = 0  # in its notes, for the next look
     has_joined: bool = False
@@ -100,7 +100,7 @@ async def look(
 
 
 class _Comparison:
-    """Looks at this machine's side of some notes."""
+    """Compares the paths and variables that a remote script has looked up with those of the user's machine."""
 
     def __init__(self, launch: LaunchContext) -> None:
         self.lacking: set[str] = set()

@@ -31,7 +31,7 @@ MIN_REMEMBERED_BYTES = 1 << 20
 
 
 class Counterpart(NamedTuple):
-    """A machine's file."""
+    """A remote machine's own copy of one of the user's data files."""
 
     path: str
     size: int
@@ -40,7 +40,7 @@ class Counterpart(NamedTuple):
 
 @dataclass
 class OwnCopies:
-    """The inputs that a machine reads from its own disk."""
+    """The input paths that a remote machine reads from its own disk, so that they need not be sent."""
 
     paths: list[str] = field(default_factory=list)  # on the launching machine
     paths_there: list[str] = field(default_factory=list)

@@ -34,7 +34,7 @@ POLL_INTERVAL_S = 0.05
 
 @dataclass(eq=False)
 class _Holder:
-    """One machine's store, as far as the launcher knows it."""
+    """The launcher's record of the input files that one machine has, lacks and is receiving."""
 
     machine: Machine
     place: str  # of a worker with the launch's manifest
@@ -59,7 +59,10 @@ class _Holder:
 
 
 class DataDistribution:
-    """All stores of a launch. Each `WorkerFolder` calls `fill`, but only one of a machine at a time."""
+    """Sends a launch's files to its machines, which fetch them from each other where they can.
+
+    Each `WorkerFolder` calls `fill`, but only one of a machine at a time.
+    """
 
     def __init__(self, launch: LaunchContext) -> None:
         self._launch = launch

@@ -79,7 +79,7 @@ def _refusal(problem: str, path: str) -> MachineFailed:
 
 
 class _Naming:
-    """Where the script gets one of the user's paths from. `is_by_home` chooses among its spellings."""
+    """Finds out whether a path is hard-coded in the script. `is_by_home` chooses among its spellings."""
 
     def __init__(self, launch: LaunchContext, path: str, *, is_by_home: bool | None) -> None:
         inputs = launch.project.inputs

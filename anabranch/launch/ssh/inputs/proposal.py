@@ -46,7 +46,7 @@ _STARTUP_FILE = re.compile(r"/\.(\w*(rc|profile|history|login)|zshenv|config/(au
 
 @dataclass(frozen=True)
 class _Source:
-    """Where values come from."""
+    """The origin of values that may be paths, such as the command or a settings file."""
 
     name: str  # for the user
     folder: str  # to which they may be relative, besides the project's folders
@@ -126,7 +126,7 @@ def _folder_above(root: Path, folder: str) -> str:
 
 
 class _Search:
-    """Follows a command through its files, and fills in `inputs`."""
+    """Searches a command and its settings files for the paths that the script needs, and fills in `inputs`."""
 
     def __init__(
         self, folders: ProjectFolders, assigned: Mapping[str, str], passed: Collection[str], ignored: Collection[str]

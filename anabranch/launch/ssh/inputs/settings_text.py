@@ -44,7 +44,7 @@ _FILE_BEFORE_LABEL = re.compile(r".*?\.[A-Za-z]\w{0,11}(?=[ :][^/]*$)")
 
 
 class Value(NamedTuple):
-    """One value, with the last key before it."""
+    """A value in a settings file that may be a path, with the last key before it."""
 
     key: str
     text: str

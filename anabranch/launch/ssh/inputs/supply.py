@@ -26,7 +26,7 @@ _SHELL_TARGET = re.compile(r"""(?:>|\btee\s+(?:-a\s)?|\bof=)\s*["']?([^\s"';|&<>
 
 @dataclass(frozen=True)
 class Manifest:
-    """One machine's description, in the two parts of `remote/manifest.py`."""
+    """The list of files that one machine's workers need, in the two parts of `remote/manifest.py`."""
 
     fields: dict[str, Any]
     data: str
@@ -38,7 +38,7 @@ class Manifest:
 
 
 class Supply:
-    """What the workers' folders of one launch share."""
+    """Decides which of a launch's files each machine gets, and builds its manifest."""
 
     def __init__(self, launch: LaunchContext) -> None:
         self.distribution = DataDistribution(launch)

@@ -17,7 +17,7 @@ _ULTRALYTICS = re.compile(r"^(\S*/)?yolo\s|^\s*(from|import) ultralytics\b", re.
 
 @dataclass(frozen=True)
 class ToolSettings:
-    """One tool's settings file."""
+    """A training tool's per-user settings file, which says where its datasets and outputs are."""
 
     path: str  # at which the tool looks for it on Linux
     content: str  # without the user's logins

@@ -31,7 +31,10 @@ SAME_SAVE_NS = 60 * 10**9  # Large files of one folder that are so close in time
 
 
 class InputWatcher:
-    """`RemoteWorker` calls `begin_start`, runs `watch` beside the script, and then awaits `check_exit`."""
+    """Checks that a remote worker's script finds the same input files as on the user's machine.
+
+    `RemoteWorker` calls `begin_start`, runs `watch` beside the script, and then awaits `check_exit`.
+    """
 
     def __init__(self, launch: LaunchContext, machine: Machine, worker: str) -> None:
         self.has_joined = False  # and all that the script has sought until then is checked

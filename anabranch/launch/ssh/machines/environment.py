@@ -82,7 +82,7 @@ def _own_packages_digest() -> str:
 
 @dataclass
 class Installer:
-    """Builds an `Installation` on one machine. `Machine` calls `install` once for each connection."""
+    """Builds the Python environment on one machine. `Machine` calls `install` once for each connection."""
 
     shell: MachineShell
     facts: MachineFacts
@@ -305,7 +305,6 @@ class Installer:
 
 
 def _short_reason(error: MachineFailed) -> str:
-    """Shorten the output of uv for people."""
     reason = foreign_output.last_uv_error(error.details)
     if reason is None or error.is_disk_full:
         reason = str(error)

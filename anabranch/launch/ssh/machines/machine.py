@@ -69,7 +69,6 @@ class Machine:
         self._failure: MachineFailed | None = None  # which the other workers of the machine need not repeat
 
     def notify(self, text: str, worker: str = "") -> None:
-        """Show the user a message about this machine, or about one of its workers."""
         self._launch.screen.notify(f"{worker or self.name}: {text}")
 
     def holding(self, kind: HoldingKind, own_folder: str) -> MachineHolding:
@@ -77,7 +76,6 @@ class Machine:
         return MachineHolding(kind=kind, machine=self.name, address=self.address, folder=own_folder)
 
     def worker_path(self, worker: str) -> str:
-        """Return a worker's own folder on this machine."""
         return f"{self.facts.folder}/projects/{self._launch.plan.place}/{worker}"
 
     @property
@@ -244,13 +242,11 @@ class Machine:
             self.facts = replace(self.facts, busy_gpus=gpus.busy(list(filter(None, rows)), self.facts.gpus))
 
     def store_log(self, text: str, kind: str = "install") -> Path:
-        """Keep the output of a failed command in the launch's folder, and return the path to show."""
         log = self._launch.folder.log(f"{self.name}.{kind}")
         log.write_text(self._launch.hide_secrets(text))
         return self._launch.folder.shown(log)
 
     async def close(self) -> None:
-        """End the connection."""
         await self._stack.aclose()
 
     async def call_remote(self, action: str, module: str = folder.__name__, **arguments: Any) -> Any:

@@ -24,7 +24,7 @@ done 2>/dev/null
 
 @dataclass(frozen=True)
 class Occupation:
-    """What a machine has besides this launch."""
+    """The signs that something besides this launch uses a machine: files, other launches and busy GPUs."""
 
     existing_paths: list[str]  # of those that were asked about
     has_other_launch: bool  # A worker or a host of this user runs there.

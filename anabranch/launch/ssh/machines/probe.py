@@ -36,7 +36,7 @@ _AFTER_LOGIN = 'echo "@visible ${CUDA_VISIBLE_DEVICES-all}"' + LIST_GPUS
 
 @dataclass(frozen=True)
 class MachineFacts:
-    """What a machine has, as of its latest connection."""
+    """A machine's system, addresses, tools and GPUs, as probed at its latest connection."""
 
     folder: str  # in which Anabranch keeps everything
     system: str  # `uname -sm`

@@ -30,7 +30,7 @@ RECENT_LINES = 200
 
 @dataclass(frozen=True)
 class StartRequest:
-    """How the keeper should run a program. The fields are sent to it under these names."""
+    """A request to run a program, sent under these field names to its remote supervisor (the keeper)."""
 
     script: str
     variables: Mapping[str, str]
@@ -41,7 +41,7 @@ class StartRequest:
 
 @dataclass(frozen=True)
 class ProcessExit:
-    """How a program has ended, as its keeper reports it."""
+    """How a remote program has ended, as its supervisor (the keeper) reports it."""
 
     status: int | None  # negative for a signal; None if the launch has not started the program there
     was_stopped: bool = False  # by a launcher, or for lack of one
@@ -65,14 +65,13 @@ class FailureCounter:
         self._began = time.monotonic()
 
     def add_failure(self) -> None:
-        """Count the failure of the attempt that `begin_attempt` has begun."""
         if time.monotonic() - self._began > HEALTHY_S:
             self.count = 0
         self.count += 1
 
 
 class RemoteProcess:
-    """Runs a program through a keeper, copies its output to `log`, and passes each line to `on_line`.
+    """Runs a program on a machine under a keeper, logs its output, and passes each line to `on_line`.
 
     The owner calls `run` once for each start, and once more after each lost connection.
     """

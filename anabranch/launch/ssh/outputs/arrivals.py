@@ -34,13 +34,15 @@ _FILE = "arrivals.json"
 
 
 class Origin(NamedTuple):
+    """The worker, and the start of its script, that has written an output file."""
+
     worker: str
     start_ns: int
     has_gap: bool
 
 
 class FileVersion(BaseModel):
-    """One worker's version of a file. It is stored, so its fields and those of its `file` keep their names."""
+    """One worker's version of an output file. It is stored, so its fields and those of `file` keep their names."""
 
     worker: str
     file: WrittenFile
@@ -83,7 +85,7 @@ def versions_of(worker: str, described: Mapping[str, dict[str, Any]]) -> dict[st
 
 
 class Choice(NamedTuple):
-    """What to do with a worker's files. Those with false weights are in no part."""
+    """A worker's output files, sorted by whether to fetch them. Those with false weights are in no part."""
 
     present: set[str]  # These or their originals are here.
     due: set[str]
@@ -92,7 +94,7 @@ class Choice(NamedTuple):
 
 
 class ArrivalRecord(BaseModel):
-    """The content of `arrivals.json`, which outlasts the launcher."""
+    """The record of which worker each fetched file has come from. As `arrivals.json`, it outlasts the launcher."""
 
     format: Literal[1] = 1
     versions: dict[str, FileVersion] = {}
@@ -125,7 +127,6 @@ class ArrivalRecord(BaseModel):
 
 
 def at_home(launch_folder: LaunchFolder, names: Iterable[str] | None = None) -> dict[str, FileVersion]:
-    """Return the versions of the files that are still as this launch has delivered them."""
     versions = ArrivalRecord.read(launch_folder).versions
     return {name: versions[name] for name in launch_folder.untouched(versions if names is None else names)}
 

@@ -28,7 +28,7 @@ SPARE_BYTES = 1e6  # of this machine's disk, for the launch's own record
 
 @dataclass(frozen=True)
 class Inventory:
-    """What a worker's script has left. `remote/inventory.py` sends the fields under these names."""
+    """The output files and outcome of a worker's script. `remote/inventory.py` sends these field names."""
 
     files: Mapping[str, FileVersion]
     outside: list[str]  # the absolute paths of the files outside the project

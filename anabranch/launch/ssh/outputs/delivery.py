@@ -27,7 +27,7 @@ Occasion = Literal["running", "ended", "final"]
 
 
 class Delivery:
-    """The delivery of some files of one worker. After `run`, its lists say what has become of each."""
+    """Moves a worker's fetched files into the user's project. After `run`, its lists say what became of each."""
 
     def __init__(self, launch: LaunchContext, offered: Mapping[str, FileVersion], fetched: room.Staging) -> None:
         self.moved: list[str] = []

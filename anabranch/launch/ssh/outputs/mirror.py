@@ -48,7 +48,7 @@ _Read = Callable[[int], Awaitable[bytes]]
 
 
 class Mirror:
-    """The controller runs `run` in a task until the workers have ended."""
+    """Copies a worker's finished output files to the user's machine in the background, until the workers end."""
 
     def __init__(self, launch: LaunchContext) -> None:
         self.worker: RemoteWorker | None = None  # whose files are mirrored
@@ -67,7 +67,6 @@ class Mirror:
         self._shown_messages: set[str] = set()
 
     async def run(self, current_workers: Callable[[], list[RemoteWorker]]) -> None:
-        """Run until cancelled."""
         began = time.monotonic()
         while True:
             await asyncio.sleep(min(max(MIN_INTERVAL_S, (time.monotonic() - began) / 100), MAX_INTERVAL_S))

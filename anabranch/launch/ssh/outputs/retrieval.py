@@ -40,7 +40,7 @@ _INCOMING = "incoming"  # in the launch's folder, with a folder for each worker
 
 
 class Retrieval:
-    """Empties the record of one launch as far as its machines answer.
+    """Fetches the results that remain on a launch's machines, and removes them from the record of holdings.
 
     Once no script will start again, `run` fetches these things. A failure is shown, and leaves its entry.
 

@@ -33,7 +33,7 @@ _FILE = "swap.json"
 
 
 class Move(BaseModel):
-    """What happens to one file."""
+    """The planned move of one fetched file into its place, and of the file that it replaces."""
 
     name: str
     version: FileVersion
@@ -46,7 +46,7 @@ class Move(BaseModel):
 
 
 class _Swap(BaseModel):
-    """It is stored, so its fields and those of its moves keep their names."""
+    """The journal of an atomic swap of files. It is stored, so its fields and its moves' keep their names."""
 
     moves: list[Move]
     new_folders: list[str]

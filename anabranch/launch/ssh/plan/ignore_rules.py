@@ -28,14 +28,14 @@ _RuleFiles = tuple[_RuleFile, ...]
 
 @dataclass(frozen=True)
 class _Sources:
-    """What decides for the entries of one folder. The outermost come first."""
+    """The git repositories and `.gitignore` files whose rules apply in one folder, outermost first."""
 
     repositories: tuple[Repository, ...] = ()
     files: _RuleFiles = ()
 
 
 class IgnoreRules:
-    """The rules of one project. The owner calls `close`. Raises `UsageError` where they cannot be known."""
+    """Tells which of a project's paths git would ignore, or raises `UsageError`. The owner calls `close`."""
 
     def __init__(self, root: Path) -> None:
         self._root = root.resolve()

@@ -54,7 +54,7 @@ _WRAPPER_BYTES = 1 << 18
 
 
 class PythonEnvironment(BaseModel):
-    """The output of `PROBE`."""
+    """A Python environment's interpreter and installed packages, as the script `PROBE` reports them."""
 
     python: str
     version: tuple[int, int]
@@ -66,7 +66,6 @@ class PythonEnvironment(BaseModel):
     has_headers: bool = True
 
     def versions(self) -> dict[str, str]:
-        """Return the version of each package, by its normalized name."""
         versions: dict[str, str] = {}
         for name, (version, _) in self.packages.items():  # Of two spellings, the first on the path is imported.
             versions.setdefault(canonicalize_name(name), version)

@@ -20,7 +20,7 @@ _CROWDED = ("/tmp", "/private/tmp", "/var/tmp", "/dev/shm", "/mnt", "/media", "/
 
 
 class NamedPath(BaseModel):
-    """A path that lies outside the project, or has ignored files. Nothing of it travels unless it `is_approved`."""
+    """A path that a command needs, outside the project or with ignored files. It is sent only if `is_approved`."""
 
     path: str  # absolute
     origin: str  # the file or variable that names it, for the user
@@ -31,7 +31,7 @@ class NamedPath(BaseModel):
 
 
 class Inputs(BaseModel):
-    """The result of `proposal.py`. All paths are absolute."""
+    """The absolute paths and the variables that a command needs besides the project, as `proposal.py` finds them."""
 
     paths: list[NamedPath] = []
     variables: list[str] = []  # exported ones that the script seems to read, which need an approval too

@@ -46,7 +46,7 @@ _REMEDY = "Activate the script's environment, list its packages in a file for --
 
 
 class Distribution(BaseModel):
-    """A package whose code is in the project."""
+    """A Python package whose source code is in the user's project."""
 
     name: str
     version: str
@@ -54,7 +54,7 @@ class Distribution(BaseModel):
 
 
 class Packages(BaseModel):
-    """What the machines install, unless the user names their environment."""
+    """The Python packages that a launch installs on its machines, unless the user names their environment."""
 
     source: str = ""  # for messages
     #: `requirements.txt` has what to install, `pins.txt` the local versions, `limits.txt` constraints and
@@ -81,7 +81,7 @@ class Packages(BaseModel):
 
 @dataclass(frozen=True)
 class PackageOptions:
-    """The options that concern packages."""
+    """The user's options that choose the Python packages to install on the machines."""
 
     file: str = ""  # or `INSTALLED`, or "" for the project's usual files
     extras: Sequence[str] = ()
@@ -122,7 +122,7 @@ def check_local_only(packages: Packages, local_env: PythonEnvironment, is_import
 
 
 class _Choice:
-    """Fills in `packages`. `make` picks one source: the lock, a list of requirements, or the local versions."""
+    """Chooses the packages to install from one source: a lock file, requirements, or the local versions."""
 
     def __init__(
         self,

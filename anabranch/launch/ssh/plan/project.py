@@ -27,7 +27,7 @@ CODE = (*SETTINGS, ".sh")
 
 
 class Project(BaseModel):
-    """The files of the project as they were when the launch began.
+    """The list of the user's files that a launch sends, as they were when it began.
 
     A name is relative to the project's top, or else it is the absolute path of an approved file outside the project.
     """
@@ -80,7 +80,6 @@ class Project(BaseModel):
         return {name: self.files[name] for name in names}
 
     def size(self, names: Collection[str]) -> int:
-        """Return the total bytes of the named files."""
         return sum(self.files[name][0] for name in names)
 
     @property
@@ -146,7 +145,6 @@ class Project(BaseModel):
         return os.path.relpath(f"/{name}", f"/{self.subfolder}") + ending
 
     def outside_outputs_from_top(self) -> list[str]:
-        """Return `outside_outputs` as they are seen from the project's top."""
         return [path if path.startswith("~") else os.path.join(self.subfolder, path) for path in self.outside_outputs]
 
     def _list(self, names: Sequence[str], limit: int = 5) -> str:

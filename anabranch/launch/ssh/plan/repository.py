@@ -35,12 +35,11 @@ def is_top(folder: Path) -> bool:
 
 
 def top_of(folder: Path) -> Path | None:
-    """Return the top of the innermost repository that contains the folder."""
     return next(filter(is_top, (folder, *folder.parents)), None)
 
 
 class Repository:
-    """Answers for paths below `top` that pass through no link. The owner calls `close`."""
+    """Asks git what it tracks and ignores, for paths below `top` that pass no link. The owner calls `close`."""
 
     def __init__(self, top: Path) -> None:
         self.top = top

@@ -97,7 +97,6 @@ def extras_of_the_project(line: str) -> list[str] | None:
 
 
 def of_pyproject(file: Path, extras: Sequence[str], groups: Sequence[str]) -> Requirements:
-    """Return a project's dependencies, with those of the chosen extras and groups."""
     table = table_of(file)
     project = table.get("project", {})
     found = Requirements(packages=list(project.get("dependencies", ())), options=indexes_in(table))

@@ -153,7 +153,6 @@ class SecretSearch:
         return found
 
     def remember(self) -> None:
-        """Store the clean folders for the project's next launch."""
         if self._clean and self._clean != self._earlier:
             with suppress(UsageError, OSError):
                 (user_state.folder("searched") / self._record).write_text("\n".join(self._clean))

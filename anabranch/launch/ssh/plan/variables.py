@@ -113,7 +113,6 @@ def service_settings(start: Path) -> dict[str, str]:
 
 
 def service_logins() -> list[str]:
-    """Return the names of the secrets that this machine has for those services."""
     names = {name for name, value in _of_services().items() if is_secret(name, value)}
     return sorted(names | {name for name in ("HF_TOKEN", "WANDB_API_KEY") if value_of(name)})
 

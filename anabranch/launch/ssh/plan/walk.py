@@ -24,7 +24,7 @@ _NEVER = {OURS, ".git", ".hg", "__pycache__", "node_modules", ".ipynb_checkpoint
 
 @dataclass
 class WantedPaths:
-    """The paths that travel, with all that is below them, despite some of the rules."""
+    """The files and folders that a launch sends although some of its rules would exclude them."""
 
     named: set[Path] = field(default_factory=set)  # by the command, so they may be ignored
     approved: set[Path] = field(default_factory=set)  # These may also lie outside the project.
@@ -41,7 +41,7 @@ def _own_output() -> Iterator[tuple[int, int]]:
 
 
 class Walk:
-    """Fills in a `Project`. A dataset may have a million files, so those of a folder are handled together."""
+    """Walks a project to list the files to send. There may be a million, so it handles a folder's together."""
 
     def __init__(
         self,
@@ -207,7 +207,6 @@ class Walk:
 
 
 def _leads_to_a_key(path: Path) -> bool:
-    """Whether it is a link to a key, or into a folder of keys."""
     if not os.path.islink(path):
         return False
     target = Path(os.path.realpath(path))

@@ -30,7 +30,7 @@ _ANSWER_S = 2.0
 
 
 class Echoes:
-    """The filler that has come back. Times count from the first byte that was sent."""
+    """Measures a link's bandwidth from test data that is echoed back. Times count from the first byte sent."""
 
     def __init__(self, longest_s: float) -> None:
         self.received = 0

@@ -55,7 +55,7 @@ def survey(place: str) -> dict[str, Any]:
 
 
 class _Span(NamedTuple):
-    """Some bytes that are to be sent."""
+    """A byte range of an open file that is waiting to be sent."""
 
     file: IO[bytes]
     offset: int
@@ -64,7 +64,7 @@ class _Span(NamedTuple):
 
 
 class Parcel:
-    """One group on its way. Its files stay open until `stack` closes."""
+    """A group of a script's output files that is being sent to the launcher. They stay open until `stack` closes."""
 
     def __init__(self, place: str, stack: ExitStack) -> None:
         self._place = place

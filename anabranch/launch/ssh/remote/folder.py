@@ -86,7 +86,6 @@ def read_state(folder: Path) -> dict[str, Any]:
 
 
 def changed_files(layout: FileLayout, state: dict[str, Any]) -> dict[str, os.stat_result]:
-    """Return the files that are new or changed since the baseline."""
     baseline = manifest.read_data(os.path.dirname(layout.tree)) if state["data"] else {}
     baseline |= {name: arrived for name, (_, arrived) in state["files"].items()} | state["baseline"]
     return {name: status for name, status in layout.files().items() if not is_unchanged(status, baseline.get(name))}

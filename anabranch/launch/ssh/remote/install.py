@@ -63,7 +63,7 @@ def _installed() -> dict[str, str]:
 
 
 class Uv:
-    """Runs uv with the indexes that have been chosen so far."""
+    """Runs the package installer uv with the indexes that have been chosen so far."""
 
     def __init__(self, program: str) -> None:
         self.errors = ""  # of the last command
@@ -99,7 +99,6 @@ class Uv:
         return os.path.expandvars(re.sub(r"^(-i|--index-url)[ =]*", "", lines[-1]).strip("\"'"))
 
     def file(self, lines: Sequence[str]) -> str:
-        """Write a requirements file, and return its name."""
         name = f"{next(self._numbers)}.txt"
         Path(name).write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
         return name
@@ -121,7 +120,7 @@ class Uv:
 
 
 class EnvironmentBuilder:
-    """Builds a script's environment. `packages.py` explains the fields of the request."""
+    """Installs a script's Python packages on a machine. `packages.py` explains the fields of the request."""
 
     def __init__(self, uv: Uv, request: dict[str, Any]) -> None:
         self._uv = uv

@@ -32,7 +32,7 @@ def enclose(text: str) -> str:
 
 
 class Separator:
-    """Reads the output of one start of the host, in pieces of any size."""
+    """Splits a host's streamed output into text for the user and text that is only for the log."""
 
     def __init__(self) -> None:
         self._is_enclosed = False

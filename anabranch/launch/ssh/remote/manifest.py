@@ -21,7 +21,6 @@ _DATA = "manifest-data"
 
 
 def pack(stamps: dict[str, list[int]]) -> str:
-    """Compress the stamps of the data."""
     return base64.b64encode(zlib.compress(json.dumps(stamps).encode(), 1)).decode()
 
 
@@ -53,7 +52,6 @@ def read(place: str, *, with_data: bool = True) -> dict[str, Any]:
 
 
 def read_data(place: str) -> dict[str, list[int]]:
-    """Return the stamps of the data."""
     return dict(json.loads(zlib.decompress(base64.b64decode(Path(place, _DATA).read_bytes()))))
 
 

@@ -24,7 +24,7 @@ _PIECE_BYTES = 1 << 18
 
 
 class HostRelay:
-    """One port that leads to one host."""
+    """A TCP proxy that gives a script one fixed local port for its host, although the route may change."""
 
     def __init__(self, address: str) -> None:
         try:
@@ -85,7 +85,7 @@ def _in_thread(function: Callable[..., None], *arguments: object) -> threading.T
 
 
 class Relays:
-    """A keeper's relays. Each host gets its own, because a script must not meet another host at a known address."""
+    """A worker's TCP proxies, one for each host, because a script must not meet another host at a known address."""
 
     def __init__(self) -> None:
         self._relays: dict[int, HostRelay] = {}

@@ -36,7 +36,7 @@ _PREPARING = {"sync", "lock", "venv", "install", "activate", "deactivate", "init
 
 @dataclass(frozen=True)
 class ToolRun:
-    """A command such as `uv run --extra gpu train.py --lr 1`."""
+    """A parsed command that starts a program through an environment tool, as `uv run train.py` does."""
 
     tool: list[str]  # the words before the program
     program: list[str]  # as it can be started without the tool
@@ -52,7 +52,6 @@ class ToolRun:
 
     @property
     def folder(self) -> str:
-        """The folder in which the tool starts the program."""
         names = ["--directory", "--cwd"]
         if os.path.basename(self.tool[0]) == "poetry":
             names.append("-C")

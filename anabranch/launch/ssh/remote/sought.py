@@ -153,7 +153,6 @@ def files_below(path: str, suffix: str = "", above: tuple[str, ...] = ()) -> Ite
 
 
 def copies(paths: list[str]) -> dict[str, dict[str, Any]]:
-    """List the files of those of the paths at which the machine has any of its own."""
     found = {}
     for path in paths:
         actual = os.path.expanduser(path)
@@ -163,7 +162,6 @@ def copies(paths: list[str]) -> dict[str, dict[str, Any]]:
 
 
 def digests(sizes: dict[str, int]) -> list[str]:
-    """Digest these files."""
     return [digest_of(path, size) for path, size in sizes.items()]
 
 

@@ -35,7 +35,7 @@ _PRUNE_INTERVAL_S = 24 * 3600.0
 
 
 class Header(NamedTuple):
-    """Announces one file of a stream."""
+    """The metadata that precedes one file's bytes in a stream of uploaded files."""
 
     key: str
     size: int
@@ -100,7 +100,7 @@ def _lock(file: IO[bytes]) -> bool:
 
 
 class Store:
-    """The entries below one folder."""
+    """A machine's cache of the files that launches have sent, from which its workers get hard links."""
 
     def __init__(self, folder: str) -> None:
         self._folder = folder
@@ -121,7 +121,6 @@ class Store:
         return {name.partition(".")[0]: f"{folder}/{name}" for name in os.listdir(folder)}
 
     def add(self, header: Header, stream: IO[bytes], on_bytes: Callable[[int], None]) -> None:
-        """Read one file from a stream."""
         if not _KEY.fullmatch(header.key):
             raise ValueError("the stream is damaged")
         with ExitStack() as stack:
@@ -230,7 +229,6 @@ class ProgressReports:
 
 
 def receive(folder: str, stream: IO[bytes], on_bytes: Callable[[int], None]) -> None:
-    """Store the files of the launcher's stream."""
     store = Store(folder)
     for line in stream:
         store.add(Header(*json.loads(line)), stream, on_bytes)

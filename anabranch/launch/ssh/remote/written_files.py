@@ -36,7 +36,7 @@ _MAX_HEADER_BYTES = 1 << 27
 
 @dataclass
 class WrittenFile:
-    """One version of a file. It crosses the link with these fields."""
+    """The metadata of one version of a file that a script has written. It is sent with these fields."""
 
     size: int
     mtime_ns: int
@@ -57,7 +57,7 @@ class WrittenFile:
 
 
 class WriteHistory:
-    """A worker's timeline. It must be read before the files are listed, so that its steps vouch for them."""
+    """A worker's log of steps and saves. Read it before listing the files, so that its steps vouch for them."""
 
     def __init__(self, place: str, *, has_failed: bool = False) -> None:
         self.steps_ns = timeline.steps_ns(place)

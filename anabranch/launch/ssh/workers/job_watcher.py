@@ -21,7 +21,7 @@ STATUS_TIMEOUT_S = 10.0
 
 
 class JobWatcher:
-    """Knows what the host has last said about the job. It also updates the progress bar.
+    """Polls the host for the job's status, and updates the launcher's progress bar.
 
     The controller runs `watch` in a task. The controller and the pool read the attributes.
     """

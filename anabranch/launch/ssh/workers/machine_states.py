@@ -35,7 +35,6 @@ class MachineStates:
         self._since: dict[str, tuple[MachineStage, float]] = {}
 
     def set_idle(self, machine: str, stage: MachineStage, reason: str) -> None:
-        """Record why a machine has no workers."""
         self._idle[machine] = (stage, reason)
 
     def describe(
@@ -83,7 +82,6 @@ async def keep_showing(
     describe: Callable[[], list[MachineState]],
     heading: Callable[[], LaunchHeading | None] = lambda: None,
 ) -> None:
-    """Update the table of machines, until cancelled."""
     while True:
         screen.machines(describe(), heading())
         await asyncio.sleep(DISPLAY_INTERVAL_S)

@@ -27,7 +27,7 @@ POLL_INTERVAL_S = 0.05
 
 
 class WorkerPool:
-    """All workers of a launch.
+    """Starts, supervises and stops the workers on all machines of a launch.
 
     The controller calls `begin` once, `add_machine` for each request, and `stop_workers` at least once at the end.
     It then cancels the `tasks`. Meanwhile, each machine goes through these steps in tasks of its own:
@@ -82,7 +82,6 @@ class WorkerPool:
         return [*self._starts.values(), *self._runs.values()]
 
     def tasks(self) -> list[asyncio.Task[Any]]:
-        """Return all of the pool's tasks."""
         return [*self._starts.values(), *self._checks.values(), *self._runs.values()]
 
     def is_busy(self) -> bool:
@@ -94,7 +93,6 @@ class WorkerPool:
         return not all(task.done() for task in tasks)
 
     def has_started_everything(self) -> bool:
-        """Whether every script that is going to run does so."""
         if not all(task.done() for task in self._starts.values()):
             return False
         awaited = [worker for worker in self._runs if worker.is_active and not worker.machine.is_absent]
@@ -189,7 +187,6 @@ class WorkerPool:
         return self.workers_of(machine)
 
     def remove_machine(self, machine: Machine) -> None:
-        """Forget a machine after `retire` and `end_workers`."""
         plan = self._plan
         machine.waits_for_return = False
         self._forget(self.workers_of(machine))
@@ -200,7 +197,6 @@ class WorkerPool:
         self._launch.store_plan()
 
     async def wait_for_machines(self) -> None:
-        """Wait until each machine has its workers, or has dropped out."""
         await asyncio.wait(self._starts.values())
 
     async def stop_workers(self, *, as_ctrl_c: bool = False) -> None:

@@ -40,7 +40,7 @@ _EXIT_LEFT_THE_RUN = 75  # An operator has drained the worker or stopped the run
 
 
 class WorkerState(StrEnum):
-    """A worker alternates between the first two states, and ends in one of the others."""
+    """The state of a launched worker. It alternates between the first two, and ends in one of the others."""
 
     PREPARING = auto()
     RUNNING = auto()
@@ -55,7 +55,7 @@ class WorkerState(StrEnum):
 
 
 class RemoteWorker:
-    """One worker, as the launcher sees it.
+    """The launcher's handle on one worker, which runs the script on a machine and restarts it if necessary.
 
     The pool calls `run` once, and `stop` at any time. Each attempt within `run` takes these steps:
 

@@ -19,7 +19,7 @@ _FIRST_RANK_PORT = 29500  # torchrun's default
 
 @dataclass(frozen=True)
 class WorkerSlot:
-    """A worker's share of its machine."""
+    """A worker's share of its machine: its name and its GPUs."""
 
     name: str
     gpus: str | None = None  # its CUDA_VISIBLE_DEVICES, unless that stays as it is
@@ -30,7 +30,7 @@ class WorkerSlot:
 
 @dataclass(frozen=True)
 class WorkerCommand:
-    """The command of one worker. Its `folder` must be prepared before each call of `build`."""
+    """Builds the shell command that starts one worker. Its `folder` must be prepared before each `build`."""
 
     launch: LaunchContext
     machine: Machine

@@ -63,7 +63,6 @@ class WorkerFolder:
         return f"{self._machine.installation.command(view.__name__)} {quote(self.path)} {quote(script)}"
 
     def variables(self) -> dict[str, str]:
-        """Return the variables that replace the machine's own."""
         settings = self._launch.plan.settings
         values = {name: value for name, value in settings.items() if name not in variables.MACHINES_CHOICE}
         return {name: self.mapped(value) for name, value in (values | self._launch.variables()).items()}

@@ -16,7 +16,10 @@ POLL_INTERVAL_S = 0.1
 
 
 class WorkerRoute:
-    """`RemoteWorker` calls `begin_start` before each start, and runs `maintain` whenever it follows the script."""
+    """Keeps a remote worker connected to the host, after a lost connection and after the host has moved.
+
+    `RemoteWorker` calls `begin_start` before each start, and runs `maintain` whenever it follows the script.
+    """
 
     def __init__(
         self, launch: LaunchContext, hosting: Hosting, machine: Machine, worker: str, process: RemoteProcess

@@ -32,7 +32,10 @@ MAX_REFUSED_SHARE = 0.25  # A model that lacks more of the job's work is not the
 
 @dataclass
 class EarnedStride:
-    """Call `advance` whenever the job's work is divided again."""
+    """The learning-rate multiplier (stride) that a job may use, which grows while its training is stable.
+
+    Call `advance` whenever the job's work is divided again.
+    """
 
     value: float = 1.0
     step: float = 0.0  # the job's progress at the last call
@@ -87,7 +90,7 @@ class EarnedStride:
 
 @dataclass
 class UpdateNorms:
-    """The largest accepted updates of one fragment. A late worker's is large in total, and a slow one's per step.
+    """The largest accepted update norms of a fragment, in total (for late workers) and per step (for slow ones).
 
     `rate` is the highest learning rate behind them, times its stride. With rare merges, a warm-up and a new stride
     can multiply that between two updates, which then says nothing about an explosion.
@@ -114,7 +117,7 @@ class UpdateNorms:
 
 @dataclass
 class LossWatch:
-    """Notices a training loss that loses much of its progress. Quartiles ignore single hard batches.
+    """Detects a training loss that explodes and loses much of its progress. Quartiles ignore single hard batches.
 
     Attributes:
         exploded_above: The level below which an exploded loss has yet to return, or None.
@@ -161,7 +164,7 @@ class LossWatch:
 
 @dataclass
 class Stability:
-    """What a job has seen of its workers' updates."""
+    """Tracks a job's update norms and losses, to detect that its training diverges."""
 
     stride: EarnedStride = field(default_factory=EarnedStride)
     norms: dict[int, UpdateNorms] = field(default_factory=dict)  # by fragment

@@ -81,7 +81,6 @@ def review(state: State, now: float) -> Iterator[Instruction]:
 
 
 def planned(state: State, event: Planned, now: float) -> Iterator[Instruction]:
-    """Carry out the plan that a review has asked for."""
     job = state.job
     state.wants_plan = False
     if job is None or job.stage != "training" or state.stopped:

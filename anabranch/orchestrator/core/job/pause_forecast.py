@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass
 class PauseForecast:
-    """Positions count an unchanged loop's batches, or a trainer's steps.
+    """Predicts a job's next evaluation or save. Positions count an unchanged loop's batches or a trainer's steps.
 
     Attributes:
         last: The position of the last pause.
@@ -23,5 +23,4 @@ class PauseForecast:
             self.last = position
 
     def is_within(self, batches: float, position: float) -> bool:
-        """Whether a pause is expected at most so many batches after this position."""
         return self.batches > 0 and 0 <= self.last + self.batches - position <= batches

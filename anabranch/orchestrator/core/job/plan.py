@@ -11,7 +11,7 @@ USUAL_INNER_STEPS = 8  # A smaller H is *short* (`rounds/short_interval.py`).
 
 @dataclass(frozen=True)
 class JobPlan:
-    """Workers are named by their incarnations. Journals store the field names."""
+    """The planner's division of a job among its workers, named by incarnation. Journals store the field names."""
 
     slices: dict[int, int] = field(default_factory=dict)  # in an unchanged loop, each worker's items of a batch,
     turns: dict[int, int] = field(default_factory=dict)  # or else its batches of a cycle

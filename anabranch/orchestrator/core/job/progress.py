@@ -100,7 +100,6 @@ def length(state: State, job: JobState) -> int | None:
 
 
 def count(state: State, items: int) -> None:
-    """Count the items that a lease had settled when it ended."""
     job = state.job
     if job is not None:
         job.settled += job.discount * items

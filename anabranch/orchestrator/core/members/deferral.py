@@ -42,6 +42,8 @@ IDLE_PERIODS = 10  # budgets without a request, after which a worker is treated 
 
 @dataclass(frozen=True)
 class Opportunity:
+    """The inputs for deciding whether a worker that also serves inference synchronizes now or later."""
+
     credit: float  # in synchronizations
     expected: float  # pressure
     rank: float  # quantile of that pressure, in [0, 1)
@@ -261,7 +263,6 @@ def _pressure(member: Member) -> tuple[float, int]:
 
 
 def explain(member: Member, state: State) -> str | None:
-    """Describe the member's deferral state, if its machine serves requests."""
     serving = member.serving
     if serving is None:
         return None

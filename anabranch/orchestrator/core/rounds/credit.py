@@ -115,7 +115,6 @@ def speed(member: Member) -> float:
 
 
 def speed_cap(state: State) -> float:
-    """Return the throughput cap in tokens per second."""
     factor = state.spec.limits.speed_factor
     if factor is None or not state.usual_batch or not state.usual_step_s:
         return math.inf
@@ -123,7 +122,6 @@ def speed_cap(state: State) -> float:
 
 
 def shortest_step_s(state: State) -> float:
-    """Return the shortest credible step time."""
     factor = state.spec.limits.speed_factor
     least_s = state.spec.workers.min_step_s
     if factor is None:
@@ -237,7 +235,6 @@ def _usual_weight(offers: Sequence[Offer], found: Sequence[float]) -> float:
 
 
 def _weight_cap(state: State, offer: Offer) -> float:
-    """Return the weight cap as a multiple of the median weight."""
     factor = state.spec.limits.speed_factor
     if offer.length is None or factor is None:
         return math.inf

@@ -72,7 +72,6 @@ def candidates(state: State, now: float) -> list[Member]:
 
 
 def holds_all_it_may(member: Member) -> bool:
-    """Whether the worker has reached its lease limit."""
     return len(member.leases) >= MAX_HELD
 
 

@@ -22,7 +22,7 @@ def average(old: float | None, value: float) -> float:
 
 @dataclass
 class RoundTimes:
-    """Average seconds per pacing step, from opening to quorum, from closing to broadcast, and between merges."""
+    """Moving averages of sync round timing: seconds per step, until quorum, until broadcast, and between merges."""
 
     step_s: float | None = None
     quorum_s: float | None = None

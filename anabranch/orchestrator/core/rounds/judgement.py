@@ -134,7 +134,6 @@ def fetch_failed(state: State, event: FetchFailed, now: float) -> Iterator[Instr
 
 
 def refuse_all(state: State, member: Member, reason: str) -> Iterator[Instruction]:
-    """Refuse everything a member has sent that is not being merged yet."""
     offers = list(member.fetching.values())
     member.fetching.clear()
     merging = [offer for round_ in state.rounds.values() for offer, _ in round_.parts]

@@ -32,7 +32,6 @@ def shortened(reason: str) -> str:
 
 
 def ask_again(member: Member, offer: Offer, reason: str) -> Iterator[Instruction]:
-    """Ask for a contribution once more whose payload expired or was deleted."""
     fragment, base, parcel = offer.message.key
     resend = Resend(incarnation=member.incarnation, fragment=fragment, base=base, parcel=parcel)
     yield Consume("its payload is gone", member.name, (offer.entry,))

@@ -12,7 +12,7 @@ MIN_SAMPLES = 3  # With fewer, the cost is unknown.
 
 @dataclass
 class SyncCost:
-    """`take` receives each of one worker's heartbeats, and `cycle_s` is the result."""
+    """Estimates from a worker's heartbeats the training time that it loses to synchronization (`cycle_s`)."""
 
     samples: list[float] = field(default_factory=list)  # seconds for one version of every fragment
     since: tuple[float, int] | None = None  # the seconds outside steps and the sum of versions when a sample began

@@ -338,7 +338,6 @@ def _wasted_work(state: State, now: float) -> Finding | None:
 
 
 def complaint(member: Member, state: State) -> str | None:
-    """Describe the main problem with a member's work, if any."""
     if member.live and member.diverged:
         return f"{member.name}'s loss is not a number"
     if member.live and member.refused_for:

@@ -78,7 +78,6 @@ class Finding(NamedTuple):
         return {**self._asdict(), "tone": KINDS[self.kind]}
 
     def at(self, address: str) -> Finding:
-        """Return a copy whose commands contain the run's address."""
         return self._replace(remedy=at(self.remedy, address))
 
 

@@ -27,7 +27,7 @@ _LEAVING = -1
 
 
 class FetchRequest(NamedTuple):
-    """Verify and buffer a contribution. The result is its norm, agreement and twin, as in `Fetched`."""
+    """Asks a merger to verify and buffer a contribution. It returns the norm, agreement and twin of `Fetched`."""
 
     sender: str
     entry: bytes
@@ -40,7 +40,7 @@ class DropRequest(NamedTuple):
 
 
 class MergeRequest(NamedTuple):
-    """Compute a `MergeResult`. The request names all inputs, because the merger may be new to the fragment."""
+    """Asks a merger for a fragment's next version. It names all inputs, as the merger may be new to the fragment."""
 
     round: int
     fragment: int
@@ -60,7 +60,7 @@ class InstallRequest(NamedTuple):
 
 
 class UploadRequest(NamedTuple):
-    """Upload lost blobs again. The result is whether the merger had the version."""
+    """Asks a merger to upload a version's lost blobs again. The result is whether it had the version."""
 
     claims: dict[Part, Claim]
     only: list[Part] | None
@@ -81,7 +81,7 @@ class Heartbeat(NamedTuple):
 
 
 class Leaving(NamedTuple):
-    """The merger is shutting down."""
+    """A merger's message to the synchronizer that it is shutting down."""
 
 
 class Reply(NamedTuple):

@@ -48,6 +48,8 @@ class _Waiting(NamedTuple):
 
 
 class Roster:
+    """The synchronizer's registry of merger processes, which assigns them fragments and sends them requests."""
+
     def __init__(self, context: Context) -> None:
         self._context = context
         self.sizes: Sequence[int] = ()  # parameters per fragment
@@ -66,7 +68,6 @@ class Roster:
 
     @property
     def trouble(self) -> Finding | None:
-        """The finding about recently lost mergers, if any."""
         now = time.monotonic()
         self._missed = {name: until for name, until in self._missed.items() if now < until}
         if not self._missed:
@@ -74,7 +75,6 @@ class Roster:
         return findings.lost_merger(sorted(self._missed), len(self._seen_at))
 
     async def begin(self) -> None:
-        """Discover the live mergers and start listening."""
         context = self._context
         cursor, reports = await context.persist(self._recent_reports, "discover mergers")
         reader = StreamReader()
@@ -105,7 +105,6 @@ class Roster:
         return None
 
     def notify(self, fragment: int, request: Request) -> None:
-        """Send a request that needs no reply."""
         name = self._places.get(fragment)
         if name is not None:
             self._context.spawn(self._send(name, 0, request), "tell a merger")
@@ -217,7 +216,6 @@ class Roster:
         return loads
 
     def _place(self, fragment: int) -> str | None:
-        """Return a fragment's merger, assigning the least loaded one if it has none."""
         if fragment not in self._places and self._seen_at:
             loads = self._loads()
             self._places[fragment] = min(loads, key=lambda name: (loads[name], name))

@@ -31,7 +31,7 @@ ITEM_TIME_SMOOTHING = 0.1  # smoothing factor of the time per item
 
 @dataclass
 class _Open:
-    """A range with items left."""
+    """A leased range of the dataset that still has items to train on."""
 
     lease: Lease
     position: int
@@ -59,7 +59,7 @@ class JobRequest:
 
 @dataclass(eq=False, repr=False)
 class DataFeed:
-    """Thread-safe. One per worker; `restart` for every incarnation."""
+    """A worker's thread-safe queue of leased dataset ranges. Call `restart` for every incarnation."""
 
     items: int
     fingerprint: str
@@ -90,7 +90,6 @@ class DataFeed:
             self.refusal = None
 
     def drop(self) -> None:
-        """Drop all ranges at the end of an incarnation."""
         self.restart(self.ledger)
 
     def take(self, leases: Iterable[Lease], *, exhausted: bool = False, refused: str = "") -> None:
@@ -119,7 +118,6 @@ class DataFeed:
 
     @property
     def wanted(self) -> int:
-        """How many ranges to ask for."""
         with self._changed:
             if self.refusal is not None:
                 return 0
@@ -236,7 +234,7 @@ REPEAT_IDLE_HEARTBEATS = 10.0  # when all data is assigned, the run remembers th
 
 
 class RangeRequests:
-    """Asks for ranges on behalf of one process. Nothing is asked for before `use`."""
+    """Asks the run for ranges of the dataset on behalf of one worker. Nothing is asked for before `use`."""
 
     def __init__(self) -> None:
         self.feed: DataFeed | None = None
@@ -248,14 +246,12 @@ class RangeRequests:
         self.begin(ledger)
 
     def begin(self, ledger: Ledger) -> None:
-        """Start requesting for a new incarnation or feed."""
         if self.feed is not None:
             self.feed.restart(ledger)
             self._wakeup.set()
             self._wake.set()
 
     def end(self) -> None:
-        """Drop the ranges of an incarnation that has ended."""
         if self.feed is not None:
             self.feed.drop()
 
@@ -265,7 +261,6 @@ class RangeRequests:
             call_soon(self.wake)
 
     def wake(self) -> None:
-        """Wake the request loop."""
         self._wake.set()
 
     def answered(self, message: messages.Leases) -> None:

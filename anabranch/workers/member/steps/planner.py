@@ -25,7 +25,7 @@ MAX_OWED = 8  # steps of the recipe that later strides make up for
 
 
 class StepPlanner:
-    """Used by the training thread only."""
+    """Chooses the items of a worker's next step, and estimates the job's progress, in the training thread only."""
 
     def __init__(
         self, feed: DataFeed, sizes: StepSizes, status: Callable[[], JobStatus | None], incarnation: Callable[[], int]
@@ -174,7 +174,6 @@ class StepPlanner:
         return size
 
     def begin(self, items: Items) -> float:
-        """Begin a step, and return its `boost`."""
         self._step = self._gain * items.indices.size
         self.stride = self._next_stride(items.indices.size)
         self.feed.deliver(items)

@@ -22,7 +22,7 @@ STEPS_UNTIL_NEW_SHAPE = 6  # steps for which the part must ask for a further sha
 
 
 class ShapeDemand:
-    """Tells when a shape has been wanted for long enough to be worth its compilation."""
+    """Tells when a new micro-batch size has been wanted for long enough to be worth compiling the model for it."""
 
     def __init__(self) -> None:
         self._shape = 0
@@ -41,7 +41,7 @@ class ShapeDemand:
 
 
 class Shapes:
-    """All sizes are items, summed over the worker's ranks."""
+    """Chooses the few micro-batch sizes that a worker trains with. Sizes are items, summed over its ranks."""
 
     def __init__(self, least: int, grain: int, micro: int) -> None:
         self.known = {micro}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class StepCost:
-    """The time for b items is in proportion to `overhead + b`.
+    """A model of a step's time by its batch size: the time for b items is in proportion to `overhead + b`.
 
     If 32 items take 1.5 times as long as 16, the overhead is 16 items, and 8 items take half as long as 32.
 

@@ -49,7 +49,7 @@ class _Trial:
 
 
 class StepSizes:
-    """All sizes are items per optimizer step, summed over the worker's ranks."""
+    """Measures a worker's speed and its smallest efficient step. Sizes are items per step, summed over its ranks."""
 
     def __init__(self, least: int, most: int, grain: int, micro: int) -> None:
         """`least` is the smallest safe step. Sizes up to `micro` are tried; `micro = least` turns trials off."""

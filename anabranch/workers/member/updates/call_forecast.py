@@ -16,7 +16,7 @@ STEPS_KEPT = 4
 
 
 class CallForecast:
-    """Tracks all calls, including those addressed to other workers."""
+    """Predicts which fragments the synchronizer will ask for next, from its past calls to any worker."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock

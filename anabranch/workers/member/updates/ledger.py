@@ -22,7 +22,7 @@ from anabranch.queue.protocol.messages import OUTCOMES_KEPT, Figures, Lease, Out
 
 
 class _Sent(NamedTuple):
-    """A contribution on a base that was overwritten, without an outcome."""
+    """The tokens of a contribution that still awaits its outcome, although its base was overwritten."""
 
     first: int  # tokens processed before this contribution
     tokens: int
@@ -40,7 +40,7 @@ class _Push:
 
 @dataclass
 class _FragmentAccount:
-    """One fragment's base, the work on it, and the contributions that have no outcome yet."""
+    """A worker's token account for one fragment: its base version, the work on it, and pending contributions."""
 
     version: int = -1  # adopted; -1: none
     tokens: int = 0  # whose effect is in the parameters and not in the base
@@ -60,12 +60,10 @@ class _FragmentAccount:
 
     @property
     def pushed_tokens(self) -> int:
-        """Tokens in the parameters that were already pushed."""
         return sum(push.tokens for push in self.pushes.values() if push.is_in_parameters)
 
     @property
     def unpushed(self) -> int:
-        """Tokens in the parameters that were not pushed."""
         return self.tokens - self.pushed_tokens
 
     @property
@@ -74,7 +72,6 @@ class _FragmentAccount:
 
     @property
     def awaits_outcome(self) -> bool:
-        """Whether a contribution on this version was sent and has no outcome yet."""
         return self.sent > 0 and self.settled is None
 
     @property
@@ -142,7 +139,7 @@ class _FragmentAccount:
 
 @dataclass
 class _Lease:
-    """A data range as it is worked through; positions count from the range's own start."""
+    """A worker's progress through a leased range of the dataset. Positions count from the range's own start."""
 
     start: int
     stop: int
@@ -248,12 +245,10 @@ class Ledger:
             return self._accounts[fragment].version
 
     def tokens_since_base(self, fragment: int) -> int:
-        """How many tokens have changed the fragment since its base."""
         with self._lock:
             return self._accounts[fragment].tokens
 
     def max_tokens_since_base(self) -> int:
-        """The largest `tokens_since_base` of any fragment."""
         with self._lock:
             return max(account.tokens for account in self._accounts)
 
@@ -271,12 +266,10 @@ class Ledger:
             )
 
     def nothing_sent(self, fragment: int) -> bool:
-        """Whether nothing was sent on the fragment's present base."""
         with self._lock:
             return self._accounts[fragment].sent == 0
 
     def unsettled_bases(self, fragment: int) -> list[int]:
-        """Bases of contributions without an outcome."""
         with self._lock:
             account = self._accounts[fragment]
             bases = list(account.in_flight)
@@ -285,7 +278,6 @@ class Ledger:
             return bases + [push.base for push in account.unsettled]
 
     def known_outcomes(self, fragment: int, *, pushed: bool = False) -> list[Outcome]:
-        """Return the recent outcomes of answers, or of pushed updates."""
         with self._lock:
             account = self._accounts[fragment]
             return list(account.push_outcomes if pushed else account.answer_outcomes)
@@ -322,7 +314,6 @@ class Ledger:
             return UnmergedWork(account.version, tokens, steps, figures, account.last_push, self._mean_boost(steps))
 
     def unpushed_tokens(self, fragment: int) -> int:
-        """Count the tokens in the parameters that were not pushed."""
         with self._lock:
             return self._accounts[fragment].unpushed
 

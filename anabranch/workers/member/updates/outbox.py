@@ -37,7 +37,7 @@ class _Sent(NamedTuple):
 
 @dataclass(eq=False, repr=False)
 class Outbox:
-    """Sends one item at a time, in order. On a slow link, only each fragment's newest contribution stays queued.
+    """Uploads a worker's contributions one at a time, in order. On a slow link, only each fragment's newest waits.
 
     Only the I/O thread uses it, while `run` is running. `submit` queues a contribution. `_upload` stores its
     payload, and `_announce` posts the message that refers to it, during the next upload. `settle` records the run's
@@ -80,7 +80,6 @@ class Outbox:
         self._waiting[item.fragment] = item
 
     async def run(self) -> None:
-        """Send and refresh until cancelled."""
         async with compat.TaskGroup() as tasks:
             tasks.create_task(self._refresh(), name="outbox: refresh payloads")
             tasks.create_task(self._post_in_order(), name="outbox: post messages")

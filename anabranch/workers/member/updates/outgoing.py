@@ -17,14 +17,14 @@ from anabranch.workers.member.versions.adoption import ComingDelta, Float32
 
 @dataclass(frozen=True)
 class ComingBytes:
-    """A Δ of `size` elements that its store has already encoded, possibly on a device."""
+    """A future for the bytes of an update (Δ) of `size` elements, which its store has encoded, maybe on a device."""
 
     size: int
     wait: Callable[[], memoryview]
 
 
 class EncodedDelta:
-    """One Δ, flat float32 [size], and its bytes. Each is computed once, by whichever thread needs it first."""
+    """An update (Δ) as flat float32 and as bytes. Each is computed once, by whichever thread needs it first."""
 
     def __init__(self, codec: Codec, delta: Float32 | ComingDelta | ComingBytes, exact: int = 0) -> None:
         """Take ownership of `delta`. See `encode` for `exact`."""
@@ -77,7 +77,7 @@ def finite(loss: float | None) -> float | None:
 
 @dataclass(frozen=True)
 class Outgoing:
-    """A contribution for the I/O thread. `round` is 0 for pushed updates and last contributions.
+    """A worker's update, queued for upload by the I/O thread. `round` is 0 for pushed and last contributions.
 
     `needed_again` means that adoption will need the decoded Δ. `kept` retains the bytes for a resend.
     """
@@ -103,7 +103,6 @@ class Outgoing:
         return scaled(encoded.codec, data, encoded.size, encoded.exact, 1 / boost, self.exact_weights)
 
     def message(self, incarnation: int, claim: messages.Claim) -> messages.Contribution:
-        """Build the message for the uploaded payload `claim`."""
         done = self.snapshot
         return messages.Contribution(
             incarnation=incarnation,
@@ -123,7 +122,7 @@ class Outgoing:
 
 @dataclass(frozen=True)
 class DeclinedCall:
-    """A call that cannot be answered."""
+    """A worker's refusal of the synchronizer's call for an update, with its reason."""
 
     call: messages.Call
     reason: str

@@ -11,7 +11,7 @@ from anabranch.workers.member.updates.outgoing import EncodedDelta
 
 @dataclass(frozen=True)
 class PackedVersion:
-    """A verified, undecoded version, and the int4 differences that led to it from the version with digest `since`."""
+    """A fragment's verified, undecoded weights, with the int4 differences from the version with digest `since`."""
 
     data: memoryview
     digest: bytes
@@ -27,7 +27,7 @@ class PackedVersion:
 
 
 class PackedParameters(ABC):
-    """Extends a `ParameterStore`. Each method gives the same bits as its float32 counterpart."""
+    """A `ParameterStore` extension for quantized data. Each method gives the same bits as its float32 counterpart."""
 
     packs = True  # false if the store must be used through its float32 methods after all
 

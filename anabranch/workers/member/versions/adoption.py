@@ -34,7 +34,7 @@ Float32 = NDArray[np.float32]
 
 @dataclass(frozen=True)
 class ComingDelta:
-    """A Δ that is still being gathered from other ranks."""
+    """A future for an update (Δ) that is still being gathered from other ranks."""
 
     size: int
     wait: Callable[[], Float32]
@@ -78,7 +78,7 @@ class ParameterStore(Protocol):
 
 
 class Adoption(Protocol):
-    """How a new version enters the live parameters."""
+    """A policy for applying a new version of the global weights to a worker's live parameters."""
 
     keeps: ClassVar[bool]  # whether unmerged work stays in the parameters
 
@@ -90,7 +90,7 @@ class Adoption(Protocol):
 
 
 class Overwrite:
-    """Decoupled DiLoCo, α = 0."""
+    """The adoption policy that replaces the local weights with the global ones (Decoupled DiLoCo, α = 0)."""
 
     keeps: ClassVar[bool] = False
 
@@ -102,7 +102,7 @@ class Overwrite:
 
 @dataclass(frozen=True)
 class Blend:
-    """Streaming DiLoCo: `alpha` is the share of the live parameters that stays."""
+    """The adoption policy that mixes global and local weights, keeping `alpha` of the local (Streaming DiLoCo)."""
 
     keeps: ClassVar[bool] = True
     alpha: float = 0.5
@@ -115,7 +115,7 @@ class Blend:
 
 @dataclass(frozen=True)
 class Rebase:
-    """Carries unmerged work over to the new base, if its fraction is at least `above`."""
+    """The adoption policy that adds unmerged work to the new global weights, if its fraction is at least `above`."""
 
     keeps: ClassVar[bool] = True
     above: float = 0.0

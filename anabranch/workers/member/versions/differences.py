@@ -20,7 +20,7 @@ log = logging.getLogger("anabranch.worker")
 
 @dataclass(frozen=True)
 class HeldVersion:
-    """An encoded version, kept as the base for later differences."""
+    """A fragment's encoded global weights, which a worker keeps so that it can download only later differences."""
 
     record: FragmentRecord
     data: memoryview

@@ -37,7 +37,7 @@ MISSING_RETRY_S = 0.25  # retry delay when the current version's blob is missing
 
 @dataclass(eq=False, repr=False)
 class Fetcher:
-    """Downloads, verifies and decodes the versions that an incarnation wants, in the I/O thread.
+    """Downloads, verifies and decodes new versions of the global weights for a worker, in the I/O thread.
 
     `want` starts a task for the fragment, unless the worker is deferred. That task gets the bytes in `_fetch`, turns
     them into weights with `decoded`, and passes them to the `Learner` with `hand_over`.
@@ -97,7 +97,6 @@ class Fetcher:
             self._begin(fragment)
 
     async def done(self, within_s: float) -> None:
-        """Wait at most `within_s` for the running downloads."""
         if self._running:
             await asyncio.wait(self._running.values(), timeout=within_s)
 

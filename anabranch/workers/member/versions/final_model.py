@@ -49,7 +49,6 @@ T = TypeVar("T")
 
 
 def report_local_model(reason: str, level: int = logging.WARNING) -> None:
-    """Log why the worker does not end on the global model."""
     log.log(level, "the local model is not the run's global model (%s); use `anabranch export` to get that", reason)
 
 
@@ -87,7 +86,7 @@ def final_fragments(
 
 
 class _Reader:
-    """Keeps one set of connections during its block, since opening them takes a dozen round trips.
+    """Downloads the final global model over one set of connections, since opening them takes a dozen round trips.
 
     It has a thread of its own: the caller's may have an event loop already, as in a notebook.
     """

@@ -92,7 +92,7 @@ def smallest(weights: Float32, exact: int) -> tuple[memoryview, Codec]:
 
 @dataclass(eq=False, repr=False)
 class InitialUpload:
-    """One incarnation's offer of version 0."""
+    """Uploads a worker's weights as the run's initial model (version 0), and lets it train meanwhile."""
 
     connection: RunConnection
     record: RunRecord

@@ -20,7 +20,10 @@ POLL_S = 0.01
 
 @dataclass(eq=False, repr=False)
 class Leftovers:
-    """Changes nothing in the `fetcher`, which may still be running in the I/O thread."""
+    """The rounded global weights that a worker still holds after training, which shorten its last download.
+
+    It changes nothing in the `fetcher`, which may still be running in the I/O thread.
+    """
 
     fetcher: Fetcher
     broadcast: Broadcast  # continues where the worker stopped reading: its last merges follow its departure

@@ -38,7 +38,7 @@ Parts = Iterator[memoryview]
 
 @dataclass(frozen=True)
 class StateFragment:
-    """One fragment of a peer's state, for the training thread."""
+    """One fragment of a peer's optimizer state, downloaded for a warm start."""
 
     data: memoryview
     first: bool
@@ -65,7 +65,7 @@ def limit_bytes(fragments: Sequence[Fragment]) -> int:
 
 
 class WarmStart:
-    """One incarnation's side of warm starts, as a joiner and as a peer."""
+    """Fetches a peer's optimizer state when this worker joins, and serves its own to later joiners."""
 
     def __init__(
         self, connection: RunConnection, incarnation: int, post: Post, on_change: Callable[[], None], *, wished: bool
@@ -92,7 +92,6 @@ class WarmStart:
     # --- as a joiner --------------------------------------------------------------------------------------
 
     def receive(self, message: messages.SendState | messages.PeerState) -> None:
-        """Take a message about optimizer states from the broadcast."""
         match message:
             case messages.SendState(to=to) if to == self._incarnation:
                 self._asked.setdefault(message.incarnation, 0)
@@ -190,7 +189,6 @@ class WarmStart:
         self._work.put_nowait(state)
 
     async def serve(self) -> None:
-        """Answer state requests until cancelled."""
         while True:
             reason = await self._prepare()
             self._busy = False
