@@ -26,6 +26,7 @@ from anabranch.frontends.unchanged_loop.evidence.origins import (
     ended,
     kinds_of,
 )
+from anabranch.frontends.unchanged_loop.evidence.output_reads import OutputReads
 from anabranch.frontends.unchanged_loop.evidence.tracing import Tracer
 from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass
 from anabranch.frontends.unchanged_loop.patches.module_calls import Interceptor
@@ -59,6 +60,7 @@ class Examination:
         self.passes_gradients_on = False
         self.keeps_outputs = False
         self.modules = ModuleChecks(evidence)
+        self.output_reads = OutputReads()
         self._parameters = parameters
         self._origins = Origins(batch_size)
         self._tracer = Tracer(self._origins, evidence)
@@ -100,7 +102,8 @@ class Examination:
         self._observe()
 
     def _observe(self) -> None:
-        followers = [self._tracer.follow, *self._followers] if self.is_tracing else self._followers
+        own = [self._tracer.follow, self.output_reads.follow] if self.is_tracing else []
+        followers = [*own, *self._followers]
         self._tracer.may_wait = self.is_in_window
         observe_operations(following(self.evidence, *followers) if followers and self._is_open else None)
 
@@ -164,6 +167,7 @@ class Examination:
         is_checkpointed: bool = False,
     ) -> None:
         if self.is_tracing:
+            self.output_reads.note_use(inputs)
             self._tracer.on_call(token, inputs, outputs, nodes, is_checkpointed=is_checkpointed)
 
     def note_left(self, token: Interceptor, tensors: list[torch.Tensor]) -> None:

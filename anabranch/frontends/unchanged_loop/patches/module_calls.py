@@ -33,6 +33,7 @@ class Interceptor:
 
     Attributes:
         size: The number of the module's parameters, which stands for the cost of a call.
+        has_running_statistics: Whether a part of it, such as a batch norm, learns from each call.
         has_side_effects: Whether the script needs more from a call than its output, so that it must always run.
         hooks: The number of the script's forward hooks within the module, as of the last search.
         checked_hooks: Their number when a call was last watched for what they collect.
@@ -44,6 +45,7 @@ class Interceptor:
         self.module = weakref.ref(module)  # The script may delete a module to free its memory.
         self.compiled = vars(module).get(_SLOT)
         self.size = sum(parameter.numel() for parameter in module.parameters() if not is_lazy(parameter))
+        self.has_running_statistics = any(vars(inner).get("track_running_stats") for inner in module.modules())
         self.has_side_effects = False
         self.hooks = 0
         self.checked_hooks = 0
@@ -136,6 +138,16 @@ class ModuleCalls:
                 return self._on_call(token, module, partial(call, *args, **named), (args, named))
         finally:
             self.is_inside = False
+
+    def call_unseen(self, call: Callable[[], Any]) -> Any:
+        """Make a call that `on_call` has got earlier. Neither its inner modules nor its operations are reported."""
+        was_inside = self.is_inside
+        self.is_inside = True
+        try:
+            with unobserved():
+                return call()
+        finally:
+            self.is_inside = was_inside
 
     def _remove(self) -> None:
         self.end_search()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
@@ -16,6 +17,7 @@ from anabranch.frontends.unchanged_loop.evidence.state_reads import AttributeRol
 from anabranch.frontends.unchanged_loop.patches.module_calls import Interceptor
 from anabranch.frontends.unchanged_loop.repetition.call_results import BeforeCall, CallResult, cut_graphs
 from anabranch.frontends.unchanged_loop.repetition.draws import RandomStates
+from anabranch.frontends.unchanged_loop.repetition.omitted_outputs import OmittedOutputs
 from anabranch.frontends.unchanged_loop.repetition.other_data import OtherData
 from anabranch.frontends.unchanged_loop.repetition.recomputations import Recomputations
 from anabranch.frontends.unchanged_loop.repetition.recorded_calls import CallInputs, CallSignature, RecordedCall
@@ -111,7 +113,8 @@ class BatchCalls:
 
     # --- answers ------------------------------------------------------------------------------------------
 
-    def answer(self, call: ScriptCall) -> CallResult | None:
+    def answer(self, call: ScriptCall, run: Callable[[], Any]) -> CallResult | None:
+        """`run` makes the call after all, if the script reads an output that the record lacks."""
         token = call.token
         must_run = token.has_side_effects or token.hooks > token.checked_hooks
         recorded = None if must_run else self.take(call.inputs)
@@ -126,6 +129,9 @@ class BatchCalls:
         self._savings.note_repeated(token)
         self.recomputations.note_call(call.inputs.signature, recorded)
         result.apply(call.arguments, self._modules.attributes(token, AttributeRole.TALLY))
+        if recorded.omitted:
+            omitted = {place: outputs[place] for place in recorded.omitted}
+            OmittedOutputs(token, omitted, self._draws.undone()(run), self._examination).await_use()
         return result
 
     def note_answer(self, call: RecordedCall, inputs: list[torch.Tensor], outputs: list[torch.Tensor]) -> None:
@@ -164,6 +170,7 @@ class BatchCalls:
             return
         inputs = call.inputs.tensors
         self._examination.after_call(call.token, inputs, outputs, nodes, is_checkpointed=call.is_checkpointed)
+        self._examination.output_reads.watch(call.token, outputs)
         left = self._modules.left_by(call.token)
         self._examination.note_left(call.token, apart_from([*inputs, *outputs], left))
 
@@ -193,7 +200,18 @@ class BatchCalls:
             self.other_data.note_false_value(f"those of `{type(call.module).__name__}`")
         is_wanted = is_unchanged and not token.has_side_effects and (trains or inputs.are_known)
         self.records.note_outputs(inputs.signature, outputs)
-        token.failure = self.add(inputs, result, trains=trains, is_wanted=is_wanted)
+        omitted = self._omitted(call, result)
+        token.failure = self.add(inputs, result, trains=trains, is_wanted=is_wanted, omitted=omitted)
+
+    def _omitted(self, call: ScriptCall, result: CallResult) -> list[int]:
+        """Return the places of the outputs that need no record, because they are unread and can be computed later."""
+        examination = self._examination
+        token = call.token
+        has_effects = token.hooks or any(result.entries) or self._modules.attributes(token, *AttributeRole)
+        can_call_later = call.inputs.are_known and not (has_effects or token.has_running_statistics)
+        if not can_call_later or not examination.is_complete or examination.keeps_outputs:
+            return []
+        return examination.output_reads.unread_places(token, result.tensors)
 
     def _is_unchanged(self, call: ScriptCall, check: CallCheck, outputs: list[torch.Tensor], *, trains: bool) -> bool:
         token = call.token
@@ -215,7 +233,15 @@ class BatchCalls:
         if not (call.token.has_side_effects or self.passes) and self.records.has_seen(call.inputs.signature):
             self.other_data.note_miss()
 
-    def add(self, inputs: CallInputs, result: CallResult, *, trains: bool = True, is_wanted: bool = True) -> str:
+    def add(
+        self,
+        inputs: CallInputs,
+        result: CallResult,
+        *,
+        trains: bool = True,
+        is_wanted: bool = True,
+        omitted: Sequence[int] = (),
+    ) -> str:
         """Record a real call if a repetition may need it. Return why that has failed, or ""."""
         other_data = self.other_data
         key = self.records.note_call(inputs.signature)
@@ -231,7 +257,9 @@ class BatchCalls:
         state = self._draws.state()
         try:
             self.records.add(
-                RecordedCall(inputs, key, result, state, is_frozen=not trains, keeps_inputs=keeps_inputs)
+                RecordedCall(
+                    inputs, key, result, state, is_frozen=not trains, keeps_inputs=keeps_inputs, omitted=omitted
+                )
             )
         except Exception as error:  # An output may hold anything. Such a module just runs, which may cost little.
             return failure_of("recording an output", error)

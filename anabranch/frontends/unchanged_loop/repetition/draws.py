@@ -73,6 +73,15 @@ class RandomStates:
         accelerators = [module.get_rng_state(device) for module, device in self._accelerators]
         return RandomState(random.getstate(), np.random.get_state(), torch.get_rng_state(), accelerators)
 
+    @contextmanager
+    def undone(self) -> Iterator[None]:
+        """Undo the draws of the block."""
+        state = self.state()
+        try:
+            yield
+        finally:
+            self._set(state)
+
     def borrow(self, state: RandomState) -> bool:
         """Set this state until `give_back`, unless the common one is in force. Return whether it was set."""
         if self._is_own:

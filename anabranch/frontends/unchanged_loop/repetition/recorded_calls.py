@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import Enum
 from functools import cache, partial
 from typing import Any, NamedTuple
@@ -10,6 +11,7 @@ import numpy as np
 import torch
 from torch.utils._pytree import tree_leaves
 
+from anabranch.frontends.unchanged_loop.repetition.call_results import CallResult
 from anabranch.frontends.unchanged_loop.repetition.draws import RandomState
 from anabranch.frontends.unchanged_loop.structures import PLAIN, is_dense, tensors_in, with_tensors
 
@@ -63,6 +65,7 @@ class RecordedCall:
     Attributes:
         is_frozen: Whether the output is data, which the script may be preparing for a later batch.
         key: It is the same for the calls at the same place in different batches.
+        omitted: The places of the outputs whose values are not kept. A repetition gets zeros there.
         has_reached_loss: Whether the output was seen to reach a backward pass.
     """
 
@@ -70,28 +73,34 @@ class RecordedCall:
         self,
         inputs: CallInputs,
         key: int,
-        output: Any,
+        output: CallResult,
         random_state: RandomState,
         *,
         is_frozen: bool,
         keeps_inputs: bool,
+        omitted: Sequence[int],
     ) -> None:
         """Raises whatever `copy.deepcopy` does for an output that cannot be copied."""
         self.signature = inputs.signature
         self.random_state = random_state
         self.is_frozen = is_frozen
         self.key = key
+        self.omitted = omitted
         self.has_reached_loss = False
         self.bytes = 0
         self._originals: dict[int, tuple[torch.device, bool]] = {}  # the device, and whether it needs a gradient
-        self._output = with_tensors(output, self._keep)
+        unwanted = {id(output.tensors[place]) for place in omitted}
+        self._output = with_tensors(output, lambda one: self._keep(one, has_values=id(one) not in unwanted))
         self._inputs = [self._keep(tensor) for tensor in inputs.tensors] if keeps_inputs else None
 
-    def _keep(self, tensor: torch.Tensor) -> torch.Tensor:
-        is_tiny = tensor.numel() <= MAX_DEVICE_ELEMENTS
-        kept = _copied(tensor.detach(), tensor.device if is_tiny else torch.device("cpu"))
+    def _keep(self, tensor: torch.Tensor, *, has_values: bool = True) -> torch.Tensor:
+        if has_values:
+            is_tiny = tensor.numel() <= MAX_DEVICE_ELEMENTS
+            kept = _copied(tensor.detach(), tensor.device if is_tiny else torch.device("cpu"))
+            self.bytes += tensor.numel() * tensor.element_size()
+        else:
+            kept = tensor.new_zeros(()).expand(tensor.shape)
         self._originals[id(kept)] = (tensor.device, tensor.requires_grad)
-        self.bytes += tensor.numel() * tensor.element_size()
         return kept
 
     def has_inputs(self, inputs: CallInputs) -> bool:

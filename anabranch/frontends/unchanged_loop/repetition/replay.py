@@ -183,7 +183,7 @@ class Replay:
     # --- calls --------------------------------------------------------------------------------------------
 
     def _on_call(self, token: Interceptor, module: torch.nn.Module, call: Callable[[], Any], arguments: Any) -> Any:
-        running, output = self._eager_begin(token, module, arguments)
+        running, output = self._eager_begin(token, module, call, arguments)
         if running is None:
             return output
         if running.real is None or running.real.check is None:
@@ -194,7 +194,7 @@ class Replay:
         return output
 
     def _begin_call(
-        self, token: Interceptor, module: torch.nn.Module, arguments: Any
+        self, token: Interceptor, module: torch.nn.Module, run: Callable[[], Any], arguments: Any
     ) -> tuple[_RunningCall | None, Any]:
         """Return the call that must run, or else None and its recorded output."""
         is_trained = id(module) in self._trained
@@ -216,7 +216,7 @@ class Replay:
         with self._evidence.guarding(f"repeating `{type(module).__name__}`"):
             inputs = inputs_of(token, module.training, arguments)
             call = ScriptCall(token, module, arguments, inputs, is_trained, is_checkpointed)
-            result = self._calls.answer(call)
+            result = self._calls.answer(call, partial(self._modules.call_unseen, run))
             if result is not None:
                 self.repeated_calls += 1
                 self.has_answered_last = True
