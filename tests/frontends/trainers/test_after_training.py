@@ -152,7 +152,7 @@ def progress_in(checkpoint):
 def best_is_marked(monkeypatch):
     """The run's best weights are all 7."""
 
-    def load_best(result):
+    def load_best(result, step, load_own):
         for weight in result._model.parameters():
             torch.nn.init.constant_(weight, 7)
         return ""

@@ -266,7 +266,7 @@ def fail(*_, **__):
         "evidence.module_checks.ModuleState",
         "evidence.tracing.Tracer.on_call",
         "evidence.examination._are_indices",
-        "turns.draws.RandomStates.borrow",
+        "repetition.draws.RandomStates.borrow",
     ],
 )
 def test_a_failure_of_our_own_falls_back_and_says_why(stack, monkeypatch, capfd, part):
