@@ -63,7 +63,6 @@ class Restored:
 
     @property
     def tokens(self) -> int:
-        """Global tokens applied."""
         return int(self.manifest["tokens"])
 
 

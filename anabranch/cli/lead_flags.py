@@ -23,7 +23,7 @@ PagePort = Annotated[int, typer.Option(help="Port of the status page. 0 picks a 
 
 @dataclass(frozen=True)
 class LeadFlags:
-    """The command-line options that `up` and `orchestrator` share for running a synchronizer."""
+    """The command-line options that `up` and `synchronizer` share for running a synchronizer."""
 
     page_host: Annotated[
         str | None,

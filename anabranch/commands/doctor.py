@@ -328,7 +328,6 @@ def _memory(
     *,
     base: BaseCodec = "bf16",
 ) -> Check:
-    """Check the memory of the smallest of the `nodes` that share the payloads."""
     needed = memory_needed(spec, size, workers, step_s, base=base)
     limit = int(info.get("maxmemory", 0))
     message = f"{size:,} parameters and {count_text(workers, 'worker')} need up to {size_text(needed)}"

@@ -67,7 +67,6 @@ def is_weights(name: str) -> bool:
 
 
 def is_log(name: str) -> bool:
-    """Whether a file is named as logs are."""
     return _LOG.search(name) is not None
 
 

@@ -16,7 +16,6 @@ from typing import Any
 
 from anabranch.hook.options import files_seen
 from anabranch.identity.machine import MACHINE_OPTIONS, PATH, SCRIPT, is_location, short_digest
-from anabranch.identity.notebook_cells import notebook_code
 
 PARSED_BYTES = 1 << 20  # A package that is larger, such as a library's clone, is compared byte by byte.
 QUICKLY_PARSED_BYTES = 1 << 17  # This limit applies where every worker waits for the comparison.
@@ -24,6 +23,7 @@ QUICKLY_PARSED_BYTES = 1 << 17  # This limit applies where every worker waits fo
 _OUR_FOLDERS = (Path(__file__).parents[1], sysconfig.get_path("stdlib"))
 _OURS = (*(os.path.normcase(folder) + os.sep for folder in _OUR_FOLDERS), "<frozen")
 _OF_LIBRARIES = {"site-packages", "dist-packages", ".cache", "unsloth_compiled_cache"}
+CELL = "the running cell"
 
 
 @cache
@@ -188,3 +188,26 @@ def _imported_later(tree: ast.AST, name: str, file: Path) -> Iterator[tuple[str,
             for path in (f"{root.joinpath(*parts)}.py", str(root.joinpath(*parts, "__init__.py"))):
                 if is_project(path) and os.path.isfile(path):
                     yield ".".join(parts), path
+
+
+def notebook_code() -> dict[str, ast.AST]:
+    """Return the running cell, and the latest definition of each function and class, from IPython's history."""
+    shell = getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)()
+    found: dict[str, ast.AST] = {}
+    for text in getattr(getattr(shell, "history_manager", None), "input_hist_parsed", ()):
+        with suppress(SyntaxError, ValueError), warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            body = ast.parse(text).body
+            found |= {
+                statement.name: statement
+                for statement in body
+                if isinstance(statement, ast.FunctionDef | ast.ClassDef)
+            }
+            found[CELL] = ast.Module([statement for statement in body if not _connects(statement)], [])
+    return found
+
+
+def _connects(statement: ast.stmt) -> bool:
+    """Each machine may have its own arguments there."""
+    is_call = isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Call)
+    return is_call and ast.unparse(statement).startswith(("anabranch.connect(", "connect("))

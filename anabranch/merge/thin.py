@@ -79,7 +79,6 @@ def lift_stack(
 
 
 def _trained_rows(stack: Float32, theta: Sequence[Float32] | None) -> NDArray[np.bool_]:
-    """As in `matrices.py`."""
     squares = _row_products(stack, stack)
     trained: NDArray[np.bool_] = squares > QUIET**2 * squares.mean(axis=1, keepdims=True)
     if theta is not None:

@@ -5,7 +5,7 @@ import io
 import pytest
 
 from anabranch.launch.ssh.display.screen import Screen
-from anabranch.orchestrator.core.status.outlook import time_shares
+from anabranch.orchestrator.core.status.view import time_shares
 from anabranch.orchestrator.reporting.history import RunHistory
 from anabranch.queue.protocol.host import LaunchHeading, MachineState
 from anabranch.terminal.console import plain_console

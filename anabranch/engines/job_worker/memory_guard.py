@@ -175,7 +175,6 @@ class MemorySearch:
 
 
 def _has_compiled() -> bool:
-    """Whether `torch.compile` has made a graph in this process."""
     dynamo = sys.modules.get("torch._dynamo.utils")
     return dynamo is not None and dynamo.counters["stats"]["unique_graphs"] > 0
 

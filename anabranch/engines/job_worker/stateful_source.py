@@ -71,7 +71,6 @@ class StatefulSource(StreamSource):
         return batch
 
     def _read_first(self) -> Any:
-        """Begin a pass, and return its first batch."""
         state = DatasetState(self._plain.dataset)
         # An iterator shows no change when it is read.
         self._advanced.update(held.name for held in state.values if isinstance(held.value, Iterator))

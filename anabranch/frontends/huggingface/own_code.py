@@ -1,12 +1,17 @@
-"""Finds the places where a script's own code takes part in the `Trainer`'s loop."""
+"""Finds the places where a script's own code takes part in the `Trainer`'s loop, and checks its steps."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
+from anabranch.engines.job_worker.worker import JobWorker
+from anabranch.frontends.trainers import step_checks
 from anabranch.frontends.trainers.step_checks import is_plain_optimizer
+from anabranch.workers.common.patching import wrap
 
 #: The `Trainer`'s methods that only compute or load something. Any other may read the latest evaluation.
 _BLIND_METHODS = re.compile(r"__init__|compute_loss|prediction_step|create_\w+|_?get_\w+_(dataloader|sampler)")
@@ -41,3 +46,23 @@ def has_plain_steps(trainer: Any, optimizer: Any) -> bool:
     if not is_plain_optimizer(optimizer, is_of_library):
         return False
     return has_plain_methods(trainer) and not any(has_own_callback(trainer, event) for event in _EVENTS_OF_OWN_STEPS)
+
+
+def watch_steps(trainer: Any, worker: JobWorker, stack: ExitStack) -> None:
+    """Call this before `MicroSteps` wraps `training_step`, so that only real micro-batches are watched."""
+    if worker.stride_evidence is None:
+        return
+    if not has_plain_steps(trainer, worker.optimizer_step.optimizers[0]):
+        step_checks.explain(step_checks.OWN_CODE)
+        return
+    checks = step_checks.StepChecks(trainer.model, worker, worker.stride_evidence)
+
+    def training_step(original: Callable[..., Any], *args: Any, **named: Any) -> Any:
+        if not checks.count_batch():
+            return original(*args, **named)
+        with checks.watching():
+            loss = original(*args, **named)
+        checks.conclude(is_standard_model=worker.script.divisible is True)
+        return loss
+
+    wrap(stack, trainer, "training_step", training_step)

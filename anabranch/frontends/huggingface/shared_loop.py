@@ -23,10 +23,8 @@ from anabranch.errors import UsageError
 from anabranch.frontends.huggingface.checkpoints import TrainerCheckpoints
 from anabranch.frontends.huggingface.evaluation import Evaluations
 from anabranch.frontends.huggingface.micro_steps import MicroSteps
-from anabranch.frontends.huggingface.own_code import has_own_callback
-from anabranch.frontends.huggingface.step_effects import watch_steps
-from anabranch.frontends.huggingface.totals import Totals
-from anabranch.frontends.huggingface.training_log import TrainingLog
+from anabranch.frontends.huggingface.own_code import has_own_callback, watch_steps
+from anabranch.frontends.huggingface.training_log import Totals, TrainingLog
 from anabranch.frontends.huggingface.trl_generation import Generations
 from anabranch.workers.common.library_types import is_a
 from anabranch.workers.common.patching import replace, wrap

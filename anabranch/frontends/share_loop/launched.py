@@ -22,10 +22,9 @@ from anabranch.frontends.share_loop.guards.settings import SettingsGuard
 from anabranch.frontends.share_loop.guards.zipped import make_endless, partners
 from anabranch.frontends.share_loop.held_iterator import HeldIterator
 from anabranch.frontends.share_loop.interface import Loop
-from anabranch.frontends.share_loop.plan import LoopPlan, length_of
+from anabranch.frontends.share_loop.plan import LoopPlan, length_of, script_of
 from anabranch.frontends.share_loop.samples import preserved
 from anabranch.frontends.share_loop.schedules import Schedules
-from anabranch.frontends.share_loop.script import script_of
 from anabranch.frontends.share_loop.state.averages import WeightAverages
 from anabranch.frontends.share_loop.state.files import SavedFiles
 from anabranch.frontends.share_loop.state.inventory import TensorInventory

@@ -175,7 +175,6 @@ class CallbackBase:
             session.close(reason, contribute=contribute, final_s=self.final_s)
 
     def _let_go(self) -> Participation | None:
-        """Detach and return the session, for the caller to close."""
         self._heeding.close()
         session = self.session
         self.session = None

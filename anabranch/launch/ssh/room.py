@@ -45,7 +45,6 @@ class Staging:
         return self.top_of(name) / Project.nested(name)
 
     def check_room(self, sizes: Mapping[str, int]) -> None:
-        """Raises `NoRoomHere`."""
         needed: Counter[Path] = Counter()
         for name, size in sizes.items():
             needed[self.top_of(name)] += size

@@ -674,7 +674,6 @@ class State:
 
     @property
     def tokens(self) -> int:
-        """Global tokens applied, parameter-weighted."""
         total = sum(self.sizes)
         if not total:
             return 0

@@ -15,7 +15,6 @@ from anabranch.orchestrator.planning.facts import TOLERANCE, Situation
 def of_change(
     state: State, situation: Situation, old: CandidatePlan, new: CandidatePlan
 ) -> Iterator[tuple[str, str]]:
-    """Yield the kind and the text of each note."""
     gone = (old.shares.keys() - new.shares.keys()) & situation.workers.keys()
     if old.mode != "parts" and (hung := gone - state.ready):
         yield "spares", f"the others take over the {old.mode} of {_names(state, hung)}, which makes no steps"

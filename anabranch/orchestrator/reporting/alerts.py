@@ -74,7 +74,6 @@ class Alerts:
 
 
 def check_receiver(url: str) -> None:
-    """Raise `UsageError` unless the URL is HTTP or HTTPS."""
     if not url.startswith(("http://", "https://")):
         raise UsageError(f"--alert-url {url!r}: expected a URL that accepts a POST, such as https://host/path")
 

@@ -52,7 +52,6 @@ def _conditions(shown: StatusSnapshot) -> Values:
 
 
 def _each(key: str, part: str | None = None) -> Callable[[StatusSnapshot], Values]:
-    """Return a reader for one value per worker."""
 
     def read(shown: StatusSnapshot) -> Values:
         workers = [m for m in shown["members"] if m["role"] == "worker" and m["condition"] != "left"]

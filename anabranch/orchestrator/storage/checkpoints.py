@@ -305,7 +305,6 @@ class Checkpoints:
 
 
 def _put(create: Create, file: str, data: bytes) -> dict[str, Any]:
-    """Write one file; its entry in the manifest."""
     with create(file) as opened:
         sink = HashedSink(opened)
         sink.write(data)

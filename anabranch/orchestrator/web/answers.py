@@ -34,7 +34,6 @@ MAX_ITEMS = 1000  # members or events in one answer
 
 
 def current_status(synchronizer: Synchronizer) -> dict[str, Any]:
-    """Return the full status snapshot."""
     shared: dict[str, Any] = {
         "release": VERSION,
         "run": synchronizer.keys.run,

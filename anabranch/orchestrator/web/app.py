@@ -390,7 +390,6 @@ def _sse(event: str, data: bytes, identity: str) -> bytes:
 
 
 async def _settings(request: web.Request) -> web.Response:
-    """Return the mutable settings and their values."""
     core = request.app[SYNCHRONIZER].core
     return _json(core.state.spec.mutable() if core is not None else {})
 

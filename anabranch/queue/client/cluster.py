@@ -180,7 +180,6 @@ class Slot:
 
 @lru_cache(maxsize=256)
 def slot_of(url: RunUrl, payload_slot: int = 0) -> Slot:
-    """Return the process-wide `Slot`."""
     return Slot(url.run, url.hosts, payload_slot)
 
 

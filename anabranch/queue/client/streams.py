@@ -151,7 +151,6 @@ class StreamReader:
 
 
 def order(entry_id: bytes) -> tuple[int, int]:
-    """A sortable form of a stream id."""
     milliseconds, _, sequence = entry_id.partition(b"-")
     return int(milliseconds), int(sequence or 0)
 

@@ -176,7 +176,6 @@ class RedisBlobs:
     async def _store(
         self, keys: list[str], parts: list[memoryview], ttl_s: float, hashes: list[bytes] | None = None
     ) -> None:
-        """Upload the chunks and append their hashes to `hashes`."""
         ttl_ms = int(ttl_s * 1000)
 
         def job(number: int) -> wire.Job:
@@ -216,7 +215,6 @@ class RedisBlobs:
         return buffer
 
     async def _load(self, claim: Claim, buffer: memoryview, numbers: Sequence[int], keep_s: float) -> None:
-        """Download and verify these chunks of a blob."""
         chunks = list(
             zip(chunk_keys(self._keys, claim), _chunks(buffer, claim.chunk_bytes), claim.hashes, strict=True)
         )

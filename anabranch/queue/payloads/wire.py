@@ -259,7 +259,6 @@ class Wire:
 
     @property
     def node(self) -> Address | None:
-        """The connected address, or None."""
         if socket_of(self._connection) is None:
             return None
         return (self._connection.host, self._connection.port)

@@ -179,7 +179,6 @@ def _tool_call(call: Any) -> dict[str, Any]:
 
 
 def _is_text(value: Any) -> bool:
-    """Whether a value is a string, a number or a list of text parts."""
     if isinstance(value, list):
         return all(isinstance(part.get("text") if isinstance(part, dict) else part, str) for part in value)
     return isinstance(value, str | int | float) and value == value  # pandas writes missing values as NaN

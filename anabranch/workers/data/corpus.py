@@ -171,7 +171,6 @@ def load_corpus(
 def _records(
     files: Iterable[Path], limit_bytes: int, column: str, beyond: Beyond, encoding: str = ""
 ) -> Iterator[bytes]:
-    """Yield each text in the column, followed by a separator."""
     for path in files:
         if limit_bytes <= 0:
             beyond.add(path)

@@ -152,7 +152,6 @@ class _Folder:
         return folder
 
     def records(self) -> list[Path]:
-        """List the record files, including those in symlinked folders."""
         found = [path for path in (*self.known, *self.others) if path.suffix.lower() in RECORDS]
         if not found:
             raise UsageError(f"no record files in {self.root}: a column requires one of {' '.join(sorted(RECORDS))}")
@@ -186,7 +185,6 @@ class _Folder:
         return found
 
     def _log_files(self, found: list[Path], left: list[Path], tables: list[Path]) -> None:
-        """Log one warning about all skipped files."""
         if not _size(left):
             return
         kinds = Counter(

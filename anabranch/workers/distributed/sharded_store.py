@@ -365,7 +365,6 @@ class ShardedStore(PackedParameters):
         return self._layout
 
     def agree(self, hold: list[bool]) -> list[bool]:
-        """Combine the flags of all ranks with a logical AND."""
         flags = torch.tensor(hold, dtype=torch.uint8)
         self._ranks.together(lambda: dist.all_reduce(flags, dist.ReduceOp.MIN, group=self._ranks.group))
         return [bool(value) for value in flags.tolist()]

@@ -348,7 +348,6 @@ def _with_backbone(
 
 
 def _as_saved(tensors: Tensors, model: Any) -> Tensors:
-    """Convert to the tensor names of published models."""
     import torch
 
     try:

@@ -322,7 +322,6 @@ class Learner:
             return list(self._pushes.get(fragment, ()))
 
     def _adopt(self, version: NewVersion) -> list[int]:
-        """Apply a version, and return the changed fragments."""
         if self.holds(version.fragment, version.version, version.digest):
             return []  # read again after a gap: base and work stay
         held = self.ledger.version(version.fragment)

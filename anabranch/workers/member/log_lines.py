@@ -26,7 +26,6 @@ class Waiting:
 
     @property
     def due(self) -> bool:
-        """Whether `on` would log the current wait now."""
         now = time.monotonic()
         return now - self._since >= REPORT_AFTER_S and (
             self._logged_at < self._since or now - self._logged_at >= AGAIN_S
@@ -125,7 +124,6 @@ class MemberLog:
     def summary(
         self, ledger: Ledger | None, sizes: Sequence[int], bytes_sent: int, why: str, level: int = logging.INFO
     ) -> None:
-        """Log the final summary, at most once."""
         if self._summed:
             return
         self._summed = True

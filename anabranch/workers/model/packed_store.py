@@ -165,7 +165,6 @@ class PackedStore(TorchStore, PackedParameters):
         return values
 
     def _changes(self, fragment: int, device: torch.device) -> Iterator[tuple[slice, torch.Tensor]]:
-        """Yield each chunk of Δ in new memory."""
         cover = self._covers[fragment]
         if self._is_one_vector(fragment):
             values = self._joined_rounded(fragment)

@@ -109,7 +109,6 @@ def unwrapped(model: torch.nn.Module) -> torch.nn.Module:
 
 
 def is_sharded(tensor: torch.Tensor) -> bool:
-    """Whether the tensor is a DTensor."""
     tensors = sys.modules.get(_DTENSOR_MODULE)  # slow to import, and already loaded if a DTensor exists
     return tensors is not None and isinstance(tensor, tensors.DTensor)
 

@@ -314,7 +314,6 @@ class HFTask:
         return self.config.batch
 
     def dataset(self) -> TokenWindows | Conversations:
-        """The training tokens in windows of `context`, or conversations."""
         if self.config.chat:
             return self._conversations[0]
         return TokenWindows(self._tokens.train, self._window, self._tokens.fingerprint)

@@ -8,10 +8,9 @@ import pytest
 import torch
 from torch import nn
 
-from anabranch.frontends.unchanged_loop.past import budget
-from anabranch.frontends.unchanged_loop.past.budget import DownloadBudget
 from anabranch.frontends.unchanged_loop.past.copies import find_copies
 from anabranch.frontends.unchanged_loop.past.exchange import Wanted, best_holders
+from anabranch.frontends.unchanged_loop.past.retracing import MAX_S, DownloadBudget
 from anabranch.hook import marks
 from anabranch.queue.protocol.keys import SYNCHRONIZER
 
@@ -152,6 +151,6 @@ def test_a_worker_that_joins_in_epoch_50_arrives_within_its_budget(download_s, e
         downloads.count_download(advance)
         job += advance
         fetched.append(pauses[0])
-    assert (len(fetched) - 1) * download_s <= budget.MAX_S
+    assert (len(fetched) - 1) * download_s <= MAX_S
     assert fetched[-1] > 0.9 * job
     assert (fetched == list(range(0, job, 100))) == gets_all

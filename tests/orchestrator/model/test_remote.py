@@ -21,8 +21,7 @@ from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.model.remote import process as processes
 from anabranch.orchestrator.model.remote import protocol
 from anabranch.orchestrator.model.remote import roster as rosters
-from anabranch.orchestrator.model.remote.handler import RequestHandler
-from anabranch.orchestrator.model.remote.process import MergerProcess
+from anabranch.orchestrator.model.remote.process import MergerProcess, RequestHandler
 from anabranch.orchestrator.model.remote.protocol import FIELD
 from anabranch.orchestrator.model.remote.roster import Roster
 from anabranch.orchestrator.model.version import ModelVersions, Version

@@ -20,7 +20,7 @@ from anabranch.model import Float32
 from anabranch.orchestrator.core.rounds.grace import RoundTimes
 from anabranch.orchestrator.core.state import DataQueue, JobState, TextSample
 from anabranch.orchestrator.core.status import diagnosis, goodput
-from anabranch.orchestrator.core.status.outlook import time_shares
+from anabranch.orchestrator.core.status.view import time_shares
 from anabranch.orchestrator.options import PageOptions
 from anabranch.orchestrator.reporting import history
 from anabranch.orchestrator.web import answers

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 import anabranch
 from anabranch.errors import UsageError
 from anabranch.queue.protocol.messages import JobRecipe, JobStatus
-from anabranch.workers.session.recovery import Recovery
+from anabranch.workers.session.boundary import Recovery
 from tests.support.harness import bench
 from tests.support.training.sessions import spec_of
 

@@ -56,7 +56,6 @@ class OperationEffects(NamedTuple):
 
 
 def following(evidence: Evidence, *followers: Callable[[OperationEffects], None]) -> OnOperation:
-    """Return an observer that tells the followers of each operation."""
 
     def on_operation(function: Any, args: Sequence[Any], named: dict[str, Any], result: Any) -> None:
         name = getattr(function, "__name__", KERNEL)

@@ -17,7 +17,7 @@ from anabranch.frontends.unchanged_loop.membership.course import Course
 from anabranch.frontends.unchanged_loop.membership.pauses import Pauses
 from anabranch.frontends.unchanged_loop.membership.tracked_job import TrackedLoop
 from anabranch.frontends.unchanged_loop.states import TrackedBatch
-from anabranch.frontends.unchanged_loop.tracking.interruptions import Interruptions
+from anabranch.frontends.unchanged_loop.tracking.failures import Interruptions
 from anabranch.hook.brief import brief_run
 from anabranch.hook.options import ask_to_start_again, note_about_files, note_lead, note_unfinished
 from anabranch.hook.trackers.runs import script_runs

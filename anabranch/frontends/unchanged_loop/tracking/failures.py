@@ -1,21 +1,25 @@
-"""Finds out at the exit of Python whether the script has failed, since the exit status is not known there."""
+"""Tells whether an exiting script has failed or was interrupted, in which case the job goes on for the others."""
 
 from __future__ import annotations
 
+import signal
 import sys
 import threading
 from contextlib import ExitStack
 from functools import wraps
+from types import FrameType
 from typing import Any, NoReturn
 
 import torch
 
 from anabranch.errors import AnabranchError
+from anabranch.frontends.unchanged_loop.patches.eager import is_in_backward
+from anabranch.workers.common.notice import ShutdownNotice
 from anabranch.workers.common.patching import replace
 
 
 class ScriptFailures:
-    """Finds out at Python's exit whether the script has failed.
+    """Finds out at Python's exit whether the script has failed, since the exit status is not known there.
 
     Construct it early, because `sys.exit(main())` looks the function up before `main` runs.
     """
@@ -57,3 +61,37 @@ class ScriptFailures:
         if self._exits_with_error or training_thread in self._failed_threads:
             return "the script has failed"
         return ""
+
+
+class Interruptions:
+    """Records the signals that a script gets, until `stack` closes. The script's own handlers still run."""
+
+    def __init__(self, notice: ShutdownNotice, stack: ExitStack) -> None:
+        self._notice = notice
+        self._stack: ExitStack | None = stack  # until it watches
+        self.watch()
+
+    def watch(self) -> None:
+        """Autograd's thread cannot set a handler, so call this again after a backward pass that has begun the job."""
+        stack = self._stack
+        if stack is None or is_in_backward():
+            return
+        self._stack = None
+        stack.enter_context(self._notice.watching())
+        is_main = threading.current_thread() is threading.main_thread()
+        if is_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            signal.signal(signal.SIGINT, self._interrupt)  # A script may catch `KeyboardInterrupt`, and exit with 0.
+            stack.callback(self._restore_interrupt)
+
+    def _interrupt(self, number: int, frame: FrameType | None) -> None:
+        self._notice.received = self._notice.received or number
+        signal.default_int_handler(number, frame)
+
+    def _restore_interrupt(self) -> None:
+        is_main = threading.current_thread() is threading.main_thread()
+        if is_main and signal.getsignal(signal.SIGINT) == self._interrupt:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+
+    @property
+    def signal_name(self) -> str | None:
+        return self._notice.signal_name

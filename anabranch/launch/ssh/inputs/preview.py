@@ -21,7 +21,6 @@ from anabranch.launch.ssh.remote.folder import ancestry
 def proposal_lines(
     root: Path, machines: Collection[str], paths: Collection[NamedPath], variables: Collection[str]
 ) -> list[str]:
-    """Show each path with its size and with the file that names it."""
     sections = {
         f"the script seems to need these too. They would go to {', '.join(machines)}, and what it adds to them would "
         "come back:": [

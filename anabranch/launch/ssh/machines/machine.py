@@ -80,7 +80,6 @@ class Machine:
 
     @property
     def store(self) -> str:
-        """The folder of `remote/store.py`."""
         return f"{self.facts.folder}/{store.FOLDER}"
 
     @property
@@ -250,6 +249,5 @@ class Machine:
         await self._stack.aclose()
 
     async def call_remote(self, action: str, module: str = folder.__name__, **arguments: Any) -> Any:
-        """Call a function of a module in `remote/`."""
         command = f"{self.installation.command(module)} {action}"
         return json.loads(last_line(await self.shell.run(command, json.dumps(arguments).encode())))

@@ -73,7 +73,6 @@ class FileVersion(BaseModel):
 
 
 def versions_of(worker: str, described: Mapping[str, dict[str, Any]]) -> dict[str, FileVersion]:
-    """Date the files that a worker has just described."""
     now = time.time()
     files = {name: WrittenFile(**fields) for name, fields in described.items()}
     return {

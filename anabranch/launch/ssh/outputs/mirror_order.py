@@ -75,7 +75,6 @@ def superseded(deleted: Mapping[str, WrittenFile], files: Mapping[str, WrittenFi
 
 
 def common_folder(names: Collection[str]) -> str:
-    """Return the deepest folder that has all these files, or ""."""
     if len({os.path.isabs(name) for name in names}) > 1:
         return ""
     return os.path.commonpath([os.path.dirname(name) for name in names])

@@ -196,7 +196,6 @@ class _Choice:
         return True
 
     def _applies(self, line: str) -> bool:
-        """Whether a requirement is meant for the local platform."""
         with suppress(InvalidRequirement):
             marker = Requirement(line.partition(" --")[0]).marker
             return marker is None or marker.evaluate(self._local_env.markers)

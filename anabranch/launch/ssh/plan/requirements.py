@@ -55,7 +55,6 @@ def table_of(file: Path) -> dict[str, Any]:
 
 
 def read(file: Path) -> Requirements:
-    """Read a requirements file, with the files that it includes."""
     found = Requirements()
     for line, is_limit in _lines(file, (), is_limit=False):
         editable = _EDITABLE.match(line)

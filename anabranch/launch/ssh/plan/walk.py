@@ -155,7 +155,6 @@ class Walk:
             project.named.append(name)
 
     def _take_files(self, folder: Path, names: list[str], *, may_be_secret: bool = False) -> None:
-        """Add these files of a folder, apart from those with a secret."""
         project = self._project
         prefix = f"{folder}/"
         shown = prefix.removeprefix(f"{self._root}/")

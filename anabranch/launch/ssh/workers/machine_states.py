@@ -48,7 +48,6 @@ class MachineStates:
         awaits_model: bool = False,
         host_on: str = "",
     ) -> list[MachineState]:
-        """Return the state of each machine. `joined` has the activity of each worker that is in the run."""
         now = time.monotonic()
         states = []
         for machine in machines:

@@ -11,7 +11,7 @@ from anabranch.orchestrator.core import evaluations
 from anabranch.orchestrator.core.ledger import weighted
 from anabranch.orchestrator.core.rounds import eligibility, link_waits, short_interval, standstill
 from anabranch.orchestrator.core.state import Departed, Member, State
-from anabranch.orchestrator.core.status import data_findings, goodput, job_findings
+from anabranch.orchestrator.core.status import data_findings, goodput
 from anabranch.orchestrator.core.status.findings import FINISHED, JOIN_WITH_SCRIPT, KINDS, Finding, several
 from anabranch.spec import SYNTHETIC, TaskSpec
 
@@ -25,6 +25,24 @@ LOSS_RISE = 0.1  # relative rise over the best held-out loss, reported after `RI
 RISEN_LOSSES = 3
 IDLE_SPANS = 4  # sync periods without an outcome before missing work is reported
 TRAINING = "training"
+
+
+def rare_merges(state: State, now: float) -> Finding | None:
+    """Report a drift that the plan has not prevented, as when the user's settings allow no spares."""
+    job = state.job
+    if job is None or job.stage != "training" or not state.plan.drifts or state.merges < len(state.fragments):
+        return None
+    length = "" if job.recipe.is_unchanged_loop else f", in a job of {job.recipe.steps:,} steps"
+    if state.spec.rounds.adaptive:
+        rounds = ""
+    else:
+        rounds = "lower rounds.inner_steps, "
+    return Finding(
+        "rare merges",
+        f"the model may end worse than on one machine: {len(job.batches)} workers merge only every "
+        f"{state.real_inner_steps:,} steps{length}",
+        f"{rounds}use fewer workers or faster links, or train fewer parameters",
+    )
 
 
 def findings(state: State, now: float) -> list[Finding]:
@@ -514,7 +532,7 @@ _CHECKS: tuple[Callable[[State, float], Finding | None], ...] = (
     data_findings.disagreeing_workers,
     _wasted_work,
     _slow_network,
-    job_findings.rare_merges,
+    rare_merges,
     _unbalanced_ledger,
     _stuck_worker,
     _slow_steps,

@@ -12,7 +12,7 @@ from anabranch.orchestrator.core.ledger import weighted
 from anabranch.orchestrator.core.members import deferral, distance
 from anabranch.orchestrator.core.rounds import eligibility
 from anabranch.orchestrator.core.state import Departed, Earlier, JobState, Member, Round, State
-from anabranch.orchestrator.core.status import diagnosis, goodput, outlook
+from anabranch.orchestrator.core.status import diagnosis, goodput
 from anabranch.queue.protocol.messages import DATASET_SIZE, MAX_LOGGED
 
 _PHASES = {"overtime": "grace", "short": "collecting"}  # simplified round stages
@@ -23,6 +23,17 @@ LEDGER = ("processed", "applied", "rejected", "discarded", "lost", "pending")
 CLOSED = ("all arrived", "grace expired", "abandoned")
 _OF_A_SPARE = ("live", "deferred", "waits for a merge", "out of data", "joining", "evaluating")
 _FINE = ("live", "deferred", "waits for a merge", "out of data", "joining", "leaving", "left", "evaluating")
+MIN_SHARE = 0.005  # A smaller one would be shown as 0 %.
+
+#: The planner's causes whose names need more words.
+_WORDS = {
+    "division": "dividing the work",
+    "further batches": "extra batches",
+    "synchronization": "handling updates",
+    "waiting": "waiting for merges",
+    "end": "the final merge",
+    "unexplained": "other",
+}
 
 
 def view(state: State, now: float) -> dict[str, Any]:
@@ -62,7 +73,6 @@ def view(state: State, now: float) -> dict[str, Any]:
 
 
 def quorum_line(state: State, round_: Round) -> str | None:
-    """`quorum 1/2` while a round is below its quorum, else None."""
     arrived = len(eligibility.counting(state.fragments[round_.fragment], state))
     quorum = eligibility.quorum_of(round_, state)
     if arrived < quorum:
@@ -234,8 +244,8 @@ def _job(state: State) -> dict[str, Any] | None:
         "stage": job.stage,
         "step": step if recipe.is_of_a_script else None,
         "steps": recipe.steps or None,
-        "expected_steps": outlook.expected_steps(state, step) if job.stage == "training" else None,
-        "time_shares": outlook.time_shares(state.plan.seconds),
+        "expected_steps": expected_steps(state, step) if job.stage == "training" else None,
+        "time_shares": time_shares(state.plan.seconds),
         "batch": recipe.batch,
         "batches": {members[number].name: part for number, part in job.batches.items() if number in members},
         "spares": [members[number].name for number in job.spares if number in members],
@@ -317,3 +327,20 @@ def ledger_rows(snapshot: dict[str, Any]) -> list[dict[str, Any]]:
             for column in columns:
                 row[column] += item.get(column, 0.0)
     return [rows[name] for name in sorted(rows)]
+
+
+def expected_steps(state: State, step: int) -> int | None:
+    """Return the batch at which an unchanged loop says that it will end, unless it has passed that."""
+    capacities = [member.capacity for member in state.members.values() if member.live]
+    end = max((one.pace.revealed_batches for one in capacities if one and one.pace), default=0)
+    return end if end > step else None
+
+
+def time_shares(seconds: dict[str, float]) -> list[dict[str, Any]]:
+    """Divide a plan's time by cause, the largest first. A job that beats its forecast has a negative cause."""
+    total = sum(max(0.0, part) for part in seconds.values())
+    return [
+        {"cause": cause, "words": _WORDS.get(cause, cause), "share": part / total}
+        for cause, part in sorted(seconds.items(), key=lambda item: -item[1])
+        if part > MIN_SHARE * total
+    ]
