@@ -402,6 +402,7 @@ class Island(Participation):
             yield tokens
 
     def report_heldout(self, loss: float, tokens: int) -> None:
+        """Report the mean of the ranks' held-out losses."""
         mean = self._ranks.sum([float(loss)])[0] / self._ranks.size
         if self._leader is not None:
             self._leader.report_heldout(mean, tokens)
