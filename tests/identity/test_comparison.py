@@ -11,7 +11,7 @@ from torch.utils.data import Subset, TensorDataset
 
 from anabranch.engines.verification import brief_outline, judge
 from anabranch.errors import DatasetMismatch, UsageError
-from anabranch.identity import dataset, inputs
+from anabranch.identity import dataset, inputs, names
 from anabranch.identity.comparison import differences
 from anabranch.identity.configuration import configuration_of
 from anabranch.queue.protocol.messages import JobRecipe
@@ -147,6 +147,10 @@ def test_a_rate_may_follow_the_number_of_gpus_and_nothing_else():
 @pytest.mark.slow
 @pytest.mark.parametrize("uptime_s", [20, 600, 7 * 86_400])
 def test_only_what_the_code_reads_from_a_clock_counts_as_a_time(monkeypatch, uptime_s):
+    # The package `tests` is parsed only while it is small, which depends on the files that pytest has collected.
+    monkeypatch.setattr(names, "parsed_files", lambda: [__file__])
+    monkeypatch.setattr(names, "_project_clocks", names._project_clocks.__wrapped__)
+
     def on_a_machine(later_s, positives):
         monkeypatch.setattr(time, "monotonic", lambda: uptime_s + later_s + 1e-7)
         began, weight = time.monotonic(), 100 / positives
