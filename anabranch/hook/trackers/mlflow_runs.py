@@ -169,7 +169,8 @@ def _create_run(
         time.sleep(_SIMULTANEOUS_S)
     found = min(_runs_at(client, experiment_id, place), key=lambda run: run.info.run_id, default=created)
     if found is None:  # Its worker has just ended it.
-        found = created = create(client, experiment_id, start_time, tags, *args, **named)
+        created = create(client, experiment_id, start_time, tags, *args, **named)
+        found = created
     is_own = created is not None and created.info.run_id == found.info.run_id
     if created is not None and not is_own:  # The script has not seen this id.
         client.delete_run(created.info.run_id)
