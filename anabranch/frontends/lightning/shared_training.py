@@ -32,7 +32,7 @@ from anabranch.frontends.lightning.monitors import Monitors
 from anabranch.frontends.lightning.rate_hooks import BATCH_END, BATCH_START, RateHooks
 from anabranch.frontends.lightning.script import optimizer_steps, steps_done
 from anabranch.frontends.lightning.step_effects import watch_steps
-from anabranch.frontends.lightning.training_log import TrainingLog
+from anabranch.frontends.lightning.training_log import StepMetrics
 from anabranch.identity.script import Script
 from anabranch.workers.common.patching import replace, wrap
 from anabranch.workers.session.generators import training_draws
@@ -84,7 +84,7 @@ class SharedEpochLoop:
         watch_steps(trainer, self.worker, lambda: self.is_training, stack)
         self._rate_hooks = RateHooks(trainer, stack)
         self._monitors = Monitors(trainer, self.worker, lambda: self._step, stack)
-        self._log = TrainingLog(trainer, self.worker, lambda: self._step, stack)
+        self._log = StepMetrics(trainer, self.worker, lambda: self._step, stack)
         self.worker.outlive_host(stack)
         self._leave_if_necessary()
         if self._step:

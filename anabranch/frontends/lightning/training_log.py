@@ -11,7 +11,7 @@ from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.workers.common.patching import replace, wrap
 
 
-class TrainingLog:
+class StepMetrics:
     """Gives Lightning's loggers the training metrics of each step, whoever trained it, until `stack` closes.
 
     Lightning itself logs nothing within a step, which may be a rehearsal or an extra one. Call `end_step` instead.
