@@ -25,7 +25,7 @@ from anabranch.launch.ssh import user_state
 
 if TYPE_CHECKING:
     from anabranch.launch.ssh.launch_folder import LaunchFolder
-    from anabranch.launch.ssh.plan.named_paths import Inputs, NamedPath
+    from anabranch.launch.ssh.packaging.named_paths import Inputs, NamedPath
 
 #: A password with any other character could be a command for the shell, and must stay visible.
 _PLAIN_PASSWORD = re.compile(r"(://[\w.%+-]*:)[\w.%+~-]+(?=@)", re.ASCII)
@@ -108,7 +108,7 @@ class Approval:
         from anabranch.launch.ssh.connection.address import LOCAL
         from anabranch.launch.ssh.phrases import printable
 
-        machines = sorted(set(addresses) - {LOCAL, *launch_folder.plan().machines.values()})
+        machines = sorted(set(addresses) - {LOCAL, *launch_folder.record().machines.values()})
         name = _paths_record(launch_folder.root)
         approved = _read(name)
         lines = []
@@ -152,18 +152,20 @@ def _private_inputs(launch_folder: LaunchFolder) -> dict[str, list[object]]:
     """Return what a launch sends only with the user's consent. Each description maps to what is approved."""
     from anabranch.launch.ssh.connection.address import LOCAL
 
-    plan = launch_folder.plan()
+    record = launch_folder.record()
     project = launch_folder.project()
     subjects = {named.path: _subject_of(named) for named in project.inputs.paths if named.is_approved}
-    for path in (*plan.sent_paths, *project.outside):
+    for path in (*record.sent_paths, *project.outside):
         subjects.setdefault(path, [path, os.path.realpath(path), "--send"])
-    for name, value in plan.variables.items():
+    for name, value in record.variables.items():
         if value is None:
             subjects[f"the secret {name}"] = [name, None]
         elif name in project.inputs.variables:
             subjects[f"the variable {name}={value}"] = [name, value]
-    if set(plan.machines.values()) == {LOCAL}:
-        subjects["any secrets within its files, for which a launch on this machine alone does not search"] = [plan.id]
+    if set(record.machines.values()) == {LOCAL}:
+        subjects["any secrets within its files, for which a launch on this machine alone does not search"] = [
+            record.id
+        ]
     return subjects
 
 

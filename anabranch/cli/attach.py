@@ -14,7 +14,7 @@ from anabranch.cli.fleet import hide_outages
 from anabranch.errors import UsageError
 
 if TYPE_CHECKING:
-    from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
+    from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchRecord
     from anabranch.launch.ssh.requests import AttachRequest
 
 _FORMAT_WITH_REMOVAL = 5
@@ -47,26 +47,26 @@ def attach(
 
     If the launch was interrupted, fetch the checkpoints that its machines still have.
     """
-    from anabranch.launch.ssh import planning, recovery, requests
+    from anabranch.launch.ssh import preparation, recovery, requests
     from anabranch.launch.ssh.display.screen import Screen
 
     options = {"--add": add, "--stop": stop, "--remove": remove, "--delete-data": delete_data and not remove}
     given = [name for name, value in options.items() if value]
     if len(given) > 1:
         raise UsageError(f"{' and '.join(given)} cannot be combined: choose one")
-    added = tuple(planning.machines_in([add]).values()) if add else ()
+    added = tuple(preparation.machines_in([add]).values()) if add else ()
     launch_folder = _active_launch(number, accepts_ended=delete_data)
-    plan = launch_folder.plan()
-    _check_owner(launch_folder, plan, is_trusted=trust)
-    removed = _names_in(plan, remove)
-    if not launch_folder.is_running(plan):
+    record = launch_folder.record()
+    _check_owner(launch_folder, record, is_trusted=trust)
+    removed = _names_in(record, remove)
+    if not launch_folder.is_running(record):
         if add:
             raise UsageError(f"{launch_folder} is not running: repeat its command, with {add} among the machines")
         if remove and not delete_data:
             raise UsageError(f"{launch_folder} is not running: `anabranch attach` fetches what its machines have")
         if launch_folder.lock():
             if delete_data:
-                names = removed or plan.machines_with_data
+                names = removed or record.machines_with_data
                 raise typer.Exit(compat.run(recovery.delete_data(launch_folder, Screen(), names)))
             raise typer.Exit(compat.run(recovery.attach(launch_folder, Screen(), stops=stop)))
     request = None
@@ -79,26 +79,26 @@ def attach(
         request = requests.AttachRequest(requests.REMOVE_WITH_DATA if delete_data else requests.REMOVE, removed)
     elif delete_data:
         raise UsageError(f"{launch_folder} is running and needs its data: add --remove MACHINE, or wait for its end")
-    raise typer.Exit(_attach_to_running(launch_folder, plan, request))
+    raise typer.Exit(_attach_to_running(launch_folder, record, request))
 
 
-def _attach_to_running(launch_folder: LaunchFolder, plan: LaunchPlan, request: AttachRequest | None) -> int:
+def _attach_to_running(launch_folder: LaunchFolder, record: LaunchRecord, request: AttachRequest | None) -> int:
     """Become the launcher, or pass the request to the one that runs. Return the exit status."""
     from anabranch.launch.ssh import controller, release, requests
     from anabranch.launch.ssh.display.screen import Screen
 
-    if request is not None and request.is_removal and plan.format < _FORMAT_WITH_REMOVAL:
+    if request is not None and request.is_removal and record.format < _FORMAT_WITH_REMOVAL:
         raise UsageError(
             f"an earlier release has started {launch_folder}, and has no --remove. `anabranch drain NAME` ends a "
             "worker, but the host's machine must stay"
         )
-    if plan.release != release.digest() and launch_folder.archive.exists():
+    if record.release != release.digest() and launch_folder.archive.exists():
         options = [] if request is None else request.as_options()
-        release.hand_over(launch_folder.archive, plan.release, ["attach", launch_folder.path.name, *options])
+        release.hand_over(launch_folder.archive, record.release, ["attach", launch_folder.path.name, *options])
     if launch_folder.lock():
         hide_outages()
         status = compat.run(controller.run(launch_folder, Screen(), attaches=True, request=request))
-        if status == 0 and request is not None and request.is_removal and launch_folder.plan().state == "finished":
+        if status == 0 and request is not None and request.is_removal and launch_folder.record().state == "finished":
             return _remove_after_end(launch_folder, request)
         return status
     if request is None:
@@ -125,11 +125,11 @@ def _remove_after_end(launch_folder: LaunchFolder, request: AttachRequest) -> in
     from anabranch.launch.ssh import recovery, requests
     from anabranch.launch.ssh.display.screen import Screen
 
-    plan = launch_folder.plan()
+    record = launch_folder.record()
     listed = ", ".join(request.machines)
-    if launch_folder.is_running(plan):
+    if launch_folder.is_running(record):
         raise UsageError(f"the removal of {listed} is not complete: repeat this command")
-    if any(holding.machine in request.machines for holding in plan.holdings):
+    if any(holding.machine in request.machines for holding in record.holdings):
         raise UsageError(f"{listed} still has files that are not here: `anabranch attach` fetches them")
     status = 0
     if request.action == requests.REMOVE_WITH_DATA:
@@ -139,13 +139,13 @@ def _remove_after_end(launch_folder: LaunchFolder, request: AttachRequest) -> in
     return status
 
 
-def _names_in(plan: LaunchPlan, listed: str) -> tuple[str, ...]:
+def _names_in(record: LaunchRecord, listed: str) -> tuple[str, ...]:
     """Return the machines that the user means by their names or addresses."""
-    known = {name: name for name in plan.machines} | {address: name for name, address in plan.machines.items()}
+    known = {name: name for name in record.machines} | {address: name for name, address in record.machines.items()}
     words = [word.strip() for word in listed.split(",")] if listed else []
     for word in words:
         if word not in known:
-            raise UsageError(f"--remove {word}: expected one of the launch's machines, {', '.join(plan.machines)}")
+            raise UsageError(f"--remove {word}: expected one of the launch's machines, {', '.join(record.machines)}")
     return tuple(dict.fromkeys(known[word] for word in words))
 
 
@@ -156,10 +156,10 @@ def _active_launch(number: int | None, *, accepts_ended: bool) -> LaunchFolder:
     with_files = []
     for launch_folder in LaunchFolder.all_around(Path.cwd()):
         if number is None or launch_folder.path.name == str(number):
-            plan = launch_folder.plan()
-            if launch_folder.is_running(plan):
+            record = launch_folder.record()
+            if launch_folder.is_running(record):
                 return launch_folder
-            if plan.holdings or accepts_ended:
+            if record.holdings or accepts_ended:
                 with_files.append(launch_folder)
     if with_files:
         return with_files[0]
@@ -167,14 +167,14 @@ def _active_launch(number: int | None, *, accepts_ended: bool) -> LaunchFolder:
     raise UsageError(f"{Path.cwd()} has {which} that is running or has files to fetch: start one with `launch --on`")
 
 
-def _check_owner(launch_folder: LaunchFolder, plan: LaunchPlan, *, is_trusted: bool) -> None:
+def _check_owner(launch_folder: LaunchFolder, record: LaunchRecord, *, is_trusted: bool) -> None:
     """A launch folder runs code here and commands on machines, so one that came with a clone must not be followed."""
     from anabranch.launch.ssh import ownership
 
     if is_trusted:
-        ownership.register(launch_folder, plan)
-    elif not ownership.is_own(launch_folder, plan):
-        addresses = sorted({*plan.machines.values(), *(holding.address for holding in plan.holdings)})
+        ownership.register(launch_folder, record)
+    elif not ownership.is_own(launch_folder, record):
+        addresses = sorted({*record.machines.values(), *(holding.address for holding in record.holdings)})
         raise UsageError(
             f"your launcher has not made {launch_folder}, so nothing in it is run. It has code, and names the "
             f"machines {addresses!r}. If it came with a clone or a download, delete it. If it is a copy of your own "

@@ -77,7 +77,7 @@ def _measure(arguments: list[str], command: list[str], own_folder: str = "") -> 
 def _choose_gpu(command: list[str]) -> None:
     """A launch gives each worker one GPU, whereas a trainer would use all that it sees."""
     from anabranch.launch.local import per_gpu
-    from anabranch.launch.ssh.plan.command import starts_its_own_ranks
+    from anabranch.launch.ssh.packaging.command import starts_its_own_ranks
 
     if "CUDA_VISIBLE_DEVICES" in os.environ or starts_its_own_ranks(command) or not shutil.which("nvidia-smi"):
         return
@@ -87,10 +87,10 @@ def _choose_gpu(command: list[str]) -> None:
 
 
 def _project_bytes(command: list[str]) -> int | None:
-    from anabranch.launch.ssh import planning
-    from anabranch.launch.ssh.plan import file_choice
+    from anabranch.launch.ssh import preparation
+    from anabranch.launch.ssh.packaging import file_choice
 
     with suppress(UsageError):  # A folder such as the home is no project.
-        folders = planning.locate(Path.cwd(), is_only_this_folder=False)
+        folders = preparation.locate(Path.cwd(), is_only_this_folder=False)
         return file_choice.choose(folders.root, command, subfolder=folders.subfolder).sent_bytes
     return None

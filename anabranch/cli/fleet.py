@@ -18,7 +18,7 @@ from anabranch.cli.common import running_url
 from anabranch.errors import UsageError
 
 if TYPE_CHECKING:
-    from anabranch.launch.ssh.launch_folder import LaunchPlan
+    from anabranch.launch.ssh.launch_folder import LaunchRecord
 
 
 def _option(*names: str, **more: Any) -> Any:
@@ -184,7 +184,7 @@ def launch(
     again: bool,
     limits_waiting: bool,
 ) -> int:
-    """Plan a launch on several machines, run it, and return its exit status.
+    """Prepare a launch on several machines, run it, and return its exit status.
 
     `for_one_worker` has the options that suit only a single worker, and `for_each_worker` those that are passed on.
     A user who gives --wait-s `limits_waiting` for a lost machine too.
@@ -195,42 +195,42 @@ def launch(
     if system.IS_WINDOWS:
         return _launch_on_this_pc(where, command, passed_on + as_arguments({"--again": again}), wait_s)
     start_up.load("anabranch.launch.ssh.controller")
-    from anabranch.launch.ssh import controller, planning, recovery
+    from anabranch.launch.ssh import controller, preparation, recovery
     from anabranch.launch.ssh.display.screen import Screen
     from anabranch.launch.ssh.inputs import preview, proposal
-    from anabranch.launch.ssh.plan import variables
-    from anabranch.launch.ssh.plan.packages import PackageOptions
+    from anabranch.launch.ssh.packaging import variables
+    from anabranch.launch.ssh.packaging.packages import PackageOptions
 
     start_up.collect_rarely()
-    plan = _plan_from(options, command, has_run=bool(where))
-    plan.options = passed_on
-    plan.again = again
+    record = _record_from(options, command, has_run=bool(where))
+    record.options = passed_on
+    record.again = again
     if limits_waiting:
-        plan.wait_s = wait_s
-    folders = planning.locate(Path.cwd(), is_only_this_folder=options.this_folder_only)
-    plan.subfolder = folders.subfolder
+        record.wait_s = wait_s
+    folders = preparation.locate(Path.cwd(), is_only_this_folder=options.this_folder_only)
+    record.subfolder = folders.subfolder
     screen = Screen()
-    if not (consent.is_dry_run or plan.is_estimate):
+    if not (consent.is_dry_run or record.is_estimate):
         if where:
-            plan.url = _checked_url(where, wait_s, several=len(plan.machines) > 1 or plan.per_gpu)
+            record.url = _checked_url(where, wait_s, several=len(record.machines) > 1 or record.per_gpu)
         hide_outages()
         compat.run(recovery.before_next_launch(Path.cwd(), screen))
-    machines = list(plan.machines.values())
+    machines = list(record.machines.values())
     has_own_data = bool(for_each_worker["--own-data"])
     inputs = proposal.propose(
         folders, command, machines, sent=options.send, passed=options.env, ignored=ignore, has_own_data=has_own_data
     )
     consent.settle(folders.root, machines, inputs)
-    plan.variables |= variables.named(inputs.variables)
+    record.variables |= variables.named(inputs.variables)
     if consent.is_dry_run:
-        files = planning.preview(
-            folders.root, plan, sent=options.send, sends_logins=options.send_logins, inputs=inputs
+        files = preparation.preview(
+            folders.root, record, sent=options.send, sends_logins=options.send_logins, inputs=inputs
         )
-        typer.echo("\n".join(preview.lines(plan, files)))
+        typer.echo("\n".join(preview.lines(record, files)))
         return 0
-    launch_folder = planning.begin(
+    launch_folder = preparation.begin(
         folders.root,
-        plan,
+        record,
         screen.notify,
         sent=options.send,
         package_options=PackageOptions(options.packages, options.extra, options.dependency_group),
@@ -238,7 +238,7 @@ def launch(
         sends_logins=options.send_logins,
         inputs=inputs,
     )
-    if plan.is_estimate:
+    if record.is_estimate:
         return estimate.on_machines(launch_folder, screen)
     return compat.run(controller.run(launch_folder, screen))
 
@@ -255,27 +255,27 @@ def _launch_on_this_pc(where: str, command: list[str], options: list[str], wait_
     return per_gpu.launch(url, launcher, command, default_name(digits=4), free, script_python.notify)
 
 
-def _plan_from(options: MachineOptions, command: list[str], *, has_run: bool) -> LaunchPlan:
-    from anabranch.launch.ssh import planning
+def _record_from(options: MachineOptions, command: list[str], *, has_run: bool) -> LaunchRecord:
+    from anabranch.launch.ssh import preparation
     from anabranch.launch.ssh.connection.address import LOCAL
-    from anabranch.launch.ssh.launch_folder import DEFAULT_REMOTE_DIR, LaunchPlan
-    from anabranch.launch.ssh.plan import variables
+    from anabranch.launch.ssh.launch_folder import DEFAULT_REMOTE_DIR, LaunchRecord
+    from anabranch.launch.ssh.packaging import variables
 
-    plan = LaunchPlan(command=command)
-    plan.machines = planning.machines_in(options.on or [LOCAL])
-    plan.variables = variables.named(options.env)
-    plan.per_gpu = options.per_gpu
-    plan.per_machine = options.per_machine
-    plan.python = options.python
-    plan.conda = options.conda
-    plan.setup = options.setup
-    plan.at_end = options.at_end
-    plan.is_detached = options.detach
-    plan.keeps_downloads = not options.fresh
-    plan.remote_dir = options.remote_dir or DEFAULT_REMOTE_DIR
-    plan.host_on = _machine_for_host(options.host_on, plan.machines)
-    plan.chooses_host = not (options.host_on or has_run)
-    return plan
+    record = LaunchRecord(command=command)
+    record.machines = preparation.machines_in(options.on or [LOCAL])
+    record.variables = variables.named(options.env)
+    record.per_gpu = options.per_gpu
+    record.per_machine = options.per_machine
+    record.python = options.python
+    record.conda = options.conda
+    record.setup = options.setup
+    record.at_end = options.at_end
+    record.is_detached = options.detach
+    record.keeps_downloads = not options.fresh
+    record.remote_dir = options.remote_dir or DEFAULT_REMOTE_DIR
+    record.host_on = _machine_for_host(options.host_on, record.machines)
+    record.chooses_host = not (options.host_on or has_run)
+    return record
 
 
 def _machine_for_host(host_on: str, machines: Mapping[str, str]) -> str:

@@ -19,7 +19,7 @@ import typer
 from anabranch._util.loops import run_async
 from anabranch._util.system.signals import set_on_signals
 from anabranch._util.values import folder
-from anabranch.cli import job_flags, logs, start_up
+from anabranch.cli import logs, start_up
 from anabranch.cli.common import (
     RUN_DIR,
     AsJson,
@@ -149,6 +149,19 @@ def demo(
         raise typer.Exit(130 if ending.is_set() else 1)
 
 
+_job_option = partial(typer.Option, rich_help_panel="Training job")
+
+Model = Annotated[str | None, _job_option(help="Language model to fine-tune: a folder, or owner/name on the hub.")]
+Data = Annotated[str | None, _job_option(help="Training data: a file, a folder, or owner/name on the hub.")]
+Lora = Annotated[int | None, _job_option(help="Train LoRA adapters of this rank.", metavar="RANK", min=1)]
+Epochs = Annotated[int | None, _job_option(help="Stop after this many epochs. Default with --model: 3.", min=1)]
+LearningRate = Annotated[float | None, _job_option(help="Peak learning rate. Default with --lora: 2e-4.")]
+Patience = Annotated[
+    int | None, _job_option(help="Stop after this many evaluations without a lower held-out loss.", min=1)
+]
+Prompt = Annotated[str | None, _job_option(help="Show the model's answer to this text on the status page.")]
+
+
 @app.command()
 @leads(**OMITTED)
 def up(
@@ -167,13 +180,13 @@ def up(
     write_budget_gb: WriteBudget = None,
     verbose: Annotated[bool, typer.Option("--verbose", help="Also log internal events, tokens and rounds.")] = False,
     print_config: PrintConfig = False,
-    model: job_flags.Model = None,
-    data: job_flags.Data = None,
-    lora: job_flags.Lora = None,
-    epochs: job_flags.Epochs = None,
-    learning_rate: job_flags.LearningRate = None,
-    patience: job_flags.Patience = None,
-    prompt: job_flags.Prompt = None,
+    model: Model = None,
+    data: Data = None,
+    lora: Lora = None,
+    epochs: Epochs = None,
+    learning_rate: LearningRate = None,
+    patience: Patience = None,
+    prompt: Prompt = None,
 ) -> None:
     """Start or resume a run: embedded server, synchronizer and status page.
 

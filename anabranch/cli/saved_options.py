@@ -68,7 +68,7 @@ def _overruled(typed: Mapping[str, Any], saved_host: str, *, has_run: bool) -> s
 
 def _loses_host(typed: Mapping[str, Any], saved_host: str) -> bool:
     """Whether the command line switches the saved host off, or names machines among which it is missing."""
-    from anabranch.launch.ssh.planning import machines_in
+    from anabranch.launch.ssh.preparation import machines_in
 
     if "host_on" in typed:
         return not typed["host_on"]
@@ -107,7 +107,7 @@ def _key(name: str) -> str:
 
 def _shown(name: str, value: Any) -> str:
     """Name the variables and logins that would travel, without their values."""
-    from anabranch.launch.ssh.plan import variables
+    from anabranch.launch.ssh.packaging import variables
 
     if name == "env":
         return approval.visible([entry.partition("=")[0] for entry in value])
@@ -118,7 +118,7 @@ def _shown(name: str, value: Any) -> str:
 
 def _nearest_with_options(start: Path) -> Path:
     """Look from the current folder up to the project's top. A launch without such a file must not need git."""
-    from anabranch.launch.ssh.plan import project_folders, repository
+    from anabranch.launch.ssh.packaging import project_folders, repository
 
     top = repository.top_of(start) or start
     for folder in (start, *start.parents):

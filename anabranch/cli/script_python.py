@@ -37,8 +37,8 @@ def continue_with_torch() -> None:
         return
     from anabranch.cli.errors import installation_advice
     from anabranch.launch.ssh import release
-    from anabranch.launch.ssh.plan import local_environment
-    from anabranch.launch.ssh.plan.project_folders import ProjectFolders
+    from anabranch.launch.ssh.packaging import local_environment
+    from anabranch.launch.ssh.packaging.project_folders import ProjectFolders
 
     active = local_environment.find(ProjectFolders(Path.cwd()), ["python"], {})
     if "torch" not in active.versions() or os.path.samefile(active.prefix, sys.prefix):

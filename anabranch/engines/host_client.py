@@ -25,8 +25,8 @@ from anabranch.hook.options import launched
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.messages import Capacity, JobRecipe, JobStatus
 from anabranch.workers.member.heartbeat import Vitals
+from anabranch.workers.member.steps.chooser import StepChooser
 from anabranch.workers.member.steps.data_ranges import DataFeed, Items, JobRequest
-from anabranch.workers.member.steps.planner import StepPlanner
 from anabranch.workers.member.steps.step_sizes import StepSizes
 from anabranch.workers.member.versions.final_model import publish_fragments
 from anabranch.workers.session.controls import Controls
@@ -79,7 +79,7 @@ class HostClient:
         request = JobRequest(recipe, self._with_times(sizes.capacity), own_data)
         feed = DataFeed(items, fingerprint, incarnation.record.spec.seed, incarnation.ledger, self._wake, request)
         self._brief_parts = BriefParts() if brief_run.current() else None
-        self.planner = StepPlanner(feed, sizes, self._to_follow, lambda: controls.client.incarnation)
+        self.chooser = StepChooser(feed, sizes, self._to_follow, lambda: controls.client.incarnation)
         self.between_steps: list[Callable[[], None]] = []  # They are called before each step, and while it waits.
         self.scalings: list[Scaling] = []  # for each optimizer, if the job's updates are averaged
         self.invariances: list[ScaleInvariance] = []
@@ -105,17 +105,17 @@ class HostClient:
 
     def await_admission(self) -> JobStatus | None:
         """Wait for a part of the batch, or return None if the worker must stop. Raises `DatasetMismatch`."""
-        while not self.planner.is_admitted:
-            self.planner.feed.next(0, POLL_S)
+        while not self.chooser.is_admitted:
+            self.chooser.feed.next(0, POLL_S)
             if self._controls.client.is_host_lost or not self._wait(idle=False):
                 return None
-        return self.planner.status
+        return self.chooser.status
 
     def enter_again(self, start: int, workers: int) -> JobStatus | None:
         """Like `await_admission`, on a new host. If that has no job yet, it begins at the step `start`."""
         client = self._controls.client
-        planner = self.planner
-        feed = planner.feed
+        chooser = self.chooser
+        feed = chooser.feed
         if client.current is None or client.is_host_lost:
             return None
         assert feed.job is not None
@@ -123,22 +123,22 @@ class HostClient:
         self._reserved = deque(replace(items, reserved=()) for items in self._reserved)  # Their leases are gone.
         self._spares = SpareNotice()
         self.times.begin_again()
-        planner.forget_job()
+        chooser.forget_job()
         recipe = feed.job.recipe.model_copy(update={"start": min(start, feed.job.recipe.steps - 1)})
-        feed.job = replace(feed.job, recipe=recipe, capacity=self._with_times(planner.sizes.capacity))
+        feed.job = replace(feed.job, recipe=recipe, capacity=self._with_times(chooser.sizes.capacity))
         feed.restart(client.current.ledger)
         self._controls.background.call_soon(partial(client.feed, feed))
         return self.await_admission()
 
     def ask_again(self, fingerprint: str) -> None:
-        feed = self.planner.feed
+        feed = self.chooser.feed
         feed.fingerprint = fingerprint
         feed.take([])
         feed.on_low()
 
     def next_turn(self, ahead: int = 0, *, timed: bool = True, with_held: bool = False) -> Turn:
         """End the previous step, which says nothing about the speed unless it was `timed`, and wait for the next."""
-        planner = self.planner
+        chooser = self.chooser
         reserved = []
         if not timed:
             self._clock.discard()
@@ -149,25 +149,25 @@ class HostClient:
             began = time.monotonic()
             incarnation = self._controls.client.current
             if incarnation and incarnation.has_model:  # A head start has its own spares.
-                self._spares.update(planner.status, incarnation.number)
-            if not planner.is_training:
+                self._spares.update(chooser.status, incarnation.number)
+            if not chooser.is_training:
                 self._reserved.clear()
             reserved += self._reserve(ahead + 1)
             if self._reserved and not (adopt_missed_versions(self._controls, idle=False) and self._has_weights):
                 time.sleep(POLL_S)
-            elif self._reserved and planner.is_training:  # The job may have ended during that download.
+            elif self._reserved and chooser.is_training:  # The job may have ended during that download.
                 position = int(self._reserved[0].indices[0])
                 size, boost = self._begin_step()
-                factors = [scaling.next(size, *planner.stride) for scaling in self.scalings]
-                held = planner.feed.held if with_held else []
-                return Turn(reserved, size, planner.done, held, boost, factors, position)
-            if self.is_trained or not self._wait(idle=planner.idle):
+                factors = [scaling.next(size, *chooser.stride) for scaling in self.scalings]
+                held = chooser.feed.held if with_held else []
+                return Turn(reserved, size, chooser.done, held, boost, factors, position)
+            if self.is_trained or not self._wait(idle=chooser.idle):
                 break
             if self._controls.client.connection.outages:
                 self.times.note_outage(time.monotonic() - began)
         if self.is_trained:
             self._end_rest()
-        return Turn([], 0, planner.done, [])
+        return Turn([], 0, chooser.done, [])
 
     def _end_rest(self) -> None:
         """A spare's script now passes through the steps that it has missed, where it may average or save."""
@@ -180,7 +180,7 @@ class HostClient:
         new = []
         while len(self._reserved) < steps:
             timeout_s = 0 if self._reserved else POLL_S
-            items = self.planner.reserve(timeout_s)
+            items = self.chooser.reserve(timeout_s)
             if not items:
                 break
             self._reserved.append(items)
@@ -190,38 +190,38 @@ class HostClient:
     @property
     def _has_weights(self) -> bool:
         """A worker that joins again may get examples before the run's weights, which would overwrite its steps."""
-        return self.planner.feed.ledger.has_all_bases()
+        return self.chooser.feed.ledger.has_all_bases()
 
     def _begin_step(self) -> tuple[int, float]:
         items = self._reserved.popleft()
         self._current = items
         self._vitals.idle = False
         self._vitals.waiting_for_data = False
-        boost = self.planner.begin(items)
-        self._clock.begin(is_compared=self.planner.sizes.is_comparing)
+        boost = self.chooser.begin(items)
+        self._clock.begin(is_compared=self.chooser.sizes.is_comparing)
         return items.indices.size, boost
 
     def _end_step(self) -> None:
         if self._current is not None:
             self._clock.end(self._current.indices.size)
             for size, seconds in self._clock.read():
-                self.planner.sizes.record(size, seconds)
+                self.chooser.sizes.record(size, seconds)
                 if self._brief_parts is not None:
                     self._brief_parts.record(size, seconds)
-            self.planner.end(self._current, None)
-            items_per_s = self.planner.sizes.items_per_s
+            self.chooser.end(self._current, None)
+            items_per_s = self.chooser.sizes.items_per_s
             self.times.end_step(items_per_s and self._current.indices.size / items_per_s)
-            self.planner.sizes.noise = noise_of(self.scalings) if self._reports_noise else 0.0
-            capacity = exchange_tuned_rates(self.scalings, self.planner.status, self.planner.sizes.capacity)
+            self.chooser.sizes.noise = noise_of(self.scalings) if self._reports_noise else 0.0
+            capacity = exchange_tuned_rates(self.scalings, self.chooser.status, self.chooser.sizes.capacity)
             capacity = self._with_times(self._with_stride_evidence(capacity))
             capacity = self._with_invariance(capacity)
-            self.planner.takes_long_strides = capacity.rate_headroom > 0
+            self.chooser.takes_long_strides = capacity.rate_headroom > 0
             self._vitals.capacity = capacity.model_copy(update={"expected_workers": self._expected_workers})
             self._current = None
 
     def _job_step(self) -> int:
-        status = self.planner.status
-        return 0 if status is None else int(self.planner.done / status.recipe.batch)
+        status = self.chooser.status
+        return 0 if status is None else int(self.chooser.done / status.recipe.batch)
 
     def _with_times(self, capacity: Capacity) -> Capacity:
         if not self._reports_times:
@@ -237,7 +237,7 @@ class HostClient:
     def _with_stride_evidence(self, capacity: Capacity) -> Capacity:
         evidence = self.stride_evidence
         incarnation = self._controls.client.current
-        status = self.planner.status
+        status = self.chooser.status
         if evidence is None or not evidence.may_skip_steps or status is None or status.setbacks:
             return capacity
         if incarnation is None or incarnation.settings.job.exact_epochs:  # The host would not limit the stride.
@@ -246,12 +246,12 @@ class HostClient:
 
     def _wait(self, *, idle: bool) -> bool:
         self._controls.background.check()
-        self.planner.feed.pass_over()
+        self.chooser.feed.pass_over()
         return not self._controls.stopped() and self._controls.await_data(idle)
 
     @property
     def is_trained(self) -> bool:
-        status = self.planner.status
+        status = self.chooser.status
         return status is not None and status.stage == "trained"
 
     # --- evaluation and the end ---------------------------------------------------------------------------
@@ -304,7 +304,7 @@ class HostClient:
         ask_at = 0.0
         self._reserved.clear()
         while not self.is_trained and self._wait(idle=True):
-            if self.planner.is_training and time.monotonic() >= ask_at:
+            if self.chooser.is_training and time.monotonic() >= ask_at:
                 self.report("stop", reason=reason[: messages.REASON_LIMIT // 2])
                 ask_at = time.monotonic() + ASK_AGAIN_S
             time.sleep(POLL_S)
@@ -352,7 +352,7 @@ class HostClient:
         """Load the run's best checkpoint. Returns "", or why that is not possible."""
         deadline = time.monotonic() + outlasting_outages(RESULT_TIMEOUT_S)
         ask_at = 0.0
-        while (status := self.planner.status) is None or not (status.best or status.no_best):
+        while (status := self.chooser.status) is None or not (status.best or status.no_best):
             stopped = self._controls.stopped()
             if stopped or time.monotonic() > deadline:
                 return stopped or "the run does not answer"

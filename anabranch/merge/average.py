@@ -246,7 +246,7 @@ _BlockWork = Callable[[_Block], tuple[float, ...]]
 
 
 @dataclass(frozen=True)
-class _Plan:
+class _Weighting:
     """The weights for merging one tensor's updates: Σ coefficient_k · d_k, then (radial) scaled to `radius`."""
 
     coefficients: tuple[float, ...]
@@ -280,7 +280,7 @@ class _Merge:
         self.free = free
         self.norms = norms
         self.theta = theta
-        self.plans: list[_Plan] = []  # by tensor; a single delta needs none
+        self.weightings: list[_Weighting] = []  # by tensor; a single delta needs none
         self.whole_tensors = rules.whole_tensors
         self.stacked = rules.stacked and not rules.whole_tensors
         self.eigh: Eigh = float32_eigh if rules.float32 else np.linalg.eigh
@@ -332,14 +332,14 @@ class _Merge:
 
     def _combine(self) -> None:
         """Norms, combination, scaling; tensors that float32 does not serve go through `_exact`."""
-        plans = self._plans()
-        self.plans = plans
-        fast = [position for position in self.means if plans[position].safe]
-        norms = self._totals(self._combiner(plans), fast)
-        exact = [position for position in self.means if not plans[position].safe]
+        weightings = self._weightings()
+        self.weightings = weightings
+        fast = [position for position in self.means if weightings[position].safe]
+        norms = self._totals(self._combiner(weightings), fast)
+        exact = [position for position in self.means if not weightings[position].safe]
         factors: dict[int, np.float32] = {}
         for position in fast:
-            radius = plans[position].radius
+            radius = weightings[position].radius
             norm = norms[position][0]
             if radius is None:
                 continue
@@ -351,14 +351,14 @@ class _Merge:
         for position in exact:
             self._exact(position)
 
-    def _plans(self) -> list[_Plan]:
+    def _weightings(self) -> list[_Weighting]:
         needed = list(range(len(self.rules)))
         if self.norms is None:
             norms = self._measured(needed)
         else:
             norms = dict(enumerate(zip(*self.norms, strict=True)))
         return [
-            self._radial_plan(norms[position]) if is_radial else self._average_plan(norms[position])
+            self._radial_weighting(norms[position]) if is_radial else self._average_weighting(norms[position])
             for position, is_radial in enumerate(self.is_radial)
         ]
 
@@ -372,7 +372,7 @@ class _Merge:
         most = max(norm for norm, free in zip(norms, self.free, strict=True) if free) or math.inf
         return tuple(norm if free else min(norm, most) for norm, free in zip(norms, self.free, strict=True))
 
-    def _average_plan(self, norms: tuple[float, ...]) -> _Plan:
+    def _average_weighting(self, norms: tuple[float, ...]) -> _Weighting:
         """Weight by the shares, scaling down deltas whose norm exceeds the limit."""
         lengths = self._clipped_norms(norms)
         if self.norms_are_means:
@@ -380,9 +380,9 @@ class _Merge:
         else:
             most = self.longest * median(lengths, self.shares)
         factors = [min(length, most) / norm if norm else 1.0 for length, norm in zip(lengths, norms, strict=True)]
-        return _Plan(tuple(share * factor for share, factor in zip(self.shares, factors, strict=True)))
+        return _Weighting(tuple(share * factor for share, factor in zip(self.shares, factors, strict=True)))
 
-    def _radial_plan(self, norms: tuple[float, ...]) -> _Plan:
+    def _radial_weighting(self, norms: tuple[float, ...]) -> _Weighting:
         """Coefficients share_k · radius / ‖d_k‖, so that the combination has the deltas' own scale."""
         lengths = self._clipped_norms(norms)
         if self.norms_are_means:
@@ -390,7 +390,7 @@ class _Merge:
         else:
             moving = sum(share for share, norm in zip(self.shares, norms, strict=True) if norm)
             radius = moving * median(lengths, self.shares)
-        return _Plan(
+        return _Weighting(
             tuple(share * (radius / norm) if norm else 0.0 for share, norm in zip(self.shares, norms, strict=True)),
             radius,
         )
@@ -405,9 +405,9 @@ class _Merge:
             totals[position] = tuple(math.sqrt(sum(column)) for column in zip(*rows, strict=True))
         return totals
 
-    def _combiner(self, plans: list[_Plan]) -> _BlockWork:
+    def _combiner(self, weightings: list[_Weighting]) -> _BlockWork:
         """Work that puts a block's Σ c d into `out` in float32. It returns the sum of squares, or 0 of an average."""
-        coefficients = [tuple(np.float32(c) for c in plan.coefficients) if plan.safe else () for plan in plans]
+        coefficients = [tuple(np.float32(c) for c in one.coefficients) if one.safe else () for one in weightings]
 
         def combine(block: _Block) -> tuple[float, ...]:
             position, low, high = block
@@ -416,12 +416,12 @@ class _Merge:
             with np.errstate(all="ignore"):
                 for delta, coefficient in zip(self.deltas, coefficients[position], strict=True):
                     add_multiple(delta, out, low, coefficient)
-            if plans[position].radius is not None:
+            if weightings[position].radius is not None:
                 return (sum_squares(out),)
             if np.isfinite(out).all():
                 self._end(block)
             else:  # a rounded sum of shares above one, times float32's largest value
-                self._store_wide(block, plans[position].coefficients)
+                self._store_wide(block, weightings[position].coefficients)
             return (0.0,)
 
         return combine
@@ -459,7 +459,9 @@ class _Merge:
         done = [False]
         if self._is_stacked(stack[0]):
             segments = self.fragment.segments
-            matrices = [Matrix(segments[at][1], self.plans[at].coefficients if self.plans else ()) for at in stack]
+            matrices = [
+                Matrix(segments[at][1], self.weightings[at].coefficients if self.weightings else ()) for at in stack
+            ]
             shape = self.fragment.tensors[stack[0]].shape
             done = lift_stack(shape, matrices, self.out, self.theta, self.deltas, self.eigh)
         for position, is_done in zip(stack, done, strict=True):
@@ -486,7 +488,7 @@ class _Merge:
         update = self.out[start:stop]
         rule = self.spectral[self.rules[position]]
         if not self.whole_tensors:
-            pairs = zip(self.plans[position].coefficients, self.deltas, strict=True) if self.plans else ()
+            pairs = zip(self.weightings[position].coefficients, self.deltas, strict=True) if self.weightings else ()
             theta = None if self.theta is None else self.theta[start:stop]
             transform(tensor, update, theta, list(pairs), start, rule)
         elif len(tensor.shape) > 1:
@@ -498,16 +500,16 @@ class _Merge:
             lambda b: tuple(sum_squares_exact(delta[b.start : b.stop]) for delta in self.deltas),
             [position],
         )[position]
-        coefficients = self._average_plan(norms).coefficients
+        coefficients = self._average_weighting(norms).coefficients
         if self.is_radial[position]:
-            plan = self._radial_plan(norms)
+            weighting = self._radial_weighting(norms)
             direction = self._totals(
-                lambda b: (sum_squares_exact(self._combine_wide(b, plan.coefficients)),), [position]
+                lambda b: (sum_squares_exact(self._combine_wide(b, weighting.coefficients)),), [position]
             )
-            radius = plan.radius or 0.0
+            radius = weighting.radius or 0.0
             norm = direction[position][0]
             if norm > CANCELLED * radius:
-                coefficients = tuple(c * (radius / norm) for c in plan.coefficients)
+                coefficients = tuple(c * (radius / norm) for c in weighting.coefficients)
         run_blocks(self.map_blocks, lambda b: self._store_wide(b, coefficients), self.blocks[position])
 
     def _combine_wide(self, block: _Block, coefficients: tuple[float, ...]) -> Float64:

@@ -6,20 +6,20 @@ from functools import lru_cache
 from statistics import fmean
 
 from anabranch.orchestrator.planning import drift, stride
-from anabranch.orchestrator.planning.facts import GradientFacts, TrainingFacts
+from anabranch.orchestrator.planning.situation import GradientProfile, TrainingProfile
 from benchmarks.planning.reports import recipe_of
 from benchmarks.planning.scenarios import Job, Scenario
 from benchmarks.planning.world import Orders, Pace
 
 
 @lru_cache(maxsize=64)
-def _facts(job: Job, done: float) -> TrainingFacts:
+def _facts(job: Job, done: float) -> TrainingProfile:
     is_protected = job.optimizer == "SGD with BatchNorm"
     headroom = job.rate_headroom(done * job.steps) if job.takes_long_strides else 0.0
-    gradients = GradientFacts(
+    gradients = GradientProfile(
         job.noise, is_scale_invariant=is_protected, is_damped=is_protected and job.is_loop, rate_headroom=headroom
     )
-    return TrainingFacts(recipe_of(job), job.steps, job.accumulation if job.is_loop else 1, gradients=gradients)
+    return TrainingProfile(recipe_of(job), job.steps, job.accumulation if job.is_loop else 1, gradients=gradients)
 
 
 class Quality:

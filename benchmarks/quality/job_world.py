@@ -12,8 +12,8 @@ from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.messages import JobRecipe, JobStatus
 from anabranch.simulate.world import SimulatedWorker, World
 from anabranch.workers.member.heartbeat import HEARTBEAT_SHARE, Vitals
+from anabranch.workers.member.steps.chooser import StepChooser
 from anabranch.workers.member.steps.data_ranges import DataFeed, Items, JobRequest
-from anabranch.workers.member.steps.planner import StepPlanner
 from anabranch.workers.member.steps.step_sizes import StepSizes
 
 POLL_S = 0.05
@@ -28,7 +28,7 @@ Train = Callable[[Indices, float, float], tuple[int, float]]
 class Sharing:
     """A worker's side of the job."""
 
-    planner: StepPlanner
+    chooser: StepChooser
     train: Train
     seconds: Callable[[int], float]  # of a step with so many items
     asking: bool = False
@@ -50,10 +50,10 @@ class JobWorld(World):
         worker = self.add(name, seconds(recipe.batch), trainer)
         request, ask = JobRequest(recipe, sizes.capacity), partial(self._ask, worker)
         feed = DataFeed(1, FINGERPRINT, 0, worker.ledger, ask, request, lambda: self.now)
-        planner = StepPlanner(feed, sizes, lambda: self.status, lambda: worker.incarnation)
-        planner.boosts = self.spec.job.rate_boost and trainer.can_boost
-        trainer.planner = planner
-        self.sharing[name] = Sharing(planner, trainer.train, seconds)
+        chooser = StepChooser(feed, sizes, lambda: self.status, lambda: worker.incarnation)
+        chooser.boosts = self.spec.job.rate_boost and trainer.can_boost
+        trainer.chooser = chooser
+        self.sharing[name] = Sharing(chooser, trainer.train, seconds)
         self._beat(worker)
         self._begin_step(worker)
         return worker
@@ -66,9 +66,9 @@ class JobWorld(World):
 
     def _ask(self, worker: SimulatedWorker) -> None:
         own = self.sharing[worker.name]
-        if not own.asking and (wanted := own.planner.feed.wanted):
+        if not own.asking and (wanted := own.chooser.feed.wanted):
             own.asking = True
-            self._post(worker, own.planner.feed.request(worker.incarnation, wanted))
+            self._post(worker, own.chooser.feed.request(worker.incarnation, wanted))
 
     def _beat(self, worker: SimulatedWorker) -> None:
         if not worker.over:
@@ -78,16 +78,16 @@ class JobWorld(World):
     def _begin_step(self, worker: SimulatedWorker) -> None:
         if (own := self.sharing.get(worker.name)) is None or worker.over:
             return
-        items = own.planner.reserve(0)
-        own.idle = items is None and own.planner.idle
+        items = own.chooser.reserve(0)
+        own.idle = items is None and own.chooser.idle
         if items is None:
-            own.planner.feed.pass_over()
+            own.chooser.feed.pass_over()
             self._end_of_step(worker)
             self.engine.at(self.now + POLL_S, partial(self._begin_step, worker))
             return
-        boost = own.planner.begin(items)
-        recipe, worker.step_s = own.planner.status.recipe, own.seconds(items.indices.size)
-        done = own.planner.done / (recipe.steps * recipe.batch)
+        boost = own.chooser.begin(items)
+        recipe, worker.step_s = own.chooser.status.recipe, own.seconds(items.indices.size)
+        done = own.chooser.done / (recipe.steps * recipe.batch)
         self.engine.at(self.now + worker.step_s, partial(self._train, worker, items, done, boost))
 
     def _train(self, worker: SimulatedWorker, items: Items, done: float, boost: float) -> None:
@@ -99,7 +99,7 @@ class JobWorld(World):
         if tokens:
             worker.ledger.step(tokens)
         worker.train_s += worker.step_s
-        own.planner.end(items, worker.step_s)
+        own.chooser.end(items, worker.step_s)
         self._end_of_step(worker)
         self._begin_step(worker)
 
@@ -110,7 +110,7 @@ class JobWorld(World):
     def _vitals(self, worker: SimulatedWorker) -> Vitals:
         vitals = super()._vitals(worker)
         if (own := self.sharing.get(worker.name)) is not None:
-            vitals.idle, vitals.capacity = own.idle, own.planner.sizes.capacity
+            vitals.idle, vitals.capacity = own.idle, own.chooser.sizes.capacity
         return vitals
 
     def _send(self, worker: SimulatedWorker, item: Any) -> None:
@@ -126,5 +126,5 @@ class JobWorld(World):
 
     def _leased(self, message: messages.Leases) -> None:
         [own] = [self.sharing[one.name] for one in self.workers if one.incarnation == message.incarnation]
-        own.planner.feed.take(message.leases, exhausted=message.exhausted, refused=message.refused)
+        own.chooser.feed.take(message.leases, exhausted=message.exhausted, refused=message.refused)
         own.asking = message.exhausted  # The run remembers what it has not granted yet.

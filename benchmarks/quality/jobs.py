@@ -27,7 +27,7 @@ from anabranch.merge.codecs import encoded_bytes
 from anabranch.model import merger_for
 from anabranch.queue.protocol.messages import JobRecipe
 from anabranch.simulate.merge_time import merge_seconds, typical_fragment
-from anabranch.workers.member.steps.planner import StepPlanner
+from anabranch.workers.member.steps.chooser import StepChooser
 from anabranch.workers.model.description import described
 from anabranch.workers.model.exact_parameters import choose_exact
 from anabranch.workers.model.tensors import buffers_of, layout_of
@@ -47,7 +47,7 @@ class Script:
     """One copy of the training script."""
 
     store: TorchStore
-    planner: StepPlanner | None = None
+    chooser: StepChooser | None = None
     joined_at = 0
 
     def __init__(self, workload: Workload, trial: Trial, steps: int, examples: Any, stack: ExitStack) -> None:
@@ -82,11 +82,11 @@ class Script:
         if not (chosen := [self._examples[item] for item in items]):
             return 0, 0.0
         self._steps += 1
-        if self.planner is not None:
+        if self.chooser is not None:
             size, warmup = positions.size, min(1.0, self._steps / REWARM_STEPS) if self.cold else 1.0
             if self.recipe.plain:
                 warmup = shortened_warmup(warmup, self.joined_at)
-            factors = [self._scaling.next(size, *self.planner.stride)] if self.recipe.averaged else []
+            factors = [self._scaling.next(size, *self.chooser.stride)] if self.recipe.averaged else []
             self._step.begin(BatchPart(size, self.recipe.batch, boost * warmup, factors))
         for group in self._optimizer.param_groups:
             group["lr"] = self._rate * max(0.0, min(done / WARMUP, (1 - done) / (1 - WARMUP)))
@@ -99,10 +99,10 @@ class Script:
             torch.nn.utils.clip_grad_norm_(self.model.parameters(), self._workload.max_norm)
         self._optimizer.step()
         self._optimizer.zero_grad()
-        if self.planner is not None:
-            self.planner.sizes.noise = noise_of([self._scaling])
+        if self.chooser is not None:
+            self.chooser.sizes.noise = noise_of([self._scaling])
             if self._step.whole_step_reason:
-                self.planner.sizes.keep_steps_whole()
+                self.chooser.sizes.keep_steps_whole()
         return tokens, float(loss.detach())
 
 

@@ -17,7 +17,7 @@ from anabranch.orchestrator.core.members import initial_model as core
 from anabranch.queue.client.url import RunUrl
 from anabranch.workers.joining import start_session
 from anabranch.workers.member.registration import is_beside
-from anabranch.workers.member.steps.planner import StepPlanner
+from anabranch.workers.member.steps.chooser import StepChooser
 from anabranch.workers.member.versions import initial_model
 from tests.support.downloads import count_downloads
 from tests.support.harness import bench
@@ -223,9 +223,9 @@ async def test_a_worker_that_joins_again_makes_no_step_before_it_has_the_runs_we
             wait_until_sync(lambda: planner.feed.held, "it has examples again")
         return usual(planner, timeout_s)
 
-    model, usual, waited = tiny(0), StepPlanner.reserve, []
+    model, usual, waited = tiny(0), StepChooser.reserve, []
     monkeypatch.setattr(core, "ASK_ANOTHER_S", 0.0)
-    monkeypatch.setattr(StepPlanner, "reserve", reserve)
+    monkeypatch.setattr(StepChooser, "reserve", reserve)
     async with bench(run_url, spec_of(run_name, **EXACT)) as run:
         await overtaken(run, uploads, model, tiny(1))
         assert run.state.tokens == STEPS

@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from anabranch._util.system import processes
-from anabranch.launch.ssh.plan.ignore_rules import IgnoreRules
+from anabranch.launch.ssh.packaging.ignore_rules import IgnoreRules
 from tests.support.wait import wait_until_sync
 
 

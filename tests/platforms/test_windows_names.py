@@ -8,7 +8,7 @@ import pytest
 from anabranch.hook import catch_up_files
 from anabranch.hook.startup import sitecustomize
 from anabranch.identity.machine import is_location
-from anabranch.launch.ssh.plan import local_environment
+from anabranch.launch.ssh.packaging import local_environment
 
 
 @pytest.mark.parametrize("text", ["D:/data", r"D:\data", r"\\nas\pictures\cats"])

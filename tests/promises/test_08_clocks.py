@@ -63,7 +63,7 @@ REMARKS = {
     ("frontends/huggingface/checkpoints.py", "_complete_checkpoints"),  # whether one was written again
     ("frontends/huggingface/checkpoints.py", "_lock_of"),  # the age of a file that stands in for a lock
     ("identity/names.py", "is_clock_reading"),  # whether a variable of the script holds this machine's time
-    ("identity/trials/snapshot.py", "_read_clocks"),  # the same
+    ("identity/trials/saved_state.py", "_read_clocks"),  # the same
     # These tell a file's version by its time, or compare times of one machine and its disk, never of two machines.
     ("commands/estimate/measuring.py", "run"),
     ("commands/estimate/measuring.py", "_saved_bytes"),
@@ -83,7 +83,7 @@ REMARKS = {
     ("launch/ssh/outputs/arrivals.py", "versions_of"),
     ("launch/ssh/outputs/results.py", "restore_paths"),
     ("launch/ssh/outputs/swap.py", "_record"),
-    ("launch/ssh/plan/secret_files.py", "in_folder"),
+    ("launch/ssh/packaging/secret_files.py", "in_folder"),
     ("launch/ssh/remote/finished_files.py", "survey"),
     ("launch/ssh/remote/folder.py", "receive"),
     ("launch/ssh/remote/inventory.py", "_without_downloads"),

@@ -1,6 +1,6 @@
 """Descriptions of a laptop's Python environment, for tests of `launch --on`."""
 
-from anabranch.launch.ssh.plan.local_environment import PythonEnvironment
+from anabranch.launch.ssh.packaging.local_environment import PythonEnvironment
 
 
 def environment(path=(), has_torch=True, **more):

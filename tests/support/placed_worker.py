@@ -20,9 +20,9 @@ from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.display.activity import MachineActivity
 from anabranch.launch.ssh.inputs import check, link_check, proposal, remedy, transfers
 from anabranch.launch.ssh.inputs.supply import Supply
-from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
-from anabranch.launch.ssh.plan import file_choice
-from anabranch.launch.ssh.plan.project_folders import ProjectFolders
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchRecord
+from anabranch.launch.ssh.packaging import file_choice
+from anabranch.launch.ssh.packaging.project_folders import ProjectFolders
 from anabranch.launch.ssh.remote import finished_files, folder, store
 
 ROOT = Path(__file__).parents[2]
@@ -61,7 +61,7 @@ class Worker:
         launch_folder = LaunchFolder(self.root / ".anabranch" / launch)
         launch_folder.remove("snapshot")
         project.take_snapshot(self.root, launch_folder.snapshot)
-        plan = LaunchPlan(command=command, id=launch, began_ns=time.time_ns(), **fields)
+        plan = LaunchRecord(command=command, id=launch, began_ns=time.time_ns(), **fields)
         self.launch = LaunchContext(launch_folder, plan, project, None, self.root)
         manifest = compat.run(Supply(self.launch).manifest_for(self.machine))
         self.found = folder.prepare(self.place, self.store, manifest.fields, manifest.data)

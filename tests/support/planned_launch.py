@@ -7,17 +7,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from unittest.mock import patch
 
-from anabranch.launch.ssh import planning, release
-from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
-from anabranch.launch.ssh.plan import local_environment
-from anabranch.launch.ssh.plan.packages import PackageOptions
+from anabranch.launch.ssh import preparation, release
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchRecord
+from anabranch.launch.ssh.packaging import local_environment
+from anabranch.launch.ssh.packaging.packages import PackageOptions
 from tests.support.local_environments import environment
 
 
 @dataclass
 class Planned:
     folder: LaunchFolder
-    plan: LaunchPlan
+    record: LaunchRecord
     said: str
 
     @property
@@ -29,14 +29,14 @@ def planned(
     start: Path, command=("python", "train.py"), *, here=None, sent=(), packages="", sends_logins=False, **more
 ) -> Planned:
     """`here` describes the script's environment, and `more` are fields of the plan."""
-    folders = planning.locate(start, is_only_this_folder=False)
-    plan = LaunchPlan(**{"command": list(command), "machines": {"a": "a"}, "subfolder": folders.subfolder} | more)
+    folders = preparation.locate(start, is_only_this_folder=False)
+    plan = LaunchRecord(**{"command": list(command), "machines": {"a": "a"}, "subfolder": folders.subfolder} | more)
     said: list[str] = []
     with (
         patch.object(local_environment, "find", return_value=here or environment()),
         patch.object(release, "pack", return_value="release"),
     ):
-        folder = planning.begin(
+        folder = preparation.begin(
             folders.root,
             plan,
             said.append,

@@ -15,10 +15,10 @@ from anabranch.hook import marks, save_tracker
 from anabranch.launch.ssh import ending
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.holdings import MachineHolding
-from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchRecord
 from anabranch.launch.ssh.outputs import mirror
 from anabranch.launch.ssh.outputs.retrieval import Retrieval
-from anabranch.launch.ssh.plan.project import Project
+from anabranch.launch.ssh.packaging.project import Project
 from anabranch.launch.ssh.remote import finished_files, folder, keeper
 
 
@@ -31,7 +31,7 @@ class Job:
         self.ours.mkdir(parents=True)
         self.lines = []
         self.on_read = lambda: None
-        plan = LaunchPlan(command=["python"], id="1", began_ns=time.time_ns(), state="training")
+        plan = LaunchRecord(command=["python"], id="1", began_ns=time.time_ns(), state="training")
         screen = SimpleNamespace(notify=self.lines.append)
         self.launch = LaunchContext(LaunchFolder(self.ours), plan, Project(), screen, tmp_path)
         self.machines = {}
@@ -95,7 +95,7 @@ class SavingWorker:
         self.project.mkdir(parents=True)
         Path(self.place, folder.SENT).write_text(json.dumps({"launch": "1"}))
         job.machines[name] = self
-        job.launch.plan.machines[name] = name
+        job.launch.record.machines[name] = name
         job.launch.hold(MachineHolding(kind="files", machine=name, address=name, folder=name))
         self.start()
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from anabranch.commands.estimate.profile import ScriptProfile
 from anabranch.orchestrator.planning import search
 from anabranch.orchestrator.planning.cost import PlanForecast
-from anabranch.orchestrator.planning.facts import Situation
+from anabranch.orchestrator.planning.situation import Situation
 
 ROUND_TRIP_S = 0.02
 MBIT = 0.95 * 1e6 / 8  # in bytes per second, without the headers of TCP and TLS

@@ -51,8 +51,8 @@ class _BriefOutput(WorkerOutput):
 class MachineSurvey:
     def __init__(self, launch: LaunchContext) -> None:
         self._launch = launch
-        self._plan = launch.plan
-        self._machines = {name: Machine(launch, name, address) for name, address in launch.plan.machines.items()}
+        self._record = launch.record
+        self._machines = {name: Machine(launch, name, address) for name, address in launch.record.machines.items()}
         self._states = MachineStates()
         hosting = _NoHosting(launch)
         job = JobWatcher(launch, hosting)
@@ -84,7 +84,7 @@ class MachineSurvey:
         for worker in self._pool.workers:
             await worker.remove_links()
         await asyncio.gather(*(machine.close() for machine in self._machines.values()))
-        names = [name for name in self._plan.workers if self._plan.machines[name] != LOCAL]
+        names = [name for name in self._record.workers if self._record.machines[name] != LOCAL]
         if names:
             self._launch.screen.notify(
                 f"the project and its data remain on {list_some(names)}, so a launch need not send them again. "
@@ -98,8 +98,8 @@ class MachineSurvey:
         for task in filter(asyncio.Task.done, self._pool.running_tasks()):
             task.result()
         workers = {worker.machine.name: worker for worker in self._pool.in_state(*_MEASURED)}
-        if self._plan.missing_inputs or not workers:
-            raise UsageError(self._plan.missing_inputs or "there is no estimate, because no machine was measured")
+        if self._record.missing_inputs or not workers:
+            raise UsageError(self._record.missing_inputs or "there is no estimate, because no machine was measured")
         if missing := [name for name in self._machines if name not in workers]:
             self._launch.screen.notify(f"the estimate leaves out {list_some(missing)}")
         try:
@@ -110,7 +110,7 @@ class MachineSurvey:
 
     async def _with_links(self, workers: Sequence[RemoteWorker]) -> list[MeasuredMachine]:
         used = [worker.machine for worker in workers]
-        remote = [one for one in self._machines.values() if one in used or one.name == self._plan.host_on]
+        remote = [one for one in self._machines.values() if one in used or one.name == self._record.host_on]
         links = {one.name: await routes.measure_link(one.shell, math.inf) for one in remote if not one.shell.is_local}
         host, direct = await self._find_host(used, links)
         of_host = links.get(host, _NO_LINK)
@@ -120,21 +120,21 @@ class MachineSurvey:
             link = links.get(name, _NO_LINK)
             through_here = min(link.up, link.down, of_host.up, of_host.down)
             to_host = math.inf if name == host else direct.get(name, through_here)
-            gpus = len(self._plan.workers[name])
+            gpus = len(self._record.workers[name])
             measured.append(MeasuredMachine(name, await _profile_of(worker), gpus, to_host, link.up, link.down))
         return measured
 
     async def _find_host(self, used: Sequence[Machine], links: dict[str, Link]) -> tuple[str, dict[str, float]]:
         """Return the machine that a launch would choose, or "" for this one, and the rates of its direct links."""
-        plan = self._plan
-        name = next(iter(links), "") if plan.chooses_host and not placement.is_fast(links) else plan.host_on
+        record = self._record
+        name = next(iter(links), "") if record.chooses_host and not placement.is_fast(links) else record.host_on
         if name not in links:
             return "", {}
         await self._machines[name].ensure_ready()
         others = [machine for machine in used if machine.name in links.keys() - {name}]
         candidate = await routes.measure_candidate(self._machines[name], others)
         trains_here = any(machine.shell.is_local for machine in used)
-        if plan.chooses_host and not placement.decide(links, [candidate], trains_here=trains_here).machine:
+        if record.chooses_host and not placement.decide(links, [candidate], trains_here=trains_here).machine:
             return "", {}
         return name, dict(candidate.rates)
 

@@ -10,8 +10,8 @@ from anabranch.merge.fragments import Layout
 from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.planning.corrections import times_of
-from anabranch.orchestrator.planning.facts import TrainingFacts, WorkerFacts
 from anabranch.orchestrator.planning.measurements import Measurements
+from anabranch.orchestrator.planning.situation import TrainingProfile, WorkerProfile
 
 MEASURING_S = 90.0  # from the script's first step
 ENOUGH_SHARE = 0.5  # of a short job. The code after its training should not run.
@@ -100,14 +100,14 @@ class BriefObserver:
         return seen.model_copy(update={"job": job, "worker": worker, "notes": notes, "known_steps": steps})
 
 
-def _whole_job(job: TrainingFacts, known_steps: int) -> TrainingFacts:
+def _whole_job(job: TrainingProfile, known_steps: int) -> TrainingProfile:
     """Return what the planner will know later. A script that has not paused yet is expected to, after each epoch."""
     pause_batches = job.pause_batches or job.recipe.epoch_steps
     steps = max(job.steps, known_steps or pause_batches // job.accumulation)
     return replace(job, steps=steps, steps_left=steps, pause_batches=pause_batches)
 
 
-def _noted_worker(worker: WorkerFacts, job: TrainingFacts, notes: ScriptNotes) -> WorkerFacts:
+def _noted_worker(worker: WorkerProfile, job: TrainingProfile, notes: ScriptNotes) -> WorkerProfile:
     if notes.overhead is not None:
         worker = replace(worker, overhead=notes.overhead)
     if notes.obstacle:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pydantic import BaseModel
 
-from anabranch.orchestrator.planning.facts import NetworkFacts, TrainingFacts, WorkerFacts
+from anabranch.orchestrator.planning.situation import NetworkProfile, TrainingProfile, WorkerProfile
 
 FILE = "estimate.json"  # in the own folder of a worker of --on
 
@@ -15,16 +15,16 @@ class ScriptNotes(BaseModel):
     obstacle: str = ""  # completes "the script …"
     remedy: str = ""  # completes "To divide it, …"
     allows_slices: bool = False  # despite that obstacle
-    overhead: float | None = None  # of a trainer's step, as in `WorkerFacts`
+    overhead: float | None = None  # of a trainer's step, as in `WorkerProfile`
     divided_evaluations_s: float = 0.0  # of all its evaluations so far, which a trainer's workers would have divided
     revealed_batches: int = 0  # of a whole unchanged loop
     has_ended: bool = False  # Its training has.
 
 
 class ScriptProfile(BaseModel):
-    job: TrainingFacts
-    worker: WorkerFacts
-    network: NetworkFacts
+    job: TrainingProfile
+    worker: WorkerProfile
+    network: NetworkProfile
     notes: ScriptNotes
     device: str
     measured_steps: int

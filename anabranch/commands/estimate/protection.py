@@ -14,7 +14,7 @@ from anabranch.errors import UsageError
 from anabranch.hook.brief import services
 from anabranch.hook.file_layout import FileLayout
 from anabranch.launch.local import write_limits
-from anabranch.launch.ssh.plan import command as commands
+from anabranch.launch.ssh.packaging import command as commands
 
 #: A loader's processes make sockets in the temporary folder, and a socket's whole path has at most 103 characters.
 MAX_TEMPORARY_PATH = 64

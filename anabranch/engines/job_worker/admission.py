@@ -213,7 +213,7 @@ class Admission:
         recipe = self._own_recipe.model_copy(update={"averaged": is_averaged, "response": summary, "plain": plain})
         client = HostClient(controls, recipe, sizes, source.size, source.fingerprint(), own_data=own_data)
         self.client = client
-        client.planner.boosts = (
+        client.chooser.boosts = (
             settings.job.rate_boost
             and not own_data  # Larger steps on different data would drift further apart.
             and controls.store is not None
@@ -250,7 +250,7 @@ class Admission:
         try:
             return client.await_admission()
         except DatasetMismatch:
-            refusal = client.planner.feed.refusal
+            refusal = client.chooser.feed.refusal
             if refusal is None:
                 raise
         if isinstance(self.source, StreamSource) and refusal.is_other_dataset:

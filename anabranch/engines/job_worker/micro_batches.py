@@ -47,7 +47,7 @@ class MicroBatchLoader:
         client = rank_zero.client
         self._placement = None if client is None else client.placement
         if client is not None and isinstance(self._source, DatasetSource):
-            client.planner.is_ragged = self._source.is_ragged
+            client.chooser.is_ragged = self._source.is_ragged
 
     def expect(self, turn: Turn) -> None:
         """Let the data source begin to read the items that this turn has reserved."""
@@ -102,7 +102,7 @@ class MicroBatchLoader:
     def _reload_whole(self, source: DatasetSource) -> list[Any]:
         """Divide no further micro-batch, and load the current step again."""
         if self._rank_zero.client is not None:
-            self._rank_zero.client.planner.sizes.keep_whole()
+            self._rank_zero.client.chooser.sizes.keep_whole()
         self._note_size(source.micro)
         return source.load_whole()
 

@@ -78,7 +78,7 @@ class TrainerMove:
         self._is_training = self._worker.has_trained and incarnation.number in training_workers(self._controls)
         held = self._versions if self._is_training else versions(self._controls)
         if self._is_training or held != self._versions:  # A spare lacks the steps since its last version.
-            self._position = int(self._client.planner.done / self._admission.recipe.batch)
+            self._position = int(self._client.chooser.done / self._admission.recipe.batch)
             self._versions = held
         if not self._is_announced:
             self._is_announced = True
@@ -98,7 +98,7 @@ class TrainerMove:
             self._client.await_merges(ResultUse.BEST_MODEL)
             self._controls.background.end("the host moves", LEAVE_S)
         facts = self._admission.facts.to_carry_over(without=WRITER_FACTS)  # The workers get other numbers.
-        reached = int(self._client.planner.done / self._admission.recipe.batch)
+        reached = int(self._client.chooser.done / self._admission.recipe.batch)
         try:
             self._listener.follow(partial(self._join, facts, reached))
         except AnabranchError as error:

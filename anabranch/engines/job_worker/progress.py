@@ -101,7 +101,7 @@ class JobProgress:
 
     def _trained_items(self, controls: Controls) -> float:
         if self._rank_zero.client is not None:
-            return self._rank_zero.client.planner.done
+            return self._rank_zero.client.chooser.done
         status = controls.client.job
         if status is None:
             return 0.0

@@ -30,7 +30,7 @@ class TaskJob:
     @property
     def epochs(self) -> float:
         """The epochs that the whole run has trained, whether or not they are merged yet."""
-        return self._client.planner.done / len(self._shards)
+        return self._client.chooser.done / len(self._shards)
 
     def batches(self) -> Iterator[Any]:
         with self._session.notice.heeded():

@@ -173,7 +173,7 @@ class JobWorker:
         return self._progress.epoch_position(step)
 
     def has_other_workers(self) -> bool:
-        return self._rank_zero.with_client(lambda client: client.planner.has_other_workers)
+        return self._rank_zero.with_client(lambda client: client.chooser.has_other_workers)
 
     def synchronized_names(self) -> frozenset[str]:
         return frozenset(self._rank_zero.with_controls(_tensor_names))
@@ -334,7 +334,7 @@ class JobWorker:
     def keep_steps_whole(self, reason: str) -> None:
         """Train only whole steps of the script, after those that are reserved already."""
         client = self._rank_zero.client
-        if client is not None and client.planner.sizes.keep_steps_whole():
+        if client is not None and client.chooser.sizes.keep_steps_whole():
             show(f"this worker trains whole steps, because {reason}. Further workers then save less time")
 
     def mark_step(self) -> None:
@@ -349,7 +349,7 @@ class JobWorker:
     def suspect_shared_folder(self) -> None:
         """The script may save now. If that fails, another worker that writes to the same folder may be the cause."""
         client = self._rank_zero.client
-        if client is not None and client.planner.has_other_workers:
+        if client is not None and client.chooser.has_other_workers:
             self._loader.suspects.shares_folder = True
 
     # --- after a step -------------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from anabranch.errors import UsageError
 from anabranch.frontends.share_loop.accumulation import accelerate_steps
-from anabranch.frontends.share_loop.plan import LoopPlan
+from anabranch.frontends.share_loop.share_setup import ShareSetup
 from anabranch.identity.trials.dataset_reads import is_stateful
 from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.sampling.examples import leaves
@@ -28,20 +28,20 @@ PROBED_SEEDS = 4  # seeds, not all of which may give the same batch
 class LoopData:
     """Presents the data of a `share` loop as one torch `DataLoader`, the `loader` that the job divides."""
 
-    def __init__(self, plan: LoopPlan) -> None:
-        data = plan.data
+    def __init__(self, setup: ShareSetup) -> None:
+        data = setup.data
         self._wrapper = None
         self._draws = None
-        if plan.draws:
+        if setup.draws:
             _check_draws(data)
-            self._draws = _Draws(data, DRAWN_STEPS * plan.accumulation * rank_and_size()[1])
+            self._draws = _Draws(data, DRAWN_STEPS * setup.accumulation * rank_and_size()[1])
             data = DataLoader(self._draws, batch_size=None, collate_fn=lambda batch: batch)
         elif not isinstance(data, DataLoader) and isinstance(getattr(data, "loader", None), DataLoader):
             self._wrapper = data  # such as timm's PrefetchLoader
             data = data.loader
         self.loader = data
         self.is_stream = is_stream(plain_loader(data))
-        is_accumulated = hasattr(data, "base_dataloader") and accelerate_steps(plan.optimizers) > 1
+        is_accumulated = hasattr(data, "base_dataloader") and accelerate_steps(setup.optimizers) > 1
         if is_accumulated and (self.is_stream or is_stateful(data.dataset)):
             raise UsageError(
                 "a prepared stream or stateful dataset would end Accelerate's accumulation in other workers' steps: "

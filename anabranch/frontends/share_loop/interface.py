@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
 from anabranch.errors import UsageError
-from anabranch.frontends.share_loop.plan import LoopPlan
+from anabranch.frontends.share_loop.share_setup import ShareSetup
 from anabranch.workers.common.arguments import one_value
 from anabranch.workers.common.notes import show
 
@@ -27,10 +27,10 @@ class Loop(ABC):
         total_steps: The job's length in optimizer steps.
     """
 
-    def __init__(self, plan: LoopPlan) -> None:
-        self._plan = plan
-        self.step = plan.start
-        self.total_steps = plan.steps
+    def __init__(self, setup: ShareSetup) -> None:
+        self._setup = setup
+        self.step = setup.start
+        self.total_steps = setup.steps
         self._has_begun = False
         self._iterator: Callable[[], object] = lambda: None  # returns the script's iterator of batches
         self._has_batches = False  # The current epoch or step has not been asked for them yet.
@@ -41,7 +41,7 @@ class Loop(ABC):
         Args:
             first: The number of the job's first epoch, such as 1. It skips nothing: resume with `start_epoch`.
         """
-        if self._plan.draws:
+        if self._setup.draws:
             raise UsageError("the data is a function, which has no epochs: iterate over job.steps()")
         if first > 1:
             show(
@@ -49,13 +49,13 @@ class Loop(ABC):
                 f"start_epoch={first} to share instead"
             )
         self._note_loop()
-        length = len(self._plan.epochs) if self._plan.epoch_batches else None
+        length = len(self._setup.epochs) if self._setup.epoch_batches else None
         return _Outer(lambda: self._begin(self._epochs(first)), length)
 
     def steps(self) -> Iterable[int]:
         """Iterate over the optimizer steps, counted from 0. In a run, numbers may be skipped or repeated."""
         self._note_loop()
-        return _Outer(lambda: self._begin(self._steps()), self.total_steps - self._plan.start)
+        return _Outer(lambda: self._begin(self._steps()), self.total_steps - self._setup.start)
 
     def batches(self, *, numbered: bool = False) -> Iterable[Any]:
         """Iterate over this worker's micro-batches in the current epoch or step.
@@ -74,11 +74,11 @@ class Loop(ABC):
             self._iterator = weakref.ref(batches)
             return batches
 
-        return _Batches(iterate, self._plan.data)
+        return _Batches(iterate, self._setup.data)
 
     def micro_steps(self) -> Iterator[int]:
         """Replace `range(accumulation)` in a loop that calls its function for random batches itself."""
-        if not self._plan.draws:
+        if not self._setup.draws:
             raise UsageError("micro_steps() is for data that is a function: iterate over job.batches(numbered=True)")
         return (index for index, _ in self._once(numbered=True, draws=False))
 

@@ -22,9 +22,9 @@ from anabranch.frontends.share_loop.guards.settings import SettingsGuard
 from anabranch.frontends.share_loop.guards.zipped import make_endless, partners
 from anabranch.frontends.share_loop.held_iterator import HeldIterator
 from anabranch.frontends.share_loop.interface import Loop
-from anabranch.frontends.share_loop.plan import LoopPlan, length_of, script_of
 from anabranch.frontends.share_loop.samples import preserved
 from anabranch.frontends.share_loop.schedules import Schedules
+from anabranch.frontends.share_loop.share_setup import ShareSetup, length_of, script_of
 from anabranch.frontends.share_loop.state.averages import WeightAverages
 from anabranch.frontends.share_loop.state.files import SavedFiles
 from anabranch.frontends.share_loop.state.inventory import TensorInventory
@@ -69,25 +69,25 @@ class LaunchedLoop(Loop):
     or when the run has stopped, and `_abandon` after an exception.
     """
 
-    def __init__(self, plan: LoopPlan, options: dict[str, Any], *, divisible: bool) -> None:
-        super().__init__(plan)
-        check_accelerate(plan.optimizers, plan.accumulation)
-        self._variables = LoopVariables(plan, consumer(inspect.currentframe()))
-        self._data = LoopData(plan)
-        self._inventory = TensorInventory(plan, self._variables)
-        plain_state(plan, self._inventory.holders())  # A `state` that cannot be sent fails before the worker joins.
+    def __init__(self, setup: ShareSetup, options: dict[str, Any], *, divisible: bool) -> None:
+        super().__init__(setup)
+        check_accelerate(setup.optimizers, setup.accumulation)
+        self._variables = LoopVariables(setup, consumer(inspect.currentframe()))
+        self._data = LoopData(setup)
+        self._inventory = TensorInventory(setup, self._variables)
+        plain_state(setup, self._inventory.holders())  # A `state` that cannot be sent fails before the worker joins.
         self._stack = ExitStack()
         self._pause = ExitStack()
         self._held_iterator = HeldIterator(self._on_loop_left, self._stack)
         self._epoch: range | None = None  # the steps of the current epoch, in a loop by epochs
-        self._last_seen_step = plan.start  # the job's step at this worker's last turn
+        self._last_seen_step = setup.start  # the job's step at this worker's last turn
         self._may_zip = True  # until an epoch has shown that the script does not
         self._is_open = True
         self._next_wait_at = 0.0  # from which the end of an epoch may wait for merges again
         self._passes = 0  # through the body of a step
         self._is_final_writer = False  # the value of `is_writer` after the loop
-        script = script_of(plan, self._data.loader, divisible=divisible)
-        session = join_job(None, plan.model, plan.optimizers, script, step=plan.start, **options)
+        script = script_of(setup, self._data.loader, divisible=divisible)
+        session = join_job(None, setup.model, setup.optimizers, script, step=setup.start, **options)
         self._session = session
         if connected:
             _open_notebook_loops.add(self)
@@ -104,7 +104,7 @@ class LaunchedLoop(Loop):
             self._leave()
 
     def _enter(self, script: Script) -> None:
-        plan = self._plan
+        setup = self._setup
         session = self._session
         stack = self._stack
         stack.callback(self._variables.release)
@@ -118,19 +118,19 @@ class LaunchedLoop(Loop):
         self._decisions = SharedDecisions(worker)
         inventory.copies.synchronized = worker.synchronized_names()
         inventory.joined()
-        settings = SettingsGuard(plan, worker)
+        settings = SettingsGuard(setup, worker)
         self._settings = settings
-        schedules = Schedules(plan, worker, self._decisions, settings, stack)
+        schedules = Schedules(setup, worker, self._decisions, settings, stack)
         self._schedules = schedules
         variables = self._variables
         references = References(script_key(), lambda: variables.names.literals, variables.dictionary_keys)
         files = SavedFiles(worker, references, lambda: self.step, self._is_in_skippable_step, stack)
-        self._records = StepRecords(plan, worker, schedules, settings, variables, inventory, references, files)
+        self._records = StepRecords(setup, worker, schedules, settings, variables, inventory, references, files)
         self._handover = self._records.handover
         self._averages = WeightAverages(worker, inventory, references, self._handover.gap)
-        self._selector = StepSelector(plan, worker, schedules, settings, self._records)
+        self._selector = StepSelector(setup, worker, schedules, settings, self._records)
         self._monitor = StepMonitor(
-            plan, session, worker, schedules, settings, inventory, self._after_optimizer_step, stack
+            setup, session, worker, schedules, settings, inventory, self._after_optimizer_step, stack
         )
 
     def _report(self, loss: Any, score: Any) -> None:
@@ -207,13 +207,13 @@ class LaunchedLoop(Loop):
             self._abandon(RuntimeError("an exception has ended the training loop"))
 
     def _own_epochs(self, first: int) -> Iterator[int]:
-        plan = self._plan
+        setup = self._setup
         selector = self._selector
         if self._data.is_stream:
             raise UsageError("a job cannot tell the epochs of a stream in advance: iterate over job.steps()")
         self._schedules.take_calls_of_epoch()  # Every worker has made the calls before the loop.
-        for epoch in range(selector.passed // plan.epoch_steps, plan.epochs.stop):
-            self._epoch = range(epoch * plan.epoch_steps, min((epoch + 1) * plan.epoch_steps, plan.steps))
+        for epoch in range(selector.passed // setup.epoch_steps, setup.epochs.stop):
+            self._epoch = range(epoch * setup.epoch_steps, min((epoch + 1) * setup.epoch_steps, setup.steps))
             self._await_work()
             if selector.passed >= selector.end:
                 return
@@ -242,8 +242,8 @@ class LaunchedLoop(Loop):
         self._schedules.find(self._variables.find(), self._selector.passed)
         self._selector.go_by_steps()
         while (chosen := self._next_step(self.total_steps, needed=False)) is not None:
-            for step in self._with_probes(chosen, self._plan.accumulation):
-                self._begin_step(step, self._plan.accumulation, 0)
+            for step in self._with_probes(chosen, self._setup.accumulation):
+                self._begin_step(step, self._setup.accumulation, 0)
                 yield step.number
                 self._end_step(step)
 
@@ -258,16 +258,16 @@ class LaunchedLoop(Loop):
     # --- the inner loop -----------------------------------------------------------------------------------
 
     def _batches(self, *, numbered: bool, draws: bool) -> Iterator[tuple[int, Any]]:
-        plan = self._plan
-        if plan.accumulation > 1 and not numbered and accelerate_steps(plan.optimizers) == 1:
+        setup = self._setup
+        if setup.accumulation > 1 and not numbered and accelerate_steps(setup.optimizers) == 1:
             raise UsageError(
-                f"accumulation = {plan.accumulation}: a worker may get fewer micro-batches per step, so take their "
+                f"accumulation = {setup.accumulation}: a worker may get fewer micro-batches per step, so take their "
                 "indices from job.batches(numbered=True), and make the optimizer step by that index"
             )
         if self._epoch is not None:
             return self._epoch_batches(self._epoch)
-        if plan.draws and draws:
-            return ((index, plan.data()) for index, _ in self._step_batches())
+        if setup.draws and draws:
+            return ((index, setup.data()) for index, _ in self._step_batches())
         return self._step_batches()
 
     def _step_batches(self) -> Iterator[tuple[int, Any]]:
@@ -279,7 +279,7 @@ class LaunchedLoop(Loop):
 
     def _epoch_batches(self, epoch: range) -> Iterator[tuple[int, Any]]:
         worker = self._worker
-        accumulation = self._plan.accumulation
+        accumulation = self._setup.accumulation
         needed = True
         self._begin_epoch()
         while (chosen := self._next_step(epoch.stop, needed=needed)) is not None:
@@ -300,7 +300,7 @@ class LaunchedLoop(Loop):
         if not worker.complete:  # A stateful dataset is read to its end before the script can rewind it.
             worker.epoch_position(epoch.stop - 1)
         self._records.note_changes_of_steps(self.step)
-        self._move_to(f"the end of epoch {epoch.start // self._plan.epoch_steps}", self._selector.passed)
+        self._move_to(f"the end of epoch {epoch.start // self._setup.epoch_steps}", self._selector.passed)
         self._schedules.end_epoch()
         self._await_merges()
         self._monitor.weights.note(thoroughly=True)
@@ -309,12 +309,12 @@ class LaunchedLoop(Loop):
 
     def _begin_epoch(self) -> None:
         """Take note of what the script has done since the epoch began."""
-        plan = self._plan
+        setup = self._setup
         self._worker.begin_epoch()
-        length = length_of(plan.data)
-        if length != plan.epoch_batches:
+        length = length_of(setup.data)
+        if length != setup.epoch_batches:
             refuse(
-                f"the loader had {plan.epoch_batches:,} batches when the job began, and has {length:,} now. A job's "
+                f"the loader had {setup.epoch_batches:,} batches when the job began, and has {length:,} now. A job's "
                 "epochs have one length: keep it, or call share once for each length, as a stage of its own"
             )
         self._check_between_epochs()
@@ -328,7 +328,7 @@ class LaunchedLoop(Loop):
             others = []
         self._may_zip = bool(others)
         for other in others:
-            make_endless(other, found.values(), plan.epoch_batches)
+            make_endless(other, found.values(), setup.epoch_batches)
 
     def _await_merges(self) -> None:
         """Let the script evaluate and save the global model, unless its epochs are too short for that wait."""
@@ -377,7 +377,7 @@ class LaunchedLoop(Loop):
         self._passes += 1
         worker = self._worker
         self._records.begin_step(step)
-        every = self._plan.every
+        every = self._setup.every
         if step.is_marked and every:
             # The run must know a checkpoint even if this worker dies right after saving it.
             next_multiple = (step.number // every + 1) * every
@@ -427,7 +427,7 @@ class LaunchedLoop(Loop):
         total = self.total_steps
         if total <= self._selector.passed + 1:
             return
-        if self._plan.start + self._passes == total or self._records.has_counted_to(total):
+        if self._setup.start + self._passes == total or self._records.has_counted_to(total):
             raise UsageError(
                 f"the script has left its loop after {self.total_steps:,} steps of its own, but the job is at step "
                 f"{self.step:,}: replace the script's step counter by job.step"
@@ -452,7 +452,7 @@ class LaunchedLoop(Loop):
 
     def _stop_the_job(self) -> None:
         worker = self._worker
-        model = self._plan.model
+        model = self._setup.model
         # Early stopping often loads the best weights before it breaks.
         has_loaded = worker.on_rank_0(self._monitor.weights.differ)
         restore = None

@@ -25,7 +25,7 @@ from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.errors import UsageError
 from anabranch.frontends.share_loop.decisions import SharedDecisions
 from anabranch.frontends.share_loop.guards.settings import SettingsGuard
-from anabranch.frontends.share_loop.plan import LoopPlan
+from anabranch.frontends.share_loop.share_setup import ShareSetup
 from anabranch.frontends.share_loop.state.variables import Found
 from anabranch.frontends.share_loop.step import LoopStep
 from anabranch.workers.common.notes import rank_and_size
@@ -75,9 +75,14 @@ class Schedules:
     """
 
     def __init__(
-        self, plan: LoopPlan, worker: JobWorker, decisions: SharedDecisions, settings: SettingsGuard, stack: ExitStack
+        self,
+        setup: ShareSetup,
+        worker: JobWorker,
+        decisions: SharedDecisions,
+        settings: SettingsGuard,
+        stack: ExitStack,
     ) -> None:
-        self._given = [_Scheduler.of(scheduler, plan.start) for scheduler in plan.schedulers]
+        self._given = [_Scheduler.of(scheduler, setup.start) for scheduler in setup.schedulers]
         self._schedulers = list(self._given)  # followed by those that were found
         self._worker = worker
         self._decisions = decisions

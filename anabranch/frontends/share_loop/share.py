@@ -13,7 +13,7 @@ from anabranch.errors import UsageError
 from anabranch.frontends.share_loop.accumulation import accelerate_steps
 from anabranch.frontends.share_loop.interface import Loop
 from anabranch.frontends.share_loop.launched import LaunchedLoop
-from anabranch.frontends.share_loop.plan import LoopPlan, is_function, length_of
+from anabranch.frontends.share_loop.share_setup import ShareSetup, is_function, length_of
 from anabranch.frontends.share_loop.standalone import StandaloneLoop
 from anabranch.hook.options import launched
 from anabranch.identity.disclosure.values import is_stateful
@@ -84,7 +84,7 @@ def share(
     batches = length_of(data)
     epoch_steps = -(-batches // accumulation)
     steps = total_steps(epochs, steps, epoch_steps)
-    plan = LoopPlan(
+    setup = ShareSetup(
         model,
         optimizers,
         data,
@@ -99,13 +99,13 @@ def share(
         is_in_epochs=epochs is not None and epochs == int(epochs),
     )
     if launched() is not None:
-        return LaunchedLoop(plan, options, divisible=divisible)
+        return LaunchedLoop(setup, options, divisible=divisible)
     if os.environ.get(URL_VARIABLE):
         show(
             f"this loop trains alone, although {URL_VARIABLE} is set. To join that run, start the script with "
             "`anabranch launch`, or in a notebook call anabranch.connect() first"
         )
-    return StandaloneLoop(plan)
+    return StandaloneLoop(setup)
 
 
 def _first_step(start: int, start_epoch: int, epoch_steps: int) -> int:

@@ -11,7 +11,7 @@ from anabranch.engines.optimizer.step import OptimizerStep
 from anabranch.errors import UsageError
 from anabranch.frontends.share_loop.accumulation import accelerate_steps
 from anabranch.frontends.share_loop.interface import Loop
-from anabranch.frontends.share_loop.plan import LoopPlan, length_of
+from anabranch.frontends.share_loop.share_setup import ShareSetup, length_of
 
 T = TypeVar("T")
 
@@ -19,15 +19,15 @@ T = TypeVar("T")
 class StandaloneLoop(Loop):
     """The training loop that `anabranch.share` returns without a run. It only passes batches on and counts steps."""
 
-    def __init__(self, plan: LoopPlan) -> None:
-        super().__init__(plan)
-        self._optimizer_step = OptimizerStep(plan.optimizers)
-        self._number = plan.start  # of the current step
+    def __init__(self, setup: ShareSetup) -> None:
+        super().__init__(setup)
+        self._optimizer_step = OptimizerStep(setup.optimizers)
+        self._number = setup.start  # of the current step
         self._has_other_lengths = False
         self._endless: Iterator[Any] | None = None  # the batches of a loop by steps
         self._batches_to_skip = 0  # in the first epoch, after a checkpoint from within it
-        if plan.epoch_steps:
-            self._batches_to_skip = plan.start % plan.epoch_steps * plan.accumulation
+        if setup.epoch_steps:
+            self._batches_to_skip = setup.start % setup.epoch_steps * setup.accumulation
 
     def agree(self, value: T) -> T:
         return value
@@ -51,11 +51,11 @@ class StandaloneLoop(Loop):
             yield
 
     def _epochs(self, first: int) -> Iterator[int]:
-        plan = self._plan
+        setup = self._setup
         with self._watching():
-            for epoch in count(plan.epochs.start if plan.epoch_batches else 0):
-                is_planned = plan.is_in_epochs or (plan.epoch_batches and not self._has_other_lengths)
-                if (is_planned and epoch not in plan.epochs) or self._is_over:
+            for epoch in count(setup.epochs.start if setup.epoch_batches else 0):
+                is_planned = setup.is_in_epochs or (setup.epoch_batches and not self._has_other_lengths)
+                if (is_planned and epoch not in setup.epochs) or self._is_over:
                     return
                 self._has_batches = True
                 yield first + epoch
@@ -63,7 +63,7 @@ class StandaloneLoop(Loop):
     @property
     def _is_over(self) -> bool:
         """A length in epochs holds even if the script changes the length of an epoch."""
-        return self.step >= self.total_steps and not self._plan.is_in_epochs
+        return self.step >= self.total_steps and not self._setup.is_in_epochs
 
     def _steps(self) -> Iterator[int]:
         self._endless = self._cycle()
@@ -78,21 +78,21 @@ class StandaloneLoop(Loop):
         if self._endless is None:
             yield from self._epoch()
             return
-        plan = self._plan
-        for index in range(plan.accumulation):
+        setup = self._setup
+        for index in range(setup.accumulation):
             yield index, next(self._endless) if draws else None
-            if accelerate_steps(plan.optimizers) > 1 and getattr(plan.data, "end_of_dataloader", False):
+            if accelerate_steps(setup.optimizers) > 1 and getattr(setup.data, "end_of_dataloader", False):
                 return  # Accelerate has ended the step with the epoch.
 
     def _epoch(self) -> Iterator[tuple[int, Any]]:
-        plan = self._plan
-        length = length_of(self._plan.data)
-        self._has_other_lengths |= length != plan.epoch_batches
+        setup = self._setup
+        length = length_of(self._setup.data)
+        self._has_other_lengths |= length != setup.epoch_batches
         for index, batch in self._pass():
-            if index % plan.accumulation == 0:
+            if index % setup.accumulation == 0:
                 self._begin_step()
             yield index, batch
-            if (index + 1) % plan.accumulation == 0:
+            if (index + 1) % setup.accumulation == 0:
                 self._count()
                 # A loader that has reached its end must notice that, as it does in the script's own loop.
                 if self._is_over and index + 1 != length:
@@ -103,7 +103,7 @@ class StandaloneLoop(Loop):
         skipped = self._batches_to_skip
         self._batches_to_skip = 0
         index = -1
-        for index, batch in enumerate(self._plan.data):
+        for index, batch in enumerate(self._setup.data):
             if index >= skipped:
                 yield index, batch
         if index < 0:
@@ -111,8 +111,8 @@ class StandaloneLoop(Loop):
 
     def _cycle(self) -> Iterator[Any]:
         while True:
-            if self._plan.draws:
-                yield self._plan.data()
+            if self._setup.draws:
+                yield self._setup.data()
             else:
                 for _, batch in self._pass():
                     yield batch

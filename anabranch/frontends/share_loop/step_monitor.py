@@ -17,9 +17,9 @@ from anabranch.frontends.share_loop.guards.optimizers import OptimizerGuard
 from anabranch.frontends.share_loop.guards.settings import SettingsGuard
 from anabranch.frontends.share_loop.guards.weights import WeightsGuard
 from anabranch.frontends.share_loop.normalization import NormalizationProbe
-from anabranch.frontends.share_loop.plan import LoopPlan
 from anabranch.frontends.share_loop.samples import preserved
 from anabranch.frontends.share_loop.schedules import Schedules
+from anabranch.frontends.share_loop.share_setup import ShareSetup
 from anabranch.frontends.share_loop.state.inventory import TensorInventory
 from anabranch.frontends.share_loop.step import LoopStep
 from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass, watch_passes
@@ -52,7 +52,7 @@ class StepMonitor:
 
     def __init__(
         self,
-        plan: LoopPlan,
+        setup: ShareSetup,
         session: Participation,
         worker: JobWorker,
         schedules: Schedules,
@@ -62,7 +62,7 @@ class StepMonitor:
         stack: ExitStack,
     ) -> None:
         """`stepped` is called within the script's last `optimizer.step()` of a step."""
-        self._plan = plan
+        self._setup = setup
         self._session = session
         self._worker = worker
         self._schedules = schedules
@@ -74,7 +74,7 @@ class StepMonitor:
         self.weights = WeightsGuard(self._optimizer_step, stack)
         self._edits = GradientEdits(self._optimizer_step.optimizers, stack)
         self._losses = LossRecorder(self._edits.mark, stack)
-        self.optimizers = OptimizerGuard(plan.model, worker, lambda: schedules.step, stack)
+        self.optimizers = OptimizerGuard(setup.model, worker, lambda: schedules.step, stack)
         self._normalization = NormalizationProbe(worker)
         self._step_hooks = stack.enter_context(ExitStack())
         self._batches: list[tuple[int, Any]] = []  # that the script has yet to take
@@ -86,7 +86,7 @@ class StepMonitor:
 
     def probes(self, step: LoopStep, size: int) -> Iterator[LoopStep]:
         """Yield the rehearsals that must precede a step that has `size` micro-batches alone."""
-        is_ordinary = not step.is_marked or (self._plan.every or 0) <= 2
+        is_ordinary = not step.is_marked or (self._setup.every or 0) <= 2
         if not step.is_rehearsal and step.micro_batches < size:
             # A rehearsal would repeat an evaluation, or drop the gradients that the last step has carried over.
             may_rehearse = is_ordinary and self._has_shown_averages and not self._idle_steps
@@ -108,8 +108,8 @@ class StepMonitor:
         self._step = step
         self._batches = list(zip(numbers, batches, strict=True))
         self._batch_count = len(batches)
-        self._is_short = len(indices) < self._plan.accumulation
-        self._ends_loader = ends_epoch or len(batches) < self._plan.accumulation
+        self._is_short = len(indices) < self._setup.accumulation
+        self._ends_loader = ends_epoch or len(batches) < self._setup.accumulation
         self._is_running = True
         self._is_uncounted = not step.is_rehearsal
         self.weights.note(thoroughly=step.is_marked)
@@ -117,7 +117,7 @@ class StepMonitor:
         self._rates_at_start = optimizer_step.rates()
         self._has_set_rates = False
         self._gradients = GradientWatch(optimizer_step.parameters())
-        self._accelerate = AccelerateLoader(self._plan.optimizers, stack)
+        self._accelerate = AccelerateLoader(self._setup.optimizers, stack)
         self._schedules.begin(step, stack)
         if step.is_rehearsal:
             optimizer_step.begin()
@@ -142,7 +142,7 @@ class StepMonitor:
     def freeze(self) -> None:
         """Keep the model and its averages as they are now, whatever the rest of this step does."""
         self._optimizer_step.make_no_op()
-        self._restore_buffers = preserved(self._plan.model.buffers())
+        self._restore_buffers = preserved(self._setup.model.buffers())
         self._step_hooks.callback(self._restore_buffers)
         self._step_hooks.callback(self._inventory.preserved())
 
@@ -152,7 +152,7 @@ class StepMonitor:
                 "the optimizer steps outside the job's batches: call share just before the loop, make every step "
                 "inside it, and do not read job.batches() ahead"
             )
-        draws_itself = self._plan.draws and self._plan.accumulation == 1
+        draws_itself = self._setup.draws and self._setup.accumulation == 1
         if self._batches and not draws_itself:
             raise UsageError(f"the optimizer steps before the step's last micro-batch: {_BY_THE_INDEX}")
         self._settings.collect()
@@ -189,7 +189,7 @@ class StepMonitor:
         step = self._step
         if optimizer_step.tried:
             self._idle_steps = 0
-            if optimizer_step.made == optimizer_step.tried and step.number < self._plan.steps - 1:
+            if optimizer_step.made == optimizer_step.tried and step.number < self._setup.steps - 1:
                 self._schedules.check(step)
             has_changed_parameters = self._settings.end(step)
             if has_changed_parameters:
@@ -205,7 +205,7 @@ class StepMonitor:
         carries_over = self._is_short and not self._schedules.count_steps
         if self._gradients.have_grown() and not carries_over:
             raise UsageError(f"step {self._step.number:,} has ended without an optimizer step: {_BY_THE_INDEX}")
-        if self._idle_steps >= min(MAX_IDLE_STEPS, self._plan.steps):
+        if self._idle_steps >= min(MAX_IDLE_STEPS, self._setup.steps):
             raise UsageError(
                 f"the optimizer has made none of the last {self._idle_steps} steps. Pass share the optimizer that "
                 "the loop steps, without a wrapper such as Lookahead. To resume, pass start= and skip no batches"

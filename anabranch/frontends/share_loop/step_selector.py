@@ -15,8 +15,8 @@ from __future__ import annotations
 
 from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.frontends.share_loop.guards.settings import SettingsGuard
-from anabranch.frontends.share_loop.plan import LoopPlan
 from anabranch.frontends.share_loop.schedules import Schedules
+from anabranch.frontends.share_loop.share_setup import ShareSetup
 from anabranch.frontends.share_loop.state.records import StepRecords
 from anabranch.frontends.share_loop.step import LoopStep
 
@@ -36,36 +36,41 @@ class StepSelector:
     """
 
     def __init__(
-        self, plan: LoopPlan, worker: JobWorker, schedules: Schedules, settings: SettingsGuard, records: StepRecords
+        self,
+        setup: ShareSetup,
+        worker: JobWorker,
+        schedules: Schedules,
+        settings: SettingsGuard,
+        records: StepRecords,
     ) -> None:
-        self._plan = plan
+        self._setup = setup
         self._worker = worker
         self._schedules = schedules
         self._settings = settings
         self._records = records
-        self.passed = plan.start
-        self._expected_next = plan.start  # the number after that of the last pass
+        self.passed = setup.start
+        self._expected_next = setup.start  # the number after that of the last pass
         self._repeated_last: int | None = None  # the step that this worker repeats until the job ends
         self._by_steps = False
         self._interval = 0  # between the records of ordinary steps
 
     def go_by_steps(self) -> None:
         self._by_steps = True
-        if self._plan.every:
+        if self._setup.every:
             self._interval = 0
         else:
-            self._interval = max(MIN_INTERVAL, self._plan.steps // RECORDS_PER_JOB)
+            self._interval = max(MIN_INTERVAL, self._setup.steps // RECORDS_PER_JOB)
 
     @property
     def end(self) -> int:
         """The job's length, which is less after an early stop."""
         if self._worker.complete:
             return self._worker.step
-        return self._plan.steps
+        return self._setup.steps
 
     def _is_marked(self, number: int) -> bool:
         """Scripts test their counter either before or after they increase it."""
-        every = self._plan.every
+        every = self._setup.every
         return every is not None and number % every in (0, every - 1)
 
     def _may_skip(self) -> bool:
@@ -81,7 +86,7 @@ class StepSelector:
     def next_step(self, micro_batches: int, stop: int, *, needed: bool) -> LoopStep | None:
         """Choose a step before `stop`, given the `micro_batches` that are reserved. One may be `needed`."""
         worker = self._worker
-        last = self._plan.steps - 1
+        last = self._setup.steps - 1
         # A loop by steps may save before it trains. Its last step then needs the final model from the beginning.
         is_near_end = max(self.passed, worker.step) >= last - 1
         if self._by_steps and not worker.complete and is_near_end and worker.has_other_workers():
@@ -128,7 +133,7 @@ class StepSelector:
         worker = self._worker
         if not self._is_marked(number) or number == self._repeated_last:
             return True
-        if worker.has_trained and worker.step < number + (self._plan.every or 0):
+        if worker.has_trained and worker.step < number + (self._setup.every or 0):
             return False
         point = self._point_of(number)
         can_skip = self._records.can_skip(point)

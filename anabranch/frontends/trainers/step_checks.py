@@ -15,7 +15,7 @@ import torch
 from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.engines.optimizer.stride_evidence import StrideEvidence
 from anabranch.frontends.unchanged_loop.evidence.module_state import ModuleState
-from anabranch.identity.trials.snapshot import StateSnapshot
+from anabranch.identity.trials.saved_state import SavedState
 
 log = logging.getLogger("anabranch.worker")
 
@@ -59,12 +59,12 @@ class StepChecks:
     def watching(self, without: Iterable[object] = ()) -> Iterator[None]:
         self._worker.discard_step_time()
         self._evidence.may_skip_steps = False
-        snapshot = StateSnapshot({"the model": self._model}, without)
+        saved = SavedState({"the model": self._model}, without)
         modules = ModuleState(self._model)  # The snapshot takes the attributes of a library's modules for caches.
         yield
         self._is_open = True
-        self.refuse(snapshot.obstacle)
-        for change in (snapshot.change(), *ModuleState(self._model).changes_since(modules)):
+        self.refuse(saved.obstacle)
+        for change in (saved.change(), *ModuleState(self._model).changes_since(modules)):
             self._note_change(change)
 
     def refuse(self, reason: str) -> None:

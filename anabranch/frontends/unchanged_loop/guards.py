@@ -14,7 +14,7 @@ from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
 
 MAX_SKIPPED_SLICES = 8  # A script may skip so many slices or copies in a row, as for a loss that is not finite.
 MAX_STORED_COPIES = 5
-REPLAYED_STEPS = 4  # So many steps in a row without a new batch show that the script has kept its batches.
+REUSED_STEPS = 4  # So many steps in a row without a new batch show that the script has kept its batches.
 _SKIPPED_FACT = "skipped slices"
 _HARM_FACT = "harm of repetitions"
 _COUNTED_FACT = "schedule that counts examples"
@@ -28,7 +28,7 @@ class Guards:
         self._facts = facts
         self._batches = batches
         self._loss = loss
-        self._replayed_with: set[int] | None = None  # the workers that have kept the other slices
+        self._reused_with: set[int] | None = None  # the workers that have kept the other slices
 
     def after_step(self, status: LoopStatus) -> None:
         self._check_schedule()
@@ -82,17 +82,17 @@ class Guards:
 
     def _check_kept_slices(self, status: LoopStatus) -> None:
         source = self._batches.source
-        if self._batches.replayed < REPLAYED_STEPS or source is None:
-            self._replayed_with = None
-        elif self._replayed_with is None:
+        if self._batches.reused < REUSED_STEPS or source is None:
+            self._reused_with = None
+        elif self._reused_with is None:
             if sum(batch.is_copy for batch in source.used) > MAX_STORED_COPIES:
                 refuse(
                     "the script keeps the batches of its first pass, as itertools.cycle does, and this worker has "
                     "loaded only some of them. Iterate over the loader again instead"
                 )
             has_slices = any(batch.size < batch.whole for batch in source.used)
-            self._replayed_with = set(status.others) if has_slices else set()
-        elif status.stage == "training" and not self._replayed_with <= status.others.keys():
+            self._reused_with = set(status.others) if has_slices else set()
+        elif status.stage == "training" and not self._reused_with <= status.others.keys():
             refuse(
                 "another worker has dropped out, and this one cannot take over its examples, because the script "
                 "keeps the batches of its first pass, as itertools.cycle does. Iterate over the loader again instead"

@@ -227,7 +227,7 @@ class _UnchangedLoop:
     def gradients(self, compute: Callable[[], Any], outputs: list[torch.Tensor], inputs: list[torch.Tensor]) -> Any:
         worker = self._current()
         if worker is not None:
-            return worker.parts.replay.gradients(compute, outputs, inputs)
+            return worker.parts.repeater.gradients(compute, outputs, inputs)
         if self._is_watching:
             with self._handling():
                 self._check_other_optimizer(outputs)

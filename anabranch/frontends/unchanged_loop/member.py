@@ -44,7 +44,7 @@ from anabranch.workers.model.comparison import allows_differences
 
 
 class LoopMember:
-    """Counts the steps, keeps pace with the other workers, pauses with them, and ends the job.
+    """An unchanged loop's membership in a job: it counts steps, keeps pace, pauses with the others, and ends the job.
 
     Attributes:
         steps: The number of steps so far. Several on one batch count as one.
@@ -399,7 +399,7 @@ class LoopMember:
         is_suppressed = (
             self._parts.optimizers.last_state is StepState.SUPPRESSED and not self._parts.turns.step_batches
         )
-        is_at_repetition = (self._parts.replay.has_answered_last or is_suppressed) and not is_after_pass
+        is_at_repetition = (self._parts.repeater.has_answered_last or is_suppressed) and not is_after_pass
         self._course.note_end(0 if self._batches.has_batch_boundaries else len(self._parts.turns.step_batches))
         self.ending.finish(
             self._batches.position,
@@ -418,12 +418,12 @@ class LoopMember:
         """Leave after an error or a signal. A step may be half done, so nothing more is sent."""
         if (
             may_be_misled
-            and self._parts.replay.repeated_calls
+            and self._parts.repeater.repeated_calls
             and not (self.ending.signal_name or self._link.is_resting)
         ):
             self._course.ask_to_start_again(Obstacle.OTHER_COURSE)
             self.ending.start_again_if_asked()
-        self.ending.abandon(reason, self._parts.turns.batch, is_repeating=self._parts.replay.repeated_calls > 0)
+        self.ending.abandon(reason, self._parts.turns.batch, is_repeating=self._parts.repeater.repeated_calls > 0)
 
     def _leave(self, reason: str) -> NoReturn:
         self.ending.leave(reason, contribute=self._may_contribute)

@@ -16,7 +16,7 @@ from anabranch.frontends.unchanged_loop.guards import Guards
 from anabranch.frontends.unchanged_loop.membership.admission import Admitted
 from anabranch.frontends.unchanged_loop.patches.memory_errors import MemoryErrors
 from anabranch.frontends.unchanged_loop.repetition.draws import RandomStates
-from anabranch.frontends.unchanged_loop.repetition.replay import Replay
+from anabranch.frontends.unchanged_loop.repetition.repeater import Repeater
 from anabranch.frontends.unchanged_loop.slicing.choice import SliceChoice
 from anabranch.frontends.unchanged_loop.slicing.slice_check import SliceCheck, SliceObstacle
 from anabranch.frontends.unchanged_loop.stepping.accounts import StepAccounts
@@ -33,7 +33,7 @@ from anabranch.hook.options import launched
 
 
 class LoopSetup(NamedTuple):
-    """The model, optimizers and other facts of a script's training loop, as found at its first step.
+    """The model, optimizers and other parts of a script's training loop, as found at its first step.
 
     Attributes:
         loss: "mean" or "sum" if its batches may be sliced, and otherwise "".
@@ -91,14 +91,16 @@ class LoopParts:
 
     def _prepare_turns(self, admitted: Admitted, loop: LoopSetup, on_inference: Callable[[], None]) -> None:
         trained = set(map(id, loop.trained.parts))
-        self.replay = Replay(self.draws, self.examination, trained, self.mode.may_train_now, on_inference, self.stack)
+        self.repeater = Repeater(
+            self.draws, self.examination, trained, self.mode.may_train_now, on_inference, self.stack
+        )
         statistics = RunningStatistics(loop.trained.model)
         self.stack.callback(statistics.restore)
         self.turns = TurnTaking(
             admitted.link,
             loop.batches,
             self.mode,
-            self.replay,
+            self.repeater,
             self.examination,
             statistics,
             self.accounts,

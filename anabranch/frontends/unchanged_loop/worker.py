@@ -133,7 +133,7 @@ class LoopWorker:
 
     def before_backward(self, backward: BackwardPass, loaded: list[TrackedBatch]) -> float:
         """Return the factor on the loss. `loaded` has the batches that it uses first."""
-        if not self.parts.replay.repeated_calls and self.mode.is_evaluation(loaded):
+        if not self.parts.repeater.repeated_calls and self.mode.is_evaluation(loaded):
             return 1.0
         self.mode.note_training()
         self.parts.draws.use_own()
@@ -152,7 +152,7 @@ class LoopWorker:
 
     def complete_backward(self, backward: BackwardPass) -> None:
         """This may run the script's hooks, whose steps must be reported as usual."""
-        if self.parts.replay.repeated_calls:
+        if self.parts.repeater.repeated_calls:
             self.parts.gradient_hooks.call_bypassed(backward.roots)
 
     def after_backward(self, backward: BackwardPass) -> None:
@@ -276,7 +276,7 @@ class LoopWorker:
 
     def before_save(self, file: Any) -> None:
         self.on_trigger(SyncTrigger.SAVE)
-        self.parts.replay.before_save()
+        self.parts.repeater.before_save()
         self.member.before_save(file)
 
     def finish(self, *, continues: bool) -> None:

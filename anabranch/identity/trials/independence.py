@@ -24,7 +24,7 @@ from torch.overrides import TorchFunctionMode
 from anabranch.identity.captured_values import GENERATORS, CapturedValues, is_own_class
 from anabranch.identity.trials.fixed_noise import FixedNoise, training_without_dropout
 from anabranch.identity.trials.probe import HasOutput, can_probe, without_trace
-from anabranch.identity.trials.snapshot import StateSnapshot
+from anabranch.identity.trials.saved_state import SavedState
 from anabranch.identity.trials.state_restore import has_other_threads
 from anabranch.workers.common.torch_versions import without_compilation
 from anabranch.workers.model.dataflow import Dataflow
@@ -242,13 +242,13 @@ class _ClassWeights(TorchFunctionMode):
         return func(*args, **kwargs)
 
 
-def _own_state(model: torch.nn.Module) -> StateSnapshot | None:
+def _own_state(model: torch.nn.Module) -> SavedState | None:
     """Record the script's own modules, such as one that keeps a hidden state. Others may rearrange their weights."""
     if has_other_threads():
         return None
     own = [module for module in model.modules() if is_own_class(type(module))]
     others = [module for module in model.modules() if not is_own_class(type(module))]
-    return StateSnapshot({"the model": own}, others)
+    return SavedState({"the model": own}, others)
 
 
 def _draws(captured: CapturedValues) -> list[Any]:

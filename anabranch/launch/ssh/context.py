@@ -16,9 +16,9 @@ from anabranch.launch.ssh.background_transfers import MergeWaits
 from anabranch.launch.ssh.connection.shell import MachineShell
 from anabranch.launch.ssh.display.screen import Screen
 from anabranch.launch.ssh.holdings import HoldingKind, MachineHolding
-from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan, LaunchStage
-from anabranch.launch.ssh.plan import variables
-from anabranch.launch.ssh.plan.project import Project
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchRecord, LaunchStage
+from anabranch.launch.ssh.packaging import variables
+from anabranch.launch.ssh.packaging.project import Project
 
 MIN_SECRET_LENGTH = 8  # Hiding a shorter value would garble the output.
 
@@ -27,80 +27,80 @@ _PASSWORD_IN_URL = r"(?<=://)[^\s/@:]*:[^\s/@]+(?=@)"
 
 @dataclass
 class LaunchContext:
-    """The state that all parts of a running launcher share. Whoever changes the `plan` calls `store_plan`."""
+    """The state that all parts of a running launcher share. Whoever changes the `record` calls `store_record`."""
 
     folder: LaunchFolder
-    plan: LaunchPlan
+    record: LaunchRecord
     project: Project
     screen: Screen
     sockets: Path  # a private folder with a short path
     merge_waits: MergeWaits = field(default_factory=MergeWaits)
     shells: list[MachineShell] = field(default_factory=list)  # of all machines
-    _has_warned: bool = False  # that the plan cannot be stored
+    _has_warned: bool = False  # that the record cannot be stored
 
     @property
     def is_online(self) -> bool:
         """Whether any other machine is connected. Otherwise, the trouble is probably the launching machine's own."""
         return any(shell.is_connected and not shell.is_local for shell in self.shells)
 
-    def store_plan(self) -> None:
-        """Write the plan, so that `anabranch attach` or the same command can continue from here.
+    def store_record(self) -> None:
+        """Write the record, so that `anabranch attach` or the same command can continue from here.
 
-        A full disk must not end the job. The plan that then stays there lists more holdings, and never fewer.
+        A full disk must not end the job. The record that then stays there lists more holdings, and never fewer.
         """
         try:
-            self.folder.store(self.plan)
+            self.folder.store(self.record)
         except UsageError as error:
             if not self._has_warned:
                 self.screen.notify(str(error))
             self._has_warned = True
 
     def enter(self, stage: LaunchStage) -> None:
-        if self.plan.state != stage:
-            self.plan.state = stage
-            self.store_plan()
+        if self.record.state != stage:
+            self.record.state = stage
+            self.store_record()
 
     def note_progress(self, status: Mapping[str, Any]) -> None:
         """Record what the host's status says about the job, which a later launch needs if this launcher is killed."""
         self.merge_waits.update(status)
-        plan = self.plan
+        record = self.record
         progress = status.get("progress")
         job = status.get("job") or {}
-        if not (progress or job.get("step")) or plan.state not in ("starting", "training"):
+        if not (progress or job.get("step")) or record.state not in ("starting", "training"):
             return
-        before = (plan.state, plan.is_unchanged_loop, plan.is_trained)
-        plan.state = "training"
-        plan.is_unchanged_loop = (
-            plan.is_unchanged_loop or progress is None
+        before = (record.state, record.is_unchanged_loop, record.is_trained)
+        record.state = "training"
+        record.is_unchanged_loop = (
+            record.is_unchanged_loop or progress is None
         )  # Only an unchanged loop has steps but no length.
-        plan.is_trained = (progress or 0) >= 1
-        if before != (plan.state, plan.is_unchanged_loop, plan.is_trained):
-            self.store_plan()
+        record.is_trained = (progress or 0) >= 1
+        if before != (record.state, record.is_unchanged_loop, record.is_trained):
+            self.store_record()
 
     def hold(self, holding: MachineHolding) -> None:
-        """Add to the record of holdings. This must precede the start of the program that creates the thing."""
-        if holding not in self.plan.holdings and not self.plan.is_estimate:  # Its files are of no use.
-            holdings = [*self.plan.holdings, holding]
+        """Add to the list of holdings. This must precede the start of the program that creates the thing."""
+        if holding not in self.record.holdings and not self.record.is_estimate:  # Its files are of no use.
+            holdings = [*self.record.holdings, holding]
             try:
-                self.folder.store(self.plan.model_copy(update={"holdings": holdings}))
+                self.folder.store(self.record.model_copy(update={"holdings": holdings}))
             except UsageError as error:
                 raise MachineFailed(str(error)) from None
-            self.plan.holdings = holdings
+            self.record.holdings = holdings
 
     def held(self, kind: HoldingKind) -> list[MachineHolding]:
-        return [holding for holding in self.plan.holdings if holding.kind == kind]
+        return [holding for holding in self.record.holdings if holding.kind == kind]
 
     def settle(self, settled: Sequence[MachineHolding], remaining: Sequence[MachineHolding] = ()) -> None:
-        """Remove entries from the record, and in the same write add those for what is `remaining` of them."""
-        kept = [holding for holding in self.plan.holdings if holding not in settled]
-        self.plan.holdings = kept + [holding for holding in remaining if holding not in kept]
-        self.store_plan()
+        """Remove entries from the holdings, and in the same write add those for what is `remaining` of them."""
+        kept = [holding for holding in self.record.holdings if holding not in settled]
+        self.record.holdings = kept + [holding for holding in remaining if holding not in kept]
+        self.store_record()
 
     def variables(self) -> dict[str, str]:
         """Return the variables that the machines get. Secrets are not stored, so this process must have them."""
         values = {}
         unset = []
-        for name, stored in self.plan.variables.items():
+        for name, stored in self.record.variables.items():
             value = variables.value_of(name) if stored is None else stored
             if value is None:
                 unset.append(name)
@@ -114,8 +114,8 @@ class LaunchContext:
 
     def secrets(self) -> str:
         """Return a pattern for the values of secret variables, and for the password in any URL."""
-        values = [variables.value_of(name) or "" for name, value in self.plan.variables.items() if value is None]
-        values.append(self.plan.key)
+        values = [variables.value_of(name) or "" for name, value in self.record.variables.items() if value is None]
+        values.append(self.record.key)
         patterns = [re.escape(value) for value in values if len(value) >= MIN_SECRET_LENGTH]
         return "|".join([*patterns, _PASSWORD_IN_URL])
 
@@ -127,4 +127,4 @@ class LaunchContext:
 def opened(launch_folder: LaunchFolder, screen: Screen) -> Iterator[LaunchContext]:
     """Yield the context of a stored launch. The caller holds the folder's lock."""
     with tempfile.TemporaryDirectory(prefix="anabranch-", dir="/tmp") as sockets:  # A socket's path must be short.
-        yield LaunchContext(launch_folder, launch_folder.plan(), launch_folder.project(), screen, Path(sockets))
+        yield LaunchContext(launch_folder, launch_folder.record(), launch_folder.project(), screen, Path(sockets))

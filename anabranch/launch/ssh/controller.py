@@ -12,7 +12,7 @@ The controller only decides what comes next. These parts do the work, in tasks o
 | `JobWatcher` | reads the job's progress from the host |
 | `Mirror` | brings one worker's finished files home during the job |
 | `Removal` | takes a machine out of the running job |
-| `Retrieval` | fetches whatever the record of `holdings.py` lists |
+| `Retrieval` | fetches whatever `holdings.py` lists |
 | `ending.py` | names what is left, and runs the command of `--at-end` |
 """
 
@@ -58,7 +58,7 @@ POLL_INTERVAL_S = 0.05
 async def run(
     launch_folder: LaunchFolder, screen: Screen, *, attaches: bool = False, request: AttachRequest | None = None
 ) -> int:
-    """Run a planned launch, or with `attaches` return to one that has begun, and return the exit status.
+    """Run a prepared launch, or with `attaches` return to one that has begun, and return the exit status.
 
     The caller holds the folder's lock. `request` is what `anabranch attach` asks for.
     """
@@ -69,7 +69,7 @@ async def run(
 
 
 class _Stage(Enum):
-    """The stage that a launcher's process is in. `LaunchPlan.state` is the stored one of the launch itself.
+    """The stage that a launcher's process is in. `LaunchRecord.state` is the stored one of the launch itself.
 
     ```text
     STARTING ──▶ SUPERVISING ──▶ CONCLUDING ──▶ FETCHING
@@ -94,12 +94,12 @@ class Controller:
 
     def __init__(self, launch: LaunchContext, attaches: bool, request: AttachRequest | None) -> None:
         self._launch = launch
-        self._plan = launch.plan
+        self._record = launch.record
         self._notify = launch.screen.notify
         self._attaches = attaches
         self._first_request = request
-        self._machines = {name: Machine(launch, name, address) for name, address in self._plan.machines.items()}
-        if self._plan.url:
+        self._machines = {name: Machine(launch, name, address) for name, address in self._record.machines.items()}
+        if self._record.url:
             self._hosting = Hosting(launch)
         else:
             self._hosting = OwnHosting(launch, self._machines, attaches=attaches)
@@ -127,12 +127,12 @@ class Controller:
             try:
                 status = await self._run_stages()
             except AnabranchError:
-                if not self._plan.is_detached:
+                if not self._record.is_detached:
                     ending.report(self._launch)
                 raise
             finally:
                 await self._end_tasks()
-            if not self._plan.is_detached:
+            if not self._record.is_detached:
                 machines = self._machines.values()
                 was_stopped = self._was_stopped or bool(self._signal)
                 status = await ending.finish(self._launch, machines, status, was_stopped=was_stopped)
@@ -178,10 +178,10 @@ class Controller:
         if self._display is not None:
             await end_tasks(self._display)
         self._launch.screen.end_progress()
-        if not self._plan.is_detached:
+        if not self._record.is_detached:
             await self._pool.stop_workers()
         await end_tasks(*self._background, *self._pool.tasks())
-        await self._hosting.end(stops=not self._plan.is_detached)
+        await self._hosting.end(stops=not self._record.is_detached)
 
     # --- starting and supervising -------------------------------------------------------------------------
 
@@ -193,7 +193,7 @@ class Controller:
         folder = self._launch.folder
         reader = CurveReader(folder.root, self._notify)
         description = LaunchDescription(
-            folder, self._plan, self._describe_machines, self._mirror.checkpoints, lambda: reader.curves
+            folder, self._record, self._describe_machines, self._mirror.checkpoints, lambda: reader.curves
         )
         if not self._pool.is_stop_requested:
             watching = self._job.watch(lambda: self._pool.workers)
@@ -202,7 +202,7 @@ class Controller:
             self._background.append(asyncio.create_task(announcing, name="announce the machines"))
             mirroring = self._mirror.run(lambda: self._pool.workers)
             self._background.append(asyncio.create_task(mirroring, name="mirror the script's files"))
-            if not self._plan.url:
+            if not self._record.url:
                 self._background.append(asyncio.create_task(reader.follow(self._mirror.logs), name="read the curves"))
         showing = keep_showing(self._launch.screen, self._describe_machines, description.heading)
         self._display = asyncio.create_task(showing, name="show the machines")
@@ -242,7 +242,7 @@ class Controller:
 
     def _add(self, address: str) -> None:
         leaving = [name for task, request in self._removals.items() if not task.done() for name in request.machines]
-        if any(self._plan.machines[name] == address for name in leaving):
+        if any(self._record.machines[name] == address for name in leaving):
             self._notify(f"{address} is being removed: add it again once that is done")
         else:
             self._pool.add_machine(address)
@@ -264,17 +264,17 @@ class Controller:
         for task in (*self._pool.running_tasks(), *self._background, *self._removals):
             if task.done() and not task.cancelled():
                 task.result()
-        if self._plan.missing_inputs:
-            self._error = UsageError(self._plan.missing_inputs)
+        if self._record.missing_inputs:
+            self._error = UsageError(self._record.missing_inputs)
             return
         error = self._hosting.failure()
-        if error is None or self._job.is_trained or self._plan.state == "collecting":
+        if error is None or self._job.is_trained or self._record.state == "collecting":
             return
         if not isinstance(error, ServerError):
             raise error
         if self._attaches and not self._hosting.is_lost:  # A detached job may go on without this launcher.
             raise ServerError(
-                f"{error}. `anabranch attach` tries again, and `anabranch attach --remove {self._plan.host_on}` "
+                f"{error}. `anabranch attach` tries again, and `anabranch attach --remove {self._record.host_on}` "
                 "continues the job without that machine"
             )
         self._error = error
@@ -287,34 +287,34 @@ class Controller:
             has_joined = worker.name in self._job.merged_tokens
             may_have_joined_unseen = self._attaches and not worker.restarts
             # A launcher that has just attached may not have reached its machine yet.
-            may_finish = worker.may_be_running and (self._plan.is_detached or worker.machine.shell.is_connected)
+            may_finish = worker.may_be_running and (self._record.is_detached or worker.machine.shell.is_connected)
             if may_finish and (has_joined or may_have_joined_unseen) and not self._pool.is_left_behind(worker):
                 return True
         return False
 
     def _should_detach(self) -> bool:
-        if not self._plan.is_detached or self._is_removing():
+        if not self._record.is_detached or self._is_removing():
             return False
         if self._attaches:  # `attach --remove` leaves the job as it has found it.
             is_removal = self._first_request is not None and self._first_request.is_removal
-            return is_removal and self._plan.state != "collecting" and self._pool.has_started_everything()
+            return is_removal and self._record.state != "collecting" and self._pool.has_started_everything()
         is_checked = any(worker.inputs.has_joined for worker in self._pool.workers)
-        return self._plan.state == "training" and is_checked and self._pool.has_started_everything()
+        return self._record.state == "training" and is_checked and self._pool.has_started_everything()
 
     def _announce_detaching(self) -> None:
-        if self._plan.is_host_moving or any(one.route.is_outdated for one in self._pool.workers if one.is_active):
+        if self._record.is_host_moving or any(one.route.is_outdated for one in self._pool.workers if one.is_active):
             self._notify("the host's move is not complete, so some workers wait until `anabranch attach` runs again")
         self._notify("the job continues. `anabranch attach` shows it and fetches its files, and --stop there ends it")
 
     def _describe_machines(self) -> list[MachineState]:
         return self._states.describe(
-            [machine for name, machine in self._machines.items() if name not in self._plan.removed],
+            [machine for name, machine in self._machines.items() if name not in self._record.removed],
             self._pool.workers,
             self._job.activities,
             shares=self._shares(),
             is_trained=self._job.is_trained,
             awaits_model=self._job.awaits_model,
-            host_on=self._plan.host_on,
+            host_on=self._record.host_on,
         )
 
     # --- the end ------------------------------------------------------------------------------------------
@@ -322,7 +322,7 @@ class Controller:
     async def _stop(self) -> _Stage | int:
         await self._end_changes()
         is_requested = self._pool.is_stop_requested  # Otherwise a signal has come.
-        if self._attaches and self._plan.is_detached and not is_requested:
+        if self._attaches and self._record.is_detached and not is_requested:
             self._announce_detaching()
             return EXIT_INTERRUPTED
         self._launch.screen.progress(None)
@@ -347,7 +347,7 @@ class Controller:
 
     def _left_running(self) -> list[str]:
         """Name the machines and workers for which a detached launch must go on, because they may still train."""
-        return self._pool.unreached() if self._plan.is_detached else []
+        return self._pool.unreached() if self._record.is_detached else []
 
     async def _conclude(self) -> _Stage | int:
         await self._end_changes()
@@ -374,15 +374,15 @@ class Controller:
         failed = self._pool.in_state(WorkerState.FAILED)
         failed.sort(key=lambda worker: not worker.has_trained)
         ended = failed or self._pool.in_state(WorkerState.STOPPED)
-        if self._plan.missing_inputs:
-            self._error = UsageError(self._plan.missing_inputs)
+        if self._record.missing_inputs:
+            self._error = UsageError(self._record.missing_inputs)
         elif self._error is None and ended:
             status = ended[0].status
             self._status_without_results = status if status > 0 else 128 - status  # as a shell reports a signal
         elif self._error is None:
             self._error = UsageError("no machine could finish the job")
-        self._plan.has_script_failed = bool(failed)
-        self._plan.exit_status = self._status_without_results
+        self._record.has_script_failed = bool(failed)
+        self._record.exit_status = self._status_without_results
 
     async def _fetch(self) -> _Stage | int:
         self._fetching_at = time.monotonic()
@@ -391,14 +391,14 @@ class Controller:
         await end_tasks(*self._background)
         finished = self._pool.workers_with_results(self._mirror.worker)
         if finished:
-            self._plan.state = "collecting"
-            self._plan.is_trained = True
-        self._plan.is_detached = False  # From here on, nothing runs without a launcher.
-        self._launch.store_plan()
+            self._record.state = "collecting"
+            self._record.is_trained = True
+        self._record.is_detached = False  # From here on, nothing runs without a launcher.
+        self._launch.store_record()
         ending_host = asyncio.create_task(self._end_host(), name="end the host")
         retrieval = Retrieval(self._launch, self._machines)
         # Files outside the project are where the user wants them, unless their machine is about to be given up.
-        wants_outside = bool(self._plan.at_end) and not self._was_stopped
+        wants_outside = bool(self._record.at_end) and not self._was_stopped
         names = [worker.name for worker in finished]
         fetching = asyncio.create_task(retrieval.run(names, ending_host, outside=wants_outside), name="fetch")
         self._background = [ending_host, fetching]
@@ -413,7 +413,7 @@ class Controller:
                 self._output.results_from(worker)
             await worker.remove_links()
         self._output.name_failures(self._pool.workers)
-        if self._plan.state != "finished" or self._was_stopped:
+        if self._record.state != "finished" or self._was_stopped:
             return self._status_without_results
         self._error = None
         if self._pool.lacks_uploads():
@@ -429,7 +429,7 @@ class Controller:
 
     async def _kill_unneeded_host(self) -> None:
         """On a full disk, the host keeps trying to write a checkpoint that the launcher would only delete."""
-        while self._plan.state != "finished" or self._plan.keeps_host_model:  # noqa: ASYNC110
+        while self._record.state != "finished" or self._record.keeps_host_model:  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_S)
         await asyncio.sleep(UNNEEDED_HOST_S)
         self._hosting.kill()

@@ -18,14 +18,14 @@ from anabranch.launch.ssh.remote import deletion
 
 async def delete(launch: LaunchContext, machine: Machine, notify: Callable[[str], None], *, is_running: bool) -> bool:
     """Return whether nothing of the project is left there. If the launch `is_running`, the machine has left it."""
-    project = launch.plan.place.partition("/")[0]
+    project = launch.record.place.partition("/")[0]
     machine.needs_room = False
     machine.waits_for_return = False
     machine.reset_failure()
     try:
         await machine.ensure_ready()
         request = {
-            "folder": machine.facts.folder,
+            "folder": machine.info.folder,
             "project": project,
             "spared": _spared(launch, is_running=is_running),
         }
@@ -44,27 +44,27 @@ async def delete(launch: LaunchContext, machine: Machine, notify: Callable[[str]
             "--delete-data in that project deletes them"
         )
     else:
-        launch.plan.cleaned.append(machine.name)
-        launch.store_plan()
-        notify(f"{machine.name}: the project and its data are deleted from {machine.facts.folder}")
+        launch.record.cleaned.append(machine.name)
+        launch.store_record()
+        notify(f"{machine.name}: the project and its data are deleted from {machine.info.folder}")
     return not (left["folders"] or left["shared_files"])
 
 
 def _spared(launch: LaunchContext, *, is_running: bool) -> list[str]:
     """Return folders below `projects`. Those of all machines count, because machines may share a disk."""
-    plan = launch.plan
+    record = launch.record
     others = ownership.other_launches(launch.folder)
     spared = [other.place for folder, other in others if folder.is_running(other)]
-    for one in (plan, *(other for _, other in others)):
+    for one in (record, *(other for _, other in others)):
         spared += [f"{one.place}/{holding.folder}" for holding in one.holdings if holding.is_in_launch_place]
     if is_running:  # A worker that is still getting its files has no holding yet.
-        spared += [f"{plan.place}/{worker}" for workers in plan.workers.values() for worker in workers]
+        spared += [f"{record.place}/{worker}" for workers in record.workers.values() for worker in workers]
     return spared
 
 
 def mention(launch: LaunchContext) -> None:
-    plan = launch.plan
-    names = [name for name in plan.machines_with_data if plan.machines[name] not in (LOCAL, *plan.ended)]
+    record = launch.record
+    names = [name for name in record.machines_with_data if record.machines[name] not in (LOCAL, *record.ended)]
     if names:
         launch.screen.notify(
             f"the project and its data remain on {list_some(names)} for the next launch. "

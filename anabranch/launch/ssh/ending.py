@@ -20,13 +20,13 @@ async def finish(launch: LaunchContext, machines: Iterable[Machine], status: int
 
     No script of the launch may be running. `was_stopped` means that the user has interrupted this launcher.
     """
-    plan = launch.plan
+    record = launch.record
     report(launch)
-    if plan.holds_its_place:
+    if record.holds_its_place:
         status = status or EXIT_ERROR
-    if not plan.at_end:
+    if not record.at_end:
         return status
-    if was_stopped or plan.exit_status is None:
+    if was_stopped or record.exit_status is None:
         launch.screen.notify("the command of --at-end has not run, because the launch is not over")
     elif not await at_end.run(launch, machines, status):
         status = status or EXIT_ERROR
@@ -35,19 +35,19 @@ async def finish(launch: LaunchContext, machines: Iterable[Machine], status: int
 
 def report(launch: LaunchContext) -> None:
     """Name what the machines still hold, and tell the user how to go on."""
-    plan = launch.plan
+    record = launch.record
     notify = launch.screen.notify
     _name_files_before_gap(launch)
-    if plan.holdings:
-        held = holdings.summary(plan.holdings, plan.place_on_machines)
+    if record.holdings:
+        held = holdings.summary(record.holdings, record.place_on_machines)
         notify(f"{held}. `anabranch attach {launch.folder.path.name}` fetches that")
-    if plan.state != "training" or plan.missing_inputs:
+    if record.state != "training" or record.missing_inputs:
         return
     _name_checkpoint(launch)
-    if plan.is_unchanged_loop:
+    if record.is_unchanged_loop:
         notify("the job is over. To continue it, resume the script from a checkpoint of its own")
-    elif plan.is_trained:
-        problem = "the script has failed after its training" if plan.has_script_failed else "its files are missing"
+    elif record.is_trained:
+        problem = "the script has failed after its training" if record.has_script_failed else "its files are missing"
         notify(
             f"the job is finished, and {problem}. The same command gets the trained model again without training, "
             "and `anabranch export` writes its weights"

@@ -1,4 +1,4 @@
-"""The record of what the machines hold that the user lacks. It is a part of the launch's stored plan.
+"""The list of what the machines hold that the user lacks. It is a part of the launch's stored record.
 
 An entry is stored before the program that may create the thing starts. It is removed only when the thing is on the
 launching machine, when the job's results have replaced it, or when the machine has answered that it is gone. A killed

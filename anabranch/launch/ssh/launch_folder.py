@@ -1,8 +1,8 @@
 """A launch's folder, `.anabranch/N` in the project, which is private to its user.
 
-It holds `launch.json` (a `LaunchPlan`), `project.json`, `logs/`, and the `host/` or a copy of its checkpoints. Until
-the launch is finished, `snapshot/` has the code that it runs. A launcher holds the `lock`, keeps `host-url` current,
-and reads the files in `requests/` that `anabranch attach` leaves for it.
+It holds `launch.json` (a `LaunchRecord`), `project.json`, `logs/`, and the `host/` or a copy of its checkpoints.
+Until the launch is finished, `snapshot/` has the code that it runs. A launcher holds the `lock`, keeps `host-url`
+current, and reads the files in `requests/` that `anabranch attach` leaves for it.
 
 Fetched files arrive in `incoming/` or `mirror/`, and `delivered.json` lists those that have gone on to their places.
 The others stay in `results/`, `others/`, `incomplete/` or `outside/`, and `replaced/` has the local files that made
@@ -26,8 +26,8 @@ from anabranch.errors import UsageError
 from anabranch.hook.file_stamps import stamp
 from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.ssh.holdings import HOST_FOLDER, MachineHolding, host_folder
-from anabranch.launch.ssh.plan.packages import Packages
-from anabranch.launch.ssh.plan.project import OURS, Project
+from anabranch.launch.ssh.packaging.packages import Packages
+from anabranch.launch.ssh.packaging.project import OURS, Project
 
 M = TypeVar("M", bound=BaseModel)
 #: A launch is `collecting` from its first finished worker until the files are here.
@@ -40,7 +40,7 @@ AWAY_S = 12 * 3600.0  # for which the machines wait for a launcher that they nee
 _DELIVERED = "delivered.json"
 
 
-class LaunchPlan(BaseModel):
+class LaunchRecord(BaseModel):
     """A launch's options and progress, as in `launch.json`. It is stored, so its fields keep their names."""
 
     format: Literal[1, 2, 3, 4, 5] = 5
@@ -140,7 +140,7 @@ class LaunchPlan(BaseModel):
         return self.state == "training" and not (self.url or self.is_unchanged_loop or self.missing_inputs)
 
     def assume_holdings(self) -> None:
-        """Complete a plan of format 1 or 2, whose release kept no record. Any of its machines may hold anything."""
+        """Complete a record of format 1 or 2, which lists no holdings. Any of its machines may hold anything."""
         self.is_unchanged_loop = any(option.startswith("--loss") for option in self.options)
         self.is_trained = self.state == "collecting"
         self.holdings = []
@@ -154,7 +154,7 @@ class LaunchPlan(BaseModel):
 
 
 class LaunchFolder:
-    """The project's folder `.anabranch/N`, which holds one launch's plan, logs and lock."""
+    """The project's folder `.anabranch/N`, which holds one launch's record, logs and lock."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -236,22 +236,22 @@ class LaunchFolder:
         finally:
             self.unlock()
 
-    def is_running(self, plan: LaunchPlan) -> bool:
+    def is_running(self, record: LaunchRecord) -> bool:
         """Whether it has a launcher, or workers that need none."""
-        return plan.state != "finished" and (plan.is_detached or self.has_launcher())
+        return record.state != "finished" and (record.is_detached or self.has_launcher())
 
     def has_moved_host(self) -> bool:
         return (self.path / "host" / MOVED_HOST).exists()
 
-    def plan(self) -> LaunchPlan:
-        """Read the stored plan. Raises `UsageError` if it is damaged, or of a later release."""
-        plan = self._read("launch.json", LaunchPlan)
-        if "holdings" not in plan.model_fields_set and plan.state in ("training", "collecting"):
+    def record(self) -> LaunchRecord:
+        """Read the stored record. Raises `UsageError` if it is damaged, or of a later release."""
+        record = self._read("launch.json", LaunchRecord)
+        if "holdings" not in record.model_fields_set and record.state in ("training", "collecting"):
             # Those releases gave the folders of any other launch to its successor.
             is_newest = self.all_in(self.root)[0].path == self.path
-            if is_newest or plan.is_detached or plan.state == "collecting":
-                plan.assume_holdings()
-        return plan
+            if is_newest or record.is_detached or record.state == "collecting":
+                record.assume_holdings()
+        return record
 
     def project(self) -> Project:
         return self._read("project.json", Project)
@@ -268,9 +268,9 @@ class LaunchFolder:
                 f"{self.path / name} cannot be read ({reason}). If no later release wrote it, delete {self}"
             ) from None
 
-    def store(self, content: LaunchPlan | Project) -> None:
-        """Write the plan or the list of the project's files, atomically."""
-        if isinstance(content, LaunchPlan):
+    def store(self, content: LaunchRecord | Project) -> None:
+        """Write the record or the list of the project's files, atomically."""
+        if isinstance(content, LaunchRecord):
             name = "launch.json"
         else:
             name = "project.json"

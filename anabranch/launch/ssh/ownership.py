@@ -4,7 +4,7 @@ A launch folder names machines and commands, and has code that `anabranch attach
 it is the user's own, and a clone can bring neither:
 
 - The list of the user's launches, which lies outside the project, has it.
-- Its file `began` still has the inode time that the plan has recorded. No program can set that time. This covers the
+- Its file `began` still has the inode time that the record has. No program can set that time. This covers the
   launches of earlier releases, and a project that was renamed.
 """
 
@@ -19,31 +19,31 @@ from pathlib import Path
 from anabranch.errors import UsageError
 from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.ssh import user_state
-from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchRecord
 
 _LIST = "launches"
 
 
-def register(launch_folder: LaunchFolder, plan: LaunchPlan) -> None:
+def register(launch_folder: LaunchFolder, record: LaunchRecord) -> None:
     """Add a launch to the user's list. With a read-only home, only the second sign remains."""
-    entry = json.dumps({"path": str(launch_folder.path), "id": plan.id})
+    entry = json.dumps({"path": str(launch_folder.path), "id": record.id})
     with suppress(UsageError):
         RunDirectory(user_state.folder(_LIST)).write(_entry_name(launch_folder), entry)
 
 
-def is_own(launch_folder: LaunchFolder, plan: LaunchPlan) -> bool:
+def is_own(launch_folder: LaunchFolder, record: LaunchRecord) -> bool:
     """Whether this user's launcher has made the folder."""
     with suppress(UsageError):
         entry = _read_entry(user_state.folder(_LIST) / _entry_name(launch_folder))
-        if entry.get("id") == plan.id:
+        if entry.get("id") == record.id:
             return True
     with suppress(OSError):
         began = (launch_folder.path / "began").lstat()
-        return began.st_ctime_ns == plan.began_ns and began.st_uid == os.getuid()
+        return began.st_ctime_ns == record.began_ns and began.st_uid == os.getuid()
     return False
 
 
-def other_launches(launch_folder: LaunchFolder) -> list[tuple[LaunchFolder, LaunchPlan]]:
+def other_launches(launch_folder: LaunchFolder) -> list[tuple[LaunchFolder, LaunchRecord]]:
     """Return the user's other launches, in this project and in all others."""
     paths = {other.path for other in LaunchFolder.all_in(launch_folder.root)}
     with suppress(UsageError):
@@ -52,9 +52,9 @@ def other_launches(launch_folder: LaunchFolder) -> list[tuple[LaunchFolder, Laun
     for path in sorted(paths - {launch_folder.path}):
         other = LaunchFolder(path)
         with suppress(UsageError):  # A later release has written it.
-            plan = other.plan()
-            if is_own(other, plan):
-                launches.append((other, plan))
+            record = other.record()
+            if is_own(other, record):
+                launches.append((other, record))
     return launches
 
 

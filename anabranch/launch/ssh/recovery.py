@@ -30,8 +30,8 @@ async def attach(launch_folder: LaunchFolder, screen: Screen, *, stops: bool) ->
     async with _reopened(launch_folder, screen) as (launch, machines):
         retrieval = Retrieval(launch, machines)
         await retrieval.run(outside=True)
-        status = launch.plan.exit_status
-        if retrieval.is_incomplete or launch.plan.holdings:
+        status = launch.record.exit_status
+        if retrieval.is_incomplete or launch.record.holdings:
             status = status or ending.EXIT_ERROR
         elif status is None:
             status = 0 if stops else ending.EXIT_INTERRUPTED
@@ -47,7 +47,7 @@ async def delete_data(launch_folder: LaunchFolder, screen: Screen, names: Collec
     async with _reopened(launch_folder, screen) as (launch, machines):
         deletions = [data_deletion.delete(launch, machines[name], screen.notify, is_running=False) for name in names]
         are_clean = await asyncio.gather(*deletions)
-        if launch.plan.state == "finished":
+        if launch.record.state == "finished":
             launch_folder.remove("snapshot")
     return 0 if all(are_clean) else ending.EXIT_ERROR
 
@@ -58,19 +58,19 @@ async def before_next_launch(folder: Path, screen: Screen) -> None:
     Alone, a script would find them in the project. `folder` is the one in which the next launch is typed.
     """
     for launch_folder in reversed(LaunchFolder.all_around(folder)):
-        plan = launch_folder.plan()
-        if swap.is_pending(launch_folder) and ownership.is_own(launch_folder, plan) and launch_folder.lock():
+        record = launch_folder.record()
+        if swap.is_pending(launch_folder) and ownership.is_own(launch_folder, record) and launch_folder.lock():
             try:
                 swap.finish(launch_folder)
             except OSError as error:
                 raise UsageError(f"the files that {launch_folder} has fetched cannot be placed: {error}") from None
             finally:
                 launch_folder.unlock()
-        if not plan.holds_its_place or plan.is_passed_over or plan.is_detached:
+        if not record.holds_its_place or record.is_passed_over or record.is_detached:
             continue
-        if plan.can_continue or plan.is_trained:  # `succession.py` continues it, or stops and names it.
+        if record.can_continue or record.is_trained:  # `succession.py` continues it, or stops and names it.
             continue
-        if not ownership.is_own(launch_folder, plan) or not launch_folder.lock():
+        if not ownership.is_own(launch_folder, record) or not launch_folder.lock():
             continue
         try:
             screen.notify(f"first fetching what the interrupted launch in {launch_folder} has left on its machines")
@@ -86,11 +86,11 @@ async def _reopened(
 ) -> AsyncIterator[tuple[LaunchContext, dict[str, Machine]]]:
     """Yield the launch with its machines. None of its programs runs any more, so they may get this release."""
     with opened(launch_folder, screen) as launch:
-        if launch.plan.release != release.digest() or not launch_folder.archive.exists():
+        if launch.record.release != release.digest() or not launch_folder.archive.exists():
             launch_folder.archive.parent.mkdir(exist_ok=True)
-            launch.plan.release = release.pack(launch_folder.archive)
-            launch.store_plan()
-        machines = {name: Machine(launch, name, address) for name, address in launch.plan.machines.items()}
+            launch.record.release = release.pack(launch_folder.archive)
+            launch.store_record()
+        machines = {name: Machine(launch, name, address) for name, address in launch.record.machines.items()}
         states = MachineStates()
         for name in machines:
             states.set_idle(name, "checking", "its files")

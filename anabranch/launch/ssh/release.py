@@ -84,7 +84,7 @@ def module_arguments(module: str) -> list[str]:
 
 
 def _read_archive(archive: Path, expected: str) -> list[tuple[str, bytes]]:
-    """Return the archive's files. A `git pull` can replace an ignored file, so they must have the plan's digest."""
+    """Return the archive's files. A `git pull` can replace an ignored file, so they must have the record's digest."""
     files = []
     with suppress(tarfile.TarError), tarfile.open(archive) as opened:
         for entry in opened:

@@ -54,8 +54,8 @@ class Removal:
             await asyncio.gather(*map(_await_return, leaving))
             await self._await_successor(leaving)
             await asyncio.gather(*map(self._end_workers, leaving))
-            if self.launch.plan.host_on in self.request.machines:
-                self._say(f"moving the host away from {self.launch.plan.host_on}")
+            if self.launch.record.host_on in self.request.machines:
+                self._say(f"moving the host away from {self.launch.record.host_on}")
             await self.hosting.leave(self.request.machines)
             are_free = [await self._give_back(machine) for machine in leaving]
         except AnabranchError as error:
@@ -76,7 +76,7 @@ class Removal:
         while True:
             in_use = [machine for machine in self.machines.values() if self.pool.is_in_use(machine)]
             remaining = [machine for machine in in_use if machine not in leaving and not machine.is_absent]
-            if self.launch.plan.state == "collecting":
+            if self.launch.record.state == "collecting":
                 self._say(f"the job is finished, so {names} is needed until its files are here")
             elif not self._has_work_to_save(leaving):
                 return
@@ -94,9 +94,9 @@ class Removal:
 
     def _has_work_to_save(self, leaving: list[Machine]) -> bool:
         """A machine that does not answer has none, unless the launching machine itself may be offline."""
-        plan = self.launch.plan
-        needed = [one for one in leaving if self.pool.is_in_use(one) or one.name == plan.host_on]
-        others = [one for one in self.machines.values() if one not in leaving and one.name in plan.workers]
+        record = self.launch.record
+        needed = [one for one in leaving if self.pool.is_in_use(one) or one.name == record.host_on]
+        others = [one for one in self.machines.values() if one not in leaving and one.name in record.workers]
         return any(one.shell.is_connected for one in needed) or not any(one.shell.is_connected for one in others)
 
     async def _can_carry_on(self, remaining: list[Machine]) -> bool:
@@ -135,7 +135,7 @@ class Removal:
 
     async def _give_back(self, machine: Machine) -> bool:
         """Return whether the machine has nothing left that the user lacks, or wants deleted."""
-        plan = self.launch.plan
+        record = self.launch.record
         name = machine.name
         if any(worker.state == WorkerState.FINISHED for worker in self.pool.workers_of(machine)):
             raise UsageError(f"{name} has just finished the job, so keep it until the launch has fetched the results")
@@ -143,12 +143,12 @@ class Removal:
         if machine.shell.is_connected:
             await self._fetch_files(machine)
         self.pool.remove_machine(machine)
-        left = [holding for holding in plan.holdings if holding.machine == name]
+        left = [holding for holding in record.holdings if holding.machine == name]
         deletes = self.request.action == requests.REMOVE_WITH_DATA
         if left:
             self._say(
-                f"{name} has left the job, but {holdings.summary(left, plan.place_on_machines)}, which could not be "
-                "fetched. Unless the machine is gone for good, repeat this command before you switch it off"
+                f"{name} has left the job, but {holdings.summary(left, record.place_on_machines)}, which could not "
+                "be fetched. Unless the machine is gone for good, repeat this command before you switch it off"
             )
         is_clean = not deletes or await data_deletion.delete(self.launch, machine, self._say, is_running=True)
         if not machine.shell.is_local:
@@ -156,7 +156,7 @@ class Removal:
         if left or not is_clean:
             return False
         message = f"{name} has left the job, and its files are here. It may be switched off now"
-        if plan.at_end:
+        if record.at_end:
             message += ". The command of --at-end will not run there"
         if not deletes:
             message += ". Your data remains there, unless you repeat this command with --delete-data"

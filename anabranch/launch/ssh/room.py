@@ -12,7 +12,7 @@ from pathlib import Path
 
 from anabranch._util.values import size_text
 from anabranch.launch.ssh.launch_folder import LaunchFolder
-from anabranch.launch.ssh.plan.project import OURS, Project
+from anabranch.launch.ssh.packaging.project import OURS, Project
 
 SPARE_BYTES = 200e6  # that a copy leaves free unless it is the last chance for it
 

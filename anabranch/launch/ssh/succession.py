@@ -19,8 +19,8 @@ from anabranch.errors import UsageError
 from anabranch.hook.file_layout import is_within
 from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.ssh import holdings, ownership
-from anabranch.launch.ssh.launch_folder import ESTIMATE, LaunchFolder, LaunchPlan
-from anabranch.launch.ssh.plan import project, returned
+from anabranch.launch.ssh.launch_folder import ESTIMATE, LaunchFolder, LaunchRecord
+from anabranch.launch.ssh.packaging import project, returned
 
 #: An interrupted launch is continued only if these fields are the same. The values name them for the user.
 _DEFINING = {
@@ -34,46 +34,46 @@ _DEFINING = {
 
 LINKS_VALID_S = 24 * 3600.0  # After this time, the links are measured again.
 
-_Launches = list[tuple[LaunchFolder, LaunchPlan]]
+_Launches = list[tuple[LaunchFolder, LaunchRecord]]
 
 
 def choose_folder(
-    root: Path, plan: LaunchPlan, files: project.Project, notify: Callable[[str], None]
+    root: Path, record: LaunchRecord, files: project.Project, notify: Callable[[str], None]
 ) -> tuple[LaunchFolder, bool]:
-    """Return the launch's folder, locked, and whether it is new. The plan gets its identity on the machines.
+    """Return the launch's folder, locked, and whether it is new. The record gets its identity on the machines.
 
     Raises `UsageError` if starting anew would discard work, or would ignore files that are still on a machine.
     """
-    if plan.is_estimate:
-        return _create_for_estimate(root, plan), True
-    earlier = [(launch_folder, launch_folder.plan()) for launch_folder in LaunchFolder.all_in(root)]
+    if record.is_estimate:
+        return _create_for_estimate(root, record), True
+    earlier = [(launch_folder, launch_folder.record()) for launch_folder in LaunchFolder.all_in(root)]
     unsettled = _unsettled(earlier)
     for launch_folder, before in unsettled:
-        if _continues(plan, files, launch_folder, before):
-            if launch_folder.has_moved_host() and plan.host_on != before.host_on:
+        if _continues(record, files, launch_folder, before):
+            if launch_folder.has_moved_host() and record.host_on != before.host_on:
                 notify(f"the job's host has moved to {before.host_on or 'this machine'}, where it continues")
-                plan.host_on = before.host_on
-            _inherit(plan, before)
+                record.host_on = before.host_on
+            _inherit(record, before)
             others = [launch for launch in earlier if launch[0] is not launch_folder]
-            if plan.place in _taken_places(others):  # A later launch has got it, after this one's files were here.
-                plan.place = _free_place(root, others)
+            if record.place in _taken_places(others):  # A later launch has got it, after this one's files were here.
+                record.place = _free_place(root, others)
             notify(f"continuing the interrupted launch in {launch_folder}. --again starts anew")
-            ownership.register(launch_folder, plan)
+            ownership.register(launch_folder, record)
             return launch_folder, False
     affected = []
     for launch_folder, before in unsettled:
         is_overlooked = before.holds_its_place and not before.is_passed_over
-        if is_overlooked or _is_same(plan, before) or launch_folder is earlier[0][0]:
+        if is_overlooked or _is_same(record, before) or launch_folder is earlier[0][0]:
             affected.append((launch_folder, before))
-    if not plan.again:
+    if not record.again:
         for launch_folder, before in affected:
-            _refuse_to_discard(plan, files, launch_folder, before)
+            _refuse_to_discard(record, files, launch_folder, before)
     for launch_folder, before in reversed(affected):
-        notify(_leave(plan, files, launch_folder, before))
-        if before.can_continue and not (plan.again and before.is_given_up):
-            plan.spared_launch = before.id
-    launch_folder = _create(root, plan, earlier)
-    ownership.register(launch_folder, plan)
+        notify(_leave(record, files, launch_folder, before))
+        if before.can_continue and not (record.again and before.is_given_up):
+            record.spared_launch = before.id
+    launch_folder = _create(root, record, earlier)
+    ownership.register(launch_folder, record)
     return launch_folder, True
 
 
@@ -90,26 +90,30 @@ def _unsettled(earlier: _Launches) -> _Launches:
     return found
 
 
-def _is_same(plan: LaunchPlan, before: LaunchPlan) -> bool:
-    return plan.command == before.command and plan.subfolder == before.subfolder
+def _is_same(record: LaunchRecord, before: LaunchRecord) -> bool:
+    return record.command == before.command and record.subfolder == before.subfolder
 
 
-def _continues(plan: LaunchPlan, files: project.Project, launch_folder: LaunchFolder, before: LaunchPlan) -> bool:
+def _continues(
+    record: LaunchRecord, files: project.Project, launch_folder: LaunchFolder, before: LaunchRecord
+) -> bool:
     """Whether the new command continues the interrupted launch, whose folder is then locked."""
-    if plan.again or not (before.can_continue and _is_same(plan, before)):
+    if record.again or not (before.can_continue and _is_same(record, before)):
         return False
-    return not _changes(plan, files, launch_folder, before) and launch_folder.lock()
+    return not _changes(record, files, launch_folder, before) and launch_folder.lock()
 
 
-def _changes(plan: LaunchPlan, files: project.Project, launch_folder: LaunchFolder, before: LaunchPlan) -> list[str]:
+def _changes(
+    record: LaunchRecord, files: project.Project, launch_folder: LaunchFolder, before: LaunchRecord
+) -> list[str]:
     """Name what keeps the same command from continuing the earlier launch."""
-    changes = [shown for name, shown in _DEFINING.items() if getattr(plan, name) != getattr(before, name)]
-    if not plan.chooses_host and plan.host_on != before.host_on and not launch_folder.has_moved_host():
+    changes = [shown for name, shown in _DEFINING.items() if getattr(record, name) != getattr(before, name)]
+    if not record.chooses_host and record.host_on != before.host_on and not launch_folder.has_moved_host():
         changes.append("--host-on")
     # Format 1 listed the same packages in other files. The host still compares the scripts.
-    if before.format > 1 and plan.packages.files != before.packages.files:
+    if before.format > 1 and record.packages.files != before.packages.files:
         changes.append("the packages")
-    now = _without_secrets(plan.variables)
+    now = _without_secrets(record.variables)
     then = _without_secrets(before.variables)
     changes += [
         f"the variable {name}" for name in sorted(now.keys() | then.keys()) if now.get(name) != then.get(name)
@@ -117,7 +121,7 @@ def _changes(plan: LaunchPlan, files: project.Project, launch_folder: LaunchFold
     return changes + _changed_files(files, launch_folder, before)
 
 
-def _changed_files(files: project.Project, launch_folder: LaunchFolder, before: LaunchPlan) -> list[str]:
+def _changed_files(files: project.Project, launch_folder: LaunchFolder, before: LaunchRecord) -> list[str]:
     """Name the files that are new, gone or edited. Outputs and an undone edit do not count."""
     sent = launch_folder.project()
     now = files.defining_files()
@@ -155,12 +159,12 @@ def _without_secrets(values: Mapping[str, str | None]) -> dict[str, str]:
 
 
 def _refuse_to_discard(
-    plan: LaunchPlan, files: project.Project, launch_folder: LaunchFolder, before: LaunchPlan
+    record: LaunchRecord, files: project.Project, launch_folder: LaunchFolder, before: LaunchRecord
 ) -> None:
     """Raise `UsageError` if the new launch needs --again. A script that has failed may be corrected without it."""
     is_worth_continuing = before.is_trained or not before.has_script_failed
-    if before.can_continue and _is_same(plan, before) and is_worth_continuing:
-        changes = list_some(_changes(plan, files, launch_folder, before))
+    if before.can_continue and _is_same(record, before) and is_worth_continuing:
+        changes = list_some(_changes(record, files, launch_folder, before))
         if before.is_trained:
             loss = "to train anew. `anabranch export` writes the weights that it has trained"
         else:
@@ -176,10 +180,10 @@ def _refuse_to_discard(
         )
 
 
-def _leave(plan: LaunchPlan, files: project.Project, launch_folder: LaunchFolder, before: LaunchPlan) -> str:
+def _leave(record: LaunchRecord, files: project.Project, launch_folder: LaunchFolder, before: LaunchRecord) -> str:
     """Record that the new launch does not continue an earlier one, and return what the user should know about it."""
-    is_same = _is_same(plan, before)
-    is_discarded = is_same and plan.again and before.can_continue and not before.is_trained
+    is_same = _is_same(record, before)
+    is_discarded = is_same and record.again and before.can_continue and not before.is_trained
     if is_discarded:
         message = f"--again gives up the interrupted job in {launch_folder}"
         before.holdings = [holding for holding in before.holdings if not holding.is_in_launch_place]
@@ -191,7 +195,7 @@ def _leave(plan: LaunchPlan, files: project.Project, launch_folder: LaunchFolder
     elif not is_same:
         message = f"the command has changed, so this job starts anew. The interrupted one stays in {launch_folder}"
     else:
-        reason = list_some(_changes(plan, files, launch_folder, before) or ["--again"])
+        reason = list_some(_changes(record, files, launch_folder, before) or ["--again"])
         message = f"this job starts anew, because of {reason}. The earlier one's checkpoint stays in {launch_folder}"
     before.is_given_up = is_same
     before.is_passed_over = before.holds_its_place
@@ -199,57 +203,57 @@ def _leave(plan: LaunchPlan, files: project.Project, launch_folder: LaunchFolder
     return message
 
 
-def _held(before: LaunchPlan) -> str:
+def _held(before: LaunchRecord) -> str:
     in_place = [holding for holding in before.holdings if holding.is_in_launch_place]
     return holdings.summary(in_place, before.place_on_machines)
 
 
-def _inherit(plan: LaunchPlan, before: LaunchPlan) -> None:
+def _inherit(record: LaunchRecord, before: LaunchRecord) -> None:
     """Take over what identifies an interrupted launch on the machines, and how far it had come."""
-    plan.id = before.id
-    plan.key = before.key
-    plan.place = before.place
-    plan.state = before.state
-    plan.sends_outputs = before.sends_outputs
-    plan.sent_outputs = before.sent_outputs
-    plan.trees = before.trees
-    plan.is_trained = before.is_trained
-    plan.holdings = before.holdings
-    plan.host_number = before.host_number
-    plan.last_host_number = before.last_host_number
-    if plan.chooses_host:
-        plan.host_on = before.host_on
+    record.id = before.id
+    record.key = before.key
+    record.place = before.place
+    record.state = before.state
+    record.sends_outputs = before.sends_outputs
+    record.sent_outputs = before.sent_outputs
+    record.trees = before.trees
+    record.is_trained = before.is_trained
+    record.holdings = before.holdings
+    record.host_number = before.host_number
+    record.last_host_number = before.last_host_number
+    if record.chooses_host:
+        record.host_on = before.host_on
 
 
-def _create(root: Path, plan: LaunchPlan, earlier: _Launches) -> LaunchFolder:
+def _create(root: Path, record: LaunchRecord, earlier: _Launches) -> LaunchFolder:
     """Make the folder of a new launch, and choose its identity and its folder on the machines."""
-    plan.place = _free_place(root, earlier)
-    plan.id = secrets.token_hex(8)
-    plan.key = secrets.token_urlsafe(24)
+    record.place = _free_place(root, earlier)
+    record.id = secrets.token_hex(8)
+    record.key = secrets.token_urlsafe(24)
     if earlier:
-        _prefer_recent_host(plan, earlier[0][1])
+        _prefer_recent_host(record, earlier[0][1])
     return LaunchFolder.create(root)
 
 
-def _create_for_estimate(root: Path, plan: LaunchPlan) -> LaunchFolder:
+def _create_for_estimate(root: Path, record: LaunchRecord) -> LaunchFolder:
     """An estimate neither continues a launch nor gives one up, and shares only the machines' stores with them."""
-    plan.place = f"{_project_on_machines(root)}/{ESTIMATE}"
-    plan.id = secrets.token_hex(8)
-    plan.key = secrets.token_urlsafe(24)
+    record.place = f"{_project_on_machines(root)}/{ESTIMATE}"
+    record.id = secrets.token_hex(8)
+    record.key = secrets.token_urlsafe(24)
     launch_folder = LaunchFolder.create_for_estimate(root)
-    ownership.register(launch_folder, plan)
+    ownership.register(launch_folder, record)
     return launch_folder
 
 
-def _prefer_recent_host(plan: LaunchPlan, before: LaunchPlan) -> None:
+def _prefer_recent_host(record: LaunchRecord, before: LaunchRecord) -> None:
     """Spare the launch the measurement of its links, if the previous one has finished with its host on a machine.
 
     That choice rests on the links between the machines, so it stays good when a laptop moves to another network.
     """
     is_recent = 0 <= time.time() - before.links_measured_at < LINKS_VALID_S
-    if plan.chooses_host and is_recent and before.state == "finished" and before.machines == plan.machines:
-        plan.preferred_host = before.host_on
-        plan.links_measured_at = before.links_measured_at
+    if record.chooses_host and is_recent and before.state == "finished" and before.machines == record.machines:
+        record.preferred_host = before.host_on
+        record.links_measured_at = before.links_measured_at
 
 
 def _project_on_machines(root: Path) -> str:

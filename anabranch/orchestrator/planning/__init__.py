@@ -1,8 +1,8 @@
 """Decides who trains a script's job, with which share, stride and sync interval H (docs/design/algorithm.md).
 
-`search.best_plan` is a pure function of the `facts.py`. It divides the work by `shares.py`, predicts each candidate's
+`search.best_plan` is a pure function of a `Situation`. It divides the work by `shares.py`, predicts each candidate's
 time by `cost.py`, and keeps the quality by `stride.py` and `drift.py`.
 
-`planner.py` applies it to a run, with the facts that `measurements.py` and `network.py` gather. The core gets each
+`planner.py` applies it to a run, with the inputs that `measurements.py` and `network.py` gather. The core gets each
 plan as a journaled event, so a replay needs none of this package, and a change here needs no new revision.
 """

@@ -5,7 +5,7 @@ from __future__ import annotations
 from anabranch.orchestrator.core.rounds.grace import average
 from anabranch.orchestrator.core.state import JobState, Member, State
 from anabranch.orchestrator.planning.cost import PlanCost, PlanForecast
-from anabranch.orchestrator.planning.facts import TOLERANCE
+from anabranch.orchestrator.planning.situation import TOLERANCE
 from anabranch.queue.protocol.messages import LoopTimes
 
 WINDOW_S = 30.0  # A measurement takes at least so long.
@@ -19,7 +19,7 @@ def times_of(member: Member) -> LoopTimes | None:
 
 
 class Corrections:
-    """Call `observe` regularly, and `restart` when the plan changes. `facts.py` explains the attributes."""
+    """Corrects the planner's predictions by measured times. Call `observe` regularly, and `restart` for new plans."""
 
     def __init__(self) -> None:
         self.slowdowns: dict[int, float] = {}

@@ -10,12 +10,12 @@ from functools import cached_property
 from anabranch.orchestrator.core.job.links import FINAL_TRANSFERS
 from anabranch.orchestrator.core.rounds.grace import GRACE_HEADROOM
 from anabranch.orchestrator.planning import drift, shares, stride
-from anabranch.orchestrator.planning.facts import DivisionMode, Situation
+from anabranch.orchestrator.planning.situation import DivisionMode, Situation
 
 
 @dataclass(frozen=True)
 class CandidatePlan:
-    """The workers that neither train nor rest follow the job, and download every version."""
+    """One possible division of a job. Workers that neither train nor rest follow it, and download every version."""
 
     mode: DivisionMode
     shares: dict[int, int]  # each training worker's items of a batch, or its turns
@@ -53,7 +53,7 @@ def update_s(situation: Situation, training: Collection[int], resting: Collectio
 
 
 class PlanCost:
-    """Holds whatever does not depend on H.
+    """Predicts the time and the drift of one candidate plan. It holds whatever does not depend on H.
 
     Attributes:
         exchange_s: The shortest time between two merges of a fragment.

@@ -1,4 +1,4 @@
-"""Turns the workers' reports into the planner's facts. It smooths their noise, and remembers a spare's speed."""
+"""Turns the workers' reports into the planner's inputs. It smooths their noise, and remembers a spare's speed."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from statistics import fmean
 from anabranch.orchestrator.core.job import division, plan, progress
 from anabranch.orchestrator.core.state import JobState, State
 from anabranch.orchestrator.planning.corrections import WINDOW_S, Corrections, times_of
-from anabranch.orchestrator.planning.facts import (
+from anabranch.orchestrator.planning.network import LinkEstimates
+from anabranch.orchestrator.planning.situation import (
     NEGLIGIBLE,
     TOLERANCE,
-    GradientFacts,
-    NetworkFacts,
+    GradientProfile,
+    NetworkProfile,
     Situation,
-    TrainingFacts,
-    WorkerFacts,
+    TrainingProfile,
+    WorkerProfile,
 )
-from anabranch.orchestrator.planning.network import LinkEstimates
 from anabranch.queue.protocol.messages import Capacity, ScriptPace
 
 ASSUMED_STEPS = 1000  # of a loop that reveals no length. Later, it is assumed to be half done.
@@ -41,7 +41,7 @@ def _weight(passed_s: float, measured_s: float) -> float:
 
 
 class Measurements:
-    """Call `observe` before each `situation`."""
+    """Turns the workers' noisy reports into the planner's inputs. Call `observe` before each `situation`."""
 
     def __init__(self) -> None:
         self.corrections = Corrections()
@@ -110,7 +110,7 @@ class Measurements:
             speed = self.speeds.get(number, usual)
             pace = capacity.pace
             is_resting = number in state.plan.resting
-            workers[number] = WorkerFacts(
+            workers[number] = WorkerProfile(
                 batch_s=speed.batch_s,
                 least=capacity.least if pace is None else min(capacity.least, job.recipe.batch),
                 most=capacity.most,
@@ -127,7 +127,7 @@ class Measurements:
             )
         return Situation(self._job(state, job, fleet), workers, self._network(state), self.corrections.slowdowns)
 
-    def _job(self, state: State, job: JobState, fleet: Mapping[int, Capacity]) -> TrainingFacts:
+    def _job(self, state: State, job: JobState, fleet: Mapping[int, Capacity]) -> TrainingProfile:
         recipe = job.recipe
         training = {number: capacity for number, capacity in fleet.items() if number in job.batches} or fleet
         members = [state.members[number] for number in training]
@@ -146,7 +146,7 @@ class Measurements:
         # Rounds that do not wait for every worker follow the rule of independent workers.
         are_called = not any(m.serving is not None or (m.distant and not allows_spares) for m in members)
         chooses_interval = state.spec.rounds.adaptive and state.spec.rounds_follow_links and are_called
-        return TrainingFacts(
+        return TrainingProfile(
             recipe=recipe,
             steps=max(1, steps),
             steps_left=steps_left,
@@ -170,8 +170,8 @@ class Measurements:
             return revealed, max(0.0, revealed - done)
         return max(revealed, 2 * done), math.inf
 
-    def _network(self, state: State) -> NetworkFacts:
-        return NetworkFacts(
+    def _network(self, state: State) -> NetworkProfile:
+        return NetworkProfile(
             host_link_s=self._links.host_s,
             merge_s=len(state.fragments) * (state.averages.sync_s or 0.0),
             in_flight=state.spec.rounds.in_flight,
@@ -193,7 +193,7 @@ class Measurements:
         return (oldest.batches * self.speeds[fastest].batch_s + script_s) / oldest.elapsed_s
 
 
-def gradients(job: JobState, fleet: Mapping[int, Capacity], *, is_settled: bool = True) -> GradientFacts:
+def gradients(job: JobState, fleet: Mapping[int, Capacity], *, is_settled: bool = True) -> GradientProfile:
     """Combine the reports. A joiner has no evidence yet and has missed the peak rate, so the best report counts."""
     workers = fleet.values()
     ceiling = job.stability.stride.ceiling if job.stability else None
@@ -205,7 +205,7 @@ def gradients(job: JobState, fleet: Mapping[int, Capacity], *, is_settled: bool 
         noise = division.noise(job.recipe.batch, plain) or noise
         if plain or ceiling is not None or job.stability is None:
             headroom = 0.0
-    return GradientFacts(
+    return GradientProfile(
         noise=noise,
         is_settled=is_settled,
         is_scale_invariant=any(worker.scale_invariant for worker in workers),

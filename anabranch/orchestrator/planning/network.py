@@ -12,7 +12,7 @@ from statistics import median_high, median_low
 from anabranch.orchestrator.core.job import links
 from anabranch.orchestrator.core.members.distance import SLOW_LINK_FACTOR
 from anabranch.orchestrator.core.state import State
-from anabranch.orchestrator.planning.facts import TOLERANCE
+from anabranch.orchestrator.planning.situation import TOLERANCE
 from anabranch.queue.protocol.messages import SLOW_PAUSE_S
 
 
@@ -23,7 +23,7 @@ def is_clearing(state: State) -> bool:
 
 
 class LinkEstimates:
-    """Call `observe` regularly.
+    """Estimates the speeds of the host's link and of each worker's. Call `observe` regularly.
 
     Attributes:
         host_s: The time in which one update crosses the host's link.

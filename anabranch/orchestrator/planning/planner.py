@@ -10,15 +10,15 @@ from anabranch.orchestrator.core.state import JobState, State
 from anabranch.orchestrator.planning import network, reasons, search, stride
 from anabranch.orchestrator.planning.corrections import WINDOW_S
 from anabranch.orchestrator.planning.cost import CandidatePlan, PlanCost, PlanForecast
-from anabranch.orchestrator.planning.facts import MARGIN, NEGLIGIBLE, TOLERANCE, Situation
 from anabranch.orchestrator.planning.measurements import Measurements
+from anabranch.orchestrator.planning.situation import MARGIN, NEGLIGIBLE, TOLERANCE, Situation
 from anabranch.orchestrator.planning.switching import PlanSwitch
 
 RETRY_S = 3000.0  # Spares are judged anew after this time, which then doubles. A futile trial costs under 1 % of it.
 
 
 class Planner:
-    """Nothing here is stored. A new leader measures again, and begins with the workers that train."""
+    """Chooses which workers train a job, and how much. It stores nothing, so a new leader measures again."""
 
     def __init__(self) -> None:
         self._of_job: _JobPlanner | None = None

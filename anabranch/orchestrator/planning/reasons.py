@@ -9,7 +9,7 @@ from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.status.findings import several
 from anabranch.orchestrator.planning import cost, search
 from anabranch.orchestrator.planning.cost import CandidatePlan
-from anabranch.orchestrator.planning.facts import TOLERANCE, Situation
+from anabranch.orchestrator.planning.situation import TOLERANCE, Situation
 
 
 def of_change(

@@ -9,7 +9,7 @@ from dataclasses import replace
 from anabranch.orchestrator.core.job.plan import USUAL_INNER_STEPS
 from anabranch.orchestrator.planning import drift, shares
 from anabranch.orchestrator.planning.cost import CandidatePlan, PlanCost, PlanForecast
-from anabranch.orchestrator.planning.facts import MARGIN, NEGLIGIBLE, TOLERANCE, Situation
+from anabranch.orchestrator.planning.situation import MARGIN, NEGLIGIBLE, TOLERANCE, Situation
 
 MIN_SYNC_PERIOD_S = 0.8  # of a short H. A worker's I/O thread takes time from training, which no heartbeat shows.
 MIN_GAIN_OF_STRIDES = 1.04  # Small parts keep the script's steps, so larger ones must be so much faster.

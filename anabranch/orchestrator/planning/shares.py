@@ -6,13 +6,13 @@ import heapq
 import math
 from collections.abc import Mapping
 
-from anabranch.orchestrator.planning.facts import NEGLIGIBLE, TrainingFacts, WorkerFacts
+from anabranch.orchestrator.planning.situation import NEGLIGIBLE, TrainingProfile, WorkerProfile
 
 MOST_TURNS = 24  # The fastest worker has at most so many turns in a cycle.
 MAX_STRIDE_RATIO = 4.0  # No worker's steps are more than so many times as long as the fastest one's.
 MAX_LEAD_SHARE = 0.05  # of the job. If a worker dies while it trails the others, its turns in between are lost.
 
-Group = Mapping[int, WorkerFacts]
+Group = Mapping[int, WorkerProfile]
 
 
 def parts(items: int, group: Group) -> dict[int, int]:
@@ -42,27 +42,27 @@ def slices(batch: int, group: Group) -> dict[int, int]:
     return sizes
 
 
-def turn_s(worker: WorkerFacts, share: float) -> float:
+def turn_s(worker: WorkerProfile, share: float) -> float:
     """Return the mean time in which a worker advances by one batch, if it trains this share of them."""
     share = min(1.0, share)
     return share * worker.batch_s + (1 - share) * (worker.repeat_s or 0.0)
 
 
-def longest_lead(job: TrainingFacts) -> float:
+def longest_lead(job: TrainingProfile) -> float:
     """Return the batches by which workers may run ahead of one that still evaluates."""
     if not job.can_run_ahead:
         return 0.0
     return min(job.pause_batches / 2, MAX_LEAD_SHARE * job.steps * job.accumulation)
 
 
-def delays_s(job: TrainingFacts, group: Group, passes: float) -> dict[int, float]:
+def delays_s(job: TrainingProfile, group: Group, passes: float) -> dict[int, float]:
     """Return what an evaluation costs each worker. One that has used up its lead waits for the slowest."""
     batch_s = passes / sum(1 / worker.batch_s for worker in group.values())
     least_s = max(worker.evaluation_s for worker in group.values()) - longest_lead(job) * batch_s
     return {number: max(least_s, worker.evaluation_s) for number, worker in group.items()}
 
 
-def turns(job: TrainingFacts, group: Group, passes: float) -> dict[int, int]:
+def turns(job: TrainingProfile, group: Group, passes: float) -> dict[int, int]:
     """Return each worker's batches of a cycle. With the turns 2 and 1, the first trains two of every three.
 
     Of the cycles that are nearly the fastest, the shortest is chosen.

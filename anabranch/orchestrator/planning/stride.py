@@ -9,7 +9,7 @@ from __future__ import annotations
 from anabranch.orchestrator.core.job.division import MIN_DISCOUNT, TOLERATED_OVERSIZE
 from anabranch.orchestrator.core.job.plan import USUAL_INNER_STEPS
 from anabranch.orchestrator.planning import drift
-from anabranch.orchestrator.planning.facts import DivisionMode, GradientFacts, TrainingFacts
+from anabranch.orchestrator.planning.situation import DivisionMode, GradientProfile, TrainingProfile
 from anabranch.queue.protocol.messages import Response
 
 STRIDE_RISK = 20.0  # A gain halfway between √k and k needs a noise of this many times H · (k − 1).
@@ -40,7 +40,7 @@ def discount(
 
 
 def discount_of_turns(
-    response: Response, gradients: GradientFacts, oversize: float, count: int, inner_steps: float
+    response: Response, gradients: GradientProfile, oversize: float, count: int, inner_steps: float
 ) -> float:
     """Return the discount that the gradients allow `count` workers, which train whole batches.
 
@@ -58,14 +58,14 @@ def discount_of_turns(
     return min(1.0, factor)
 
 
-def cautious_discount(job: TrainingFacts, oversize: float) -> float:
+def cautious_discount(job: TrainingProfile, oversize: float) -> float:
     """Return the discount without a long stride. If even that leaves too few merges, fewer workers must train."""
     if job.exact_epochs:
         return 1.0
     return discount(oversize, job.gradients.noise, response=job.recipe.response)
 
 
-def least_discount(job: TrainingFacts, mode: DivisionMode, oversize: float) -> float:
+def least_discount(job: TrainingProfile, mode: DivisionMode, oversize: float) -> float:
     """Return the lowest discount that the workers can follow. Only turns allow further batches within a step."""
     if job.exact_epochs:
         return 1.0
@@ -74,7 +74,7 @@ def least_discount(job: TrainingFacts, mode: DivisionMode, oversize: float) -> f
     return 1 / oversize if oversize > TOLERATED_OVERSIZE else 1.0
 
 
-def allowed_discount(job: TrainingFacts, oversize: float, speeds: list[float], inner_steps: float) -> float:
+def allowed_discount(job: TrainingProfile, oversize: float, speeds: list[float], inner_steps: float) -> float:
     """Return the discount that both the gradients and the job's length allow."""
     gradients = job.gradients
     workers = drift.equal_workers(speeds)
@@ -91,14 +91,14 @@ def allowed_discount(job: TrainingFacts, oversize: float, speeds: list[float], i
     return min(factor, _fragile_limit(job, len(speeds), inner_steps))
 
 
-def _fragile_limit(job: TrainingFacts, count: int, inner_steps: float) -> float:
+def _fragile_limit(job: TrainingProfile, count: int, inner_steps: float) -> float:
     """It applies from the first step, because early harm lasts to the end."""
     if job.may_be_fragile and not job.exact_epochs:
         return drift.fragile_gain(inner_steps, job.gradients.noise) / count
     return 1.0
 
 
-def expected_discount(job: TrainingFacts, oversize: float, speeds: list[float], inner_steps: float) -> float:
+def expected_discount(job: TrainingProfile, oversize: float, speeds: list[float], inner_steps: float) -> float:
     """Return the discount that will last. A new job's short stride soon grows, but that after an explosion stays."""
     factor = allowed_discount(job, oversize, speeds, inner_steps)
     if not job.gradients.is_settled:

@@ -13,7 +13,7 @@ from dataclasses import replace
 
 from anabranch.orchestrator.planning import search, shares
 from anabranch.orchestrator.planning.cost import CandidatePlan, PlanForecast
-from anabranch.orchestrator.planning.facts import MARGIN, NEGLIGIBLE, TOLERANCE, Situation
+from anabranch.orchestrator.planning.situation import MARGIN, NEGLIGIBLE, TOLERANCE, Situation
 
 REGROUP_S = 15.0  # the cost of training on other workers. It doubles with each return to the same ones.
 REBALANCE_S = 0.2  # That of other shares. It doubles with each change, because a new size may compile the model.
@@ -21,7 +21,7 @@ WHOLE_DOWNLOAD_UPDATES = 7.5  # A model in float32 is as large as so many update
 
 
 class PlanSwitch:
-    """Call `repair`, and then `improve` if the speeds are known.
+    """Decides when a better plan replaces the current one. Call `repair`, and then `improve` if speeds are known.
 
     Attributes:
         current: The plan in force, or None while nobody can train.

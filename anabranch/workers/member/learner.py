@@ -37,7 +37,7 @@ class NewVersion:
 
 
 @dataclass(frozen=True)
-class _Snapshot:
+class _PreparedUpdate:
     """A fragment's update (Δ), encoded before the synchronizer has asked for it."""
 
     work: UnmergedWork
@@ -90,7 +90,7 @@ class Learner:
         self._versions: dict[int, NewVersion] = {}  # newest per fragment
         self._adopting: dict[int, NewVersion] = {}  # versions that the current boundary is applying
         self._digests: dict[int, bytes] = {}
-        self._snapshots: dict[int, _Snapshot] = {}
+        self._snapshots: dict[int, _PreparedUpdate] = {}
         self._sent: dict[int, dict[int, EncodedDelta]] = {}  # by fragment and tokens, on its base: for `keeps` only
         self._pushes: dict[int, list[EncodedDelta]] = {}  # by fragment, while their work is in the parameters
         self._is_uplink_idle = True  # the uplink is idle
@@ -304,7 +304,7 @@ class Learner:
             digest = self._digests[fragment]
             loss = self._loss
         self.note("parcel", fragment, work.push, work.tokens, buffer_elements)
-        return replace(self._outgoing(fragment, 0, _Snapshot(work, digest, encoded), loss), needed_again=True)
+        return replace(self._outgoing(fragment, 0, _PreparedUpdate(work, digest, encoded), loss), needed_again=True)
 
     def _shape(self, fragment: int) -> Fragment:
         if not self._fragments:
@@ -398,7 +398,7 @@ class Learner:
             return tokens, []
         return tokens, [encoded]
 
-    def _record_sent(self, fragment: int, snapshot: _Snapshot) -> bool:
+    def _record_sent(self, fragment: int, snapshot: _PreparedUpdate) -> bool:
         """Record a contribution as sent. Returns False if it is obsolete."""
         if not self.ledger.send(fragment, snapshot.work):
             return False
@@ -449,7 +449,7 @@ class Learner:
             return None
         return self._outgoing(fragment, 0, snapshot, self._loss)
 
-    def _outgoing(self, fragment: int, round_number: int, snapshot: _Snapshot, loss: float | None) -> Outgoing:
+    def _outgoing(self, fragment: int, round_number: int, snapshot: _PreparedUpdate, loss: float | None) -> Outgoing:
         shape = self._shape(fragment)
         return Outgoing(
             fragment,
@@ -463,16 +463,16 @@ class Learner:
             exact_weights=shape.weights - shape.rounded,
         )
 
-    def _take_snapshot(self, fragment: int) -> _Snapshot:
+    def _take_snapshot(self, fragment: int) -> _PreparedUpdate:
         if self.packed is not None:
             encoded = self.packed.quantize(fragment)
         else:
             encoded = EncodedDelta(self._codec, self.store.snapshot(fragment), self._shape(fragment).exact)
-        snapshot = _Snapshot(self.ledger.snapshot(fragment), self._digests[fragment], encoded)
+        snapshot = _PreparedUpdate(self.ledger.snapshot(fragment), self._digests[fragment], encoded)
         self.note("copied", fragment, snapshot.base_digest, snapshot.work.tokens)
         return snapshot
 
-    def _is_current(self, fragment: int, snapshot: _Snapshot) -> bool:
+    def _is_current(self, fragment: int, snapshot: _PreparedUpdate) -> bool:
         return (snapshot.work, snapshot.base_digest) == (self.ledger.snapshot(fragment), self._digests[fragment])
 
     def _snapshot_due_fragments(self, step_s: float, *, missed: bool) -> None:

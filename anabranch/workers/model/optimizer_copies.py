@@ -319,7 +319,7 @@ def _tensors(value: Any, depth: int = 3) -> Iterator[torch.Tensor]:
 
 
 @dataclass
-class _Rehearsal:
+class _Dummy:
     """A new optimizer of the script's kind on dummy parameters, to find out whether it keeps copies of them."""
 
     optimizer: torch.optim.Optimizer
@@ -345,12 +345,12 @@ def _try_out(
     low = make(0.0)
     high = make(1.0)
     adopting = make(0.0)
-    for rehearsal in (low, high, adopting):
-        rehearsal.step(_WARM_UP)
+    for dummy in (low, high, adopting):
+        dummy.step(_WARM_UP)
     roots = _places(low, high)
     adopting.adopt(roots)
-    for rehearsal in (low, high, adopting):
-        rehearsal.step(_STEPS - _WARM_UP)
+    for dummy in (low, high, adopting):
+        dummy.step(_STEPS - _WARM_UP)
     for below, above, adopted in zip(low.parameters, high.parameters, adopting.parameters, strict=True):
         expected = float(_between(below, above))
         got = float(_between(below, adopted))
@@ -365,7 +365,7 @@ def _between(low: torch.Tensor, high: torch.Tensor) -> torch.Tensor:
     return (high.detach().float() - low.detach().float()).mean()
 
 
-def _places(low: _Rehearsal, high: _Rehearsal) -> set[_State]:
+def _places(low: _Dummy, high: _Dummy) -> set[_State]:
     """The places where `high` differs by one from the other optimizer, as its parameters do."""
     found: set[_State] = set()
     for below, above in zip(low.parameters, high.parameters, strict=True):
@@ -384,21 +384,21 @@ def _is_place(low: Any, high: Any) -> bool:
     return low.is_floating_point() and low.numel() > 0 and float(_between(low, high)) > 0.5
 
 
-def _maker(parameters: list[torch.nn.Parameter], optimizer: torch.optim.Optimizer) -> Callable[[float], _Rehearsal]:
+def _maker(parameters: list[torch.nn.Parameter], optimizer: torch.optim.Optimizer) -> Callable[[float], _Dummy]:
     """Return a factory for probes whose parameters start at a given offset."""
 
-    def anew(offset: float) -> _Rehearsal:
+    def anew(offset: float) -> _Dummy:
         takes = inspect.signature(type(optimizer)).parameters
         settings = {key: value for key, value in optimizer.defaults.items() if key in takes}
         groups = [_stand_in_group(group, offset) for group in optimizer.param_groups]
         made = type(optimizer)(groups, **settings)
-        return _Rehearsal(in_training(made), [p for group in groups for p in group["params"]])
+        return _Dummy(in_training(made), [p for group in groups for p in group["params"]])
 
-    def whole(offset: float) -> _Rehearsal:
+    def whole(offset: float) -> _Dummy:
         mine = [torch.nn.Parameter(p.detach().clone()) for p in parameters]
         made = _double(optimizer, {id(p): double for p, double in zip(parameters, mine, strict=True)})
         _lift(made, mine, offset)
-        return _Rehearsal(in_training(made), mine)
+        return _Dummy(in_training(made), mine)
 
     try:
         anew(0.0)

@@ -7,7 +7,7 @@ from statistics import harmonic_mean
 from typing import NamedTuple
 
 from anabranch.orchestrator.planning import measurements, search, stride
-from anabranch.orchestrator.planning.facts import Situation, TrainingFacts, WorkerFacts
+from anabranch.orchestrator.planning.situation import Situation, TrainingProfile, WorkerProfile
 from anabranch.queue.protocol.messages import Capacity
 from benchmarks.quality.loops.fleet import Worker
 from benchmarks.quality.loops.scripts import Script
@@ -46,7 +46,7 @@ class PlannedFleet(SlowLinkFleet):
         step = int(self._job.done / recipe.batch)
         gradients = measurements.gradients(self._job, reports, is_settled=step >= measurements.MEASURING_STEPS)
         steps = self._script.steps if self._knows_length else max(measurements.ASSUMED_STEPS, 2 * step)
-        job = TrainingFacts(recipe, steps, gradients=gradients, fixed_inner_steps=self._inner_steps)
+        job = TrainingProfile(recipe, steps, gradients=gradients, fixed_inner_steps=self._inner_steps)
         if step % REPLANNING_STEPS == 0:
             self._replan(job)
         count = len(self._workers)
@@ -55,8 +55,8 @@ class PlannedFleet(SlowLinkFleet):
         self._unconstrained.append(OFFERED * unconstrained)
         return stride.allowed_discount(job, count, [1.0] * count, self._inner_steps)
 
-    def _replan(self, job: TrainingFacts) -> None:
-        worker = WorkerFacts(batch_s=1.0, least=job.recipe.batch, most=job.recipe.batch)
+    def _replan(self, job: TrainingProfile) -> None:
+        worker = WorkerProfile(batch_s=1.0, least=job.recipe.batch, most=job.recipe.batch)
         situation = Situation(job, dict.fromkeys(range(OFFERED), worker))
         present = min(search.forecasts(situation, self._dealt), key=search.rank)
         best = search.best_plan(situation)

@@ -8,7 +8,7 @@ import pytest
 from anabranch.commands.estimate import forecast, report
 from anabranch.commands.estimate.profile import ScriptNotes, ScriptProfile
 from anabranch.commands.estimate.report import MeasuredMachine
-from anabranch.orchestrator.planning.facts import GradientFacts, NetworkFacts, TrainingFacts, WorkerFacts
+from anabranch.orchestrator.planning.situation import GradientProfile, NetworkProfile, TrainingProfile, WorkerProfile
 from anabranch.queue.protocol.messages import JobRecipe
 
 LOOP = JobRecipe(steps=0, batch=2, averaged=True, sliced=True, response="normalized")
@@ -18,9 +18,11 @@ TRAINER = JobRecipe(steps=2000, batch=16, averaged=True, response="normalized")
 def measured(*, recipe=LOOP, parameters=20_000_000, known_steps=2000, notes=None, **worker):
     accumulation = 8 if recipe.is_unchanged_loop else 1
     return ScriptProfile(
-        job=TrainingFacts(recipe, 2000, 2000, accumulation, pause_batches=4000, gradients=GradientFacts(noise=20)),
-        worker=replace(WorkerFacts(1.0, 2, recipe.batch, repeat_s=0.01, can_rest=True), **worker),
-        network=NetworkFacts(merge_s=0.5),
+        job=TrainingProfile(
+            recipe, 2000, 2000, accumulation, pause_batches=4000, gradients=GradientProfile(noise=20)
+        ),
+        worker=replace(WorkerProfile(1.0, 2, recipe.batch, repeat_s=0.01, can_rest=True), **worker),
+        network=NetworkProfile(merge_s=0.5),
         notes=notes or ScriptNotes(),
         device="cuda:0",
         measured_steps=10,

@@ -20,7 +20,7 @@ from anabranch.errors import UsageError
 from anabranch.frontends.huggingface.predictions import divide_predictions
 from anabranch.frontends.lightning.validation import divide_validation
 from anabranch.identity.captured_values import MAX_OBJECTS
-from anabranch.identity.trials.snapshot import StateSnapshot
+from anabranch.identity.trials.saved_state import SavedState
 from anabranch.workers.common.patching import wrap
 from tests.support.training.divided_evaluations import FIRST, SECOND, Facts, division_of, prepare, simulate
 
@@ -341,7 +341,7 @@ def test_the_script_stops_if_its_state_cannot_be_restored(monkeypatch, tmp_path)
 @pytest.mark.parametrize("clock", [time.time, time.monotonic, time.perf_counter])
 def test_a_step_may_note_its_time_but_not_collect_times(clock):
     times = {"began": [0.0], "ended": 0.0, "total": 0.0}
-    snapshot = StateSnapshot({"the times": times})
+    snapshot = SavedState({"the times": times})
     times["began"][0] = clock()
     times["ended"] = clock()
     assert not snapshot.change()
@@ -355,8 +355,8 @@ def test_a_step_may_note_its_time_but_not_collect_times(clock):
 def test_the_vocabulary_of_a_tokenizer_is_not_compared():
     tokenizer = transformers.ByT5Tokenizer()
     tokenizer.init_kwargs["merges"] = [["a", "b"] for _ in range(MAX_OBJECTS)]
-    assert not StateSnapshot({"the tokenizer": tokenizer}).obstacle
-    assert "too many objects" in StateSnapshot({"the merges": tokenizer.init_kwargs}).obstacle
+    assert not SavedState({"the tokenizer": tokenizer}).obstacle
+    assert "too many objects" in SavedState({"the merges": tokenizer.init_kwargs}).obstacle
 
 
 def test_what_transformers_changes_in_its_own_objects_keeps_no_evaluation_whole(monkeypatch, tmp_path):

@@ -189,7 +189,9 @@ def test_a_site_sends_none_of_its_numbers_and_still_ends_as_alone(scripted, monk
             best = min(best, SCORES[epoch] + 0.123456)
         return best
 
-    monkeypatch.setattr("anabranch.frontends.share_loop.plan.with_launch_options", lambda **_: {"own_data": True})
+    monkeypatch.setattr(
+        "anabranch.frontends.share_loop.share_setup.with_launch_options", lambda **_: {"own_data": True}
+    )
     best, sent = joined(scripted, script)
     assert (best, found_in(sent, {"best": best})) == (1.123456, set())
 

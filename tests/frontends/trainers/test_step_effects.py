@@ -130,7 +130,7 @@ def long_strides_of(run_url, run_name, monkeypatch, tmp_path):
     begin_step = HostClient._begin_step
 
     def record(client):
-        seen.append(client.planner.takes_long_strides)
+        seen.append(client.chooser.takes_long_strides)
         return begin_step(client)
 
     monkeypatch.setattr(HostClient, "_begin_step", record)

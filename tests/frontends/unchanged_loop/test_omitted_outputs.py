@@ -41,7 +41,7 @@ def examined(stack, body=train, layers=()):
 
 
 def recorded_bytes(worker):
-    [call] = worker.replay._calls.records.last.calls
+    [call] = worker.repeater._calls.records.last.calls
     return call.bytes
 
 

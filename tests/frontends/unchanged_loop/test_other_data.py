@@ -139,7 +139,7 @@ def test_other_figures_are_announced_once_and_must_not_choose_a_checkpoint(worke
     if evaluates:
         with torch.no_grad():
             worker.model(worker.data[0])
-    worker.replay.before_save()
+    worker.repeater.before_save()
     assert worker.evidence.obstacle is (None if evaluates else Obstacle.OTHER_LOSS)
 
 
@@ -202,7 +202,7 @@ def test_a_call_with_other_data_after_a_pause_is_real(stack):
     worker.run(lambda _: train(worker)[1], TURNS)
 
     def evaluate(model):
-        worker.replay.pause()
+        worker.repeater.pause()
         return model(torch.full((BATCH, 4), torch.nan))
 
     assert worker.run(evaluate, [0])[0].isnan().all()

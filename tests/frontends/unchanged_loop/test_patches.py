@@ -15,10 +15,20 @@ from anabranch.errors import UsageError
 from anabranch.frontends import unchanged_loop
 from anabranch.frontends.unchanged_loop.patches.operations import observe_operations, unobserved
 from anabranch.frontends.unchanged_loop.patches.optimizer_steps import watch_steps
-from anabranch.frontends.unchanged_loop.patches.private_names import INSTANCE_NAMES, PRIVATE_NAMES, check_torch
+from anabranch.frontends.unchanged_loop.patches.private_names import PRIVATE_NAMES, check_torch
 
 SOURCES = sorted(Path(unchanged_loop.__file__).parent.rglob("*.py"))
 NOT_OF_TORCH = {"_marks", "_sums", "_on_rank_0", "_register_atexit", "_replace"}
+# Only instances have these, so `check_torch` cannot look for them. A worker that lacks one fails at its first use.
+INSTANCE_NAMES = {
+    "module": "_forward_hooks _forward_pre_hooks",
+    "iterator with processes": """
+        _base_seed _dataset_kind _index_queues _send_idx _task_info _tasks_outstanding _worker_queue_idx_cycle
+    """,
+    "node of a sum": "_saved_self_sym_sizes _sequence_nr",
+    "node of a division": "_saved_other",
+    "node of a cross entropy": "_saved_reduction _saved_self _saved_total_weight _saved_weight",
+}
 
 
 def private_names_in(path):

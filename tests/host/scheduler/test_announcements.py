@@ -19,7 +19,7 @@ from anabranch.cli.common import or_default
 from anabranch.errors import MachineFailed, UsageError
 from anabranch.launch.ssh.display import status_page
 from anabranch.launch.ssh.holdings import HOST_FOLDER, MachineHolding
-from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchRecord
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.host import TEXT_LENGTH, Announcement, MachineState, ScriptCurves, ScriptFile
 from tests.host.scheduler.machines import LIMIT_S, SETTINGS, Machine, command, from_page
@@ -44,14 +44,14 @@ def project(tmp_path, monkeypatch):
 def launch_record(**fields):
     """Return a launch whose launcher has ended."""
     record = LaunchFolder.create(Path.cwd())
-    record.store(LaunchPlan(command=["python", "train.py"], **fields))
+    record.store(LaunchRecord(command=["python", "train.py"], **fields))
     record.unlock()
     return record
 
 
 def described(record, now):
     return status_page.LaunchDescription(
-        record, record.plan(), lambda: now.machines, lambda: FILES[::-1], lambda: CURVES
+        record, record.record(), lambda: now.machines, lambda: FILES[::-1], lambda: CURVES
     )
 
 
@@ -213,7 +213,7 @@ def test_suggested_commands_work_as_they_are_printed(tmp_path):
     command("export", "fetched", "--format", "safetensors")
 
     # While the host's machine may have a later model, the user must ask for the copy by name.
-    plan = record.plan()
+    plan = record.record()
     plan.holdings = [MachineHolding(kind="host", machine="gpu1", address="gpu1", folder=HOST_FOLDER)]
     record.store(plan)
     as_printed(refusal("export", "copied").split("`")[-2].replace("weights", "copied --format safetensors"))

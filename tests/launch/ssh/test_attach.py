@@ -12,12 +12,12 @@ from typer.testing import CliRunner
 
 from anabranch.cli import app
 from anabranch.errors import UsageError
-from anabranch.launch.ssh import planning, release
+from anabranch.launch.ssh import preparation, release
 from anabranch.launch.ssh.display import status_page
 from anabranch.launch.ssh.holdings import MachineHolding
-from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
-from anabranch.launch.ssh.plan import local_environment
-from anabranch.launch.ssh.plan.named_paths import Inputs, NamedPath
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchRecord
+from anabranch.launch.ssh.packaging import local_environment
+from anabranch.launch.ssh.packaging.named_paths import Inputs, NamedPath
 from tests.support.local_environments import environment
 
 OLD_RELEASE = [("anabranch/__init__.py", b""), ("anabranch/__main__.py", b"print('the old release')")]
@@ -35,8 +35,8 @@ def project(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.setattr(local_environment, "find", lambda *_: environment())
     monkeypatch.setattr(release, "_files", lambda: OLD_RELEASE)
-    plan = LaunchPlan(command=["python", "train.py"], machines={"a": "me@a"}, is_detached=True)
-    planning.begin(root, plan, lambda _: None).unlock()
+    plan = LaunchRecord(command=["python", "train.py"], machines={"a": "me@a"}, is_detached=True)
+    preparation.begin(root, plan, lambda _: None).unlock()
     monkeypatch.setattr(release, "_files", list)
 
     def execve(_, command, variables):
@@ -74,7 +74,7 @@ def test_an_earlier_release_can_import_the_package_that_this_one_no_longer_insta
 def test_a_running_launch_comes_before_a_later_one_that_has_only_files_left(project, monkeypatch):
     later = LaunchFolder.create(project)
     left = MachineHolding(kind="outside", machine="a", address="me@a", folder="a", paths=["/scratch/model.pt"])
-    later.store(LaunchPlan(command=["python"], state="finished", holdings=[left]))
+    later.store(LaunchRecord(command=["python"], state="finished", holdings=[left]))
     later.unlock()
     with pytest.raises(HandedOver) as raised:
         attach(monkeypatch, project, "--stop")
@@ -98,7 +98,7 @@ def test_each_added_machine_needs_its_own_approval(project, monkeypatch, in_plan
     monkeypatch.chdir(project)
     assert isinstance(add("b").exception, HandedOver), "there is nothing to approve yet"
     [launch] = LaunchFolder.all_in(project)
-    launch.store(launch.plan().model_copy(update=in_plan))
+    launch.store(launch.record().model_copy(update=in_plan))
     launch.store(launch.project().model_copy(update={"inputs": inputs}))
     refused = add("b")
     assert "--trust approves it" in str(refused.exception)
@@ -116,7 +116,7 @@ def test_a_replaced_archive_is_not_run(project, monkeypatch):
 
 def test_a_copied_launch_folder_needs_trust(project, monkeypatch):
     clone = shutil.copytree(project, project.with_name("clone"))
-    plan = LaunchFolder.all_in(clone)[0].plan()
+    plan = LaunchFolder.all_in(clone)[0].record()
     # The file system's clock may not have moved since the original was made.
     LaunchFolder.all_in(clone)[0].store(plan.model_copy(update={"began_ns": plan.began_ns - 1}))
     with pytest.raises(UsageError, match=r"has not made .*me@a.*--trust"):
@@ -148,5 +148,5 @@ def test_the_host_is_told_the_launchs_folder_from_the_projects_top(project, monk
     (project / "trainer").mkdir()
     monkeypatch.chdir(project / "trainer")
     [folder] = LaunchFolder.all_in(project)
-    description = status_page.LaunchDescription(folder, folder.plan(), list, list, lambda: None)
+    description = status_page.LaunchDescription(folder, folder.record(), list, list, lambda: None)
     assert description.announcement().launch_folder == ".anabranch/1"

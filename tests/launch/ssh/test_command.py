@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from anabranch.errors import UsageError
-from anabranch.launch.ssh.plan import command, local_environment, variables
-from anabranch.launch.ssh.plan.project_folders import ProjectFolders
+from anabranch.launch.ssh.packaging import command, local_environment, variables
+from anabranch.launch.ssh.packaging.project_folders import ProjectFolders
 from anabranch.launch.ssh.remote import runners
 from tests.support.local_environments import environment
 

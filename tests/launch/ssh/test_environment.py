@@ -20,7 +20,7 @@ from anabranch.launch.ssh.connection.address import LOCAL
 from anabranch.launch.ssh.connection.shell import MachineShell
 from anabranch.launch.ssh.machines import login, probe
 from anabranch.launch.ssh.machines.environment import Installer
-from anabranch.launch.ssh.plan import packages
+from anabranch.launch.ssh.packaging import packages
 from anabranch.launch.ssh.remote import overlay, pip_settings
 from tests.support.local_environments import environment
 

@@ -12,7 +12,7 @@ from anabranch.hook import guards, marks
 from anabranch.hook.options import LaunchOptions, note_start, writes_for_its_machine
 from anabranch.launch.ssh.display import screen
 from anabranch.launch.ssh.display.activity import MachineActivity
-from anabranch.launch.ssh.launch_folder import LaunchPlan
+from anabranch.launch.ssh.launch_folder import LaunchRecord
 from anabranch.launch.ssh.machines import probe
 from anabranch.launch.ssh.workers import layout, machine_states
 from anabranch.launch.ssh.workers.job_watcher import JobWatcher
@@ -32,7 +32,7 @@ UNCHECKED = SimpleNamespace(marks=[])
 
 def machine_with(visible="all", chosen=None, name="m"):
     found = probe.read(SAID.format(visible, GPUS), chosen)
-    return SimpleNamespace(name=name, facts=found, notify=lambda _: None, activity=MachineActivity())
+    return SimpleNamespace(name=name, info=found, notify=lambda _: None, activity=MachineActivity())
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def machine_with(visible="all", chosen=None, name="m"):
     ],
 )
 def test_each_assigned_and_free_gpu_gets_a_worker(visible, chosen, options, workers):
-    slots = layout.choose(LaunchPlan(**{"command": ["python"]} | options), machine_with(visible, chosen))
+    slots = layout.choose(LaunchRecord(**{"command": ["python"]} | options), machine_with(visible, chosen))
     assert {slot.name: slot.gpus for slot in slots} == workers
     assert [slot.is_tentative for slot in slots] == [len(slots) > 1] * len(slots)
 
@@ -96,12 +96,12 @@ def test_a_script_that_leaves_its_gpu_asks_for_all(tmp_path, monkeypatch, check,
 
 @pytest.mark.parametrize(("visible", "halts"), [("0", True), ("3", False)])
 def test_under_per_gpu_a_script_may_not_take_the_gpu_of_another_worker(tmp_path, monkeypatch, visible, halts):
-    plan = LaunchPlan(command=["accelerate", "launch", "a.py"], per_gpu=True)
+    plan = LaunchRecord(command=["accelerate", "launch", "a.py"], per_gpu=True)
     machine = machine_with()
     machine.worker_path = str
     _, slot = layout.choose(plan, machine)
     folder = SimpleNamespace(path="", has_placeholders=False)
-    words = WorkerCommand(SimpleNamespace(plan=plan), machine, slot, folder)._options(False)
+    words = WorkerCommand(SimpleNamespace(record=plan), machine, slot, folder)._options(False)
     assert [word for word in words if "-gpu=" in word] == ["--only-gpu=3"]
     launch = LaunchOptions(str(tmp_path / "started"), own_folder=str(tmp_path), only_gpu="3")
     monkeypatch.setattr("anabranch.hook.options.launched", lambda: launch)
@@ -167,7 +167,7 @@ def test_a_script_that_runs_on_after_the_job_is_not_shown_as_starting(is_trained
     ("parameters", "step", "stage"), [(0, 0, "waiting"), (0, 5, "training"), (1000, 0, "training")]
 )
 def test_a_worker_is_shown_as_waiting_until_the_host_has_a_model_or_a_head_start_trains(parameters, step, stage):
-    launch = SimpleNamespace(plan=SimpleNamespace(url=""), note_progress=Mock(), screen=Mock())
+    launch = SimpleNamespace(record=SimpleNamespace(url=""), note_progress=Mock(), screen=Mock())
     watcher = JobWatcher(launch, hosting=None)
     status = {"members": [{"name": "gpu1", "gone": ""}], "parameters": parameters, "job": {"step": step}}
     watcher._update(status, {"gpu1"})
@@ -191,7 +191,7 @@ def test_a_worker_is_shown_as_waiting_until_the_host_has_a_model_or_a_head_start
 def test_a_machine_trains_only_if_the_host_says_so(activities, words):
     machine = machine_with(name="gpu1")
     members = [{"name": one, "gone": "", "activity": one} for one in activities]
-    watcher = JobWatcher(SimpleNamespace(plan=SimpleNamespace(url="")), hosting=None)
+    watcher = JobWatcher(SimpleNamespace(record=SimpleNamespace(url="")), hosting=None)
     watcher._update({"members": members}, set(activities))
     workers = [SimpleNamespace(name=one, machine=machine, state="running", inputs=UNCHECKED) for one in activities]
     shares = dict.fromkeys([*activities, "other"], 0.25)

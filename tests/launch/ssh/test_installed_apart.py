@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from anabranch.cli import app, errors, script_python
 from anabranch.launch.local import launch as local
 from anabranch.launch.ssh.machines import local_layer
-from anabranch.launch.ssh.plan import local_environment
+from anabranch.launch.ssh.packaging import local_environment
 from tests.support.local_environments import environment
 
 

@@ -228,7 +228,7 @@ class ChangingJob:
     def _have_all_joined(self):
         fleet = self.fleet
         hosts = [script.host for name, script in fleet.scripts.items() if fleet.boxes[name].is_up]
-        return hosts == 2 * [fleet._host_run] and fleet.boxes[fleet.plan.host_on].is_up
+        return hosts == 2 * [fleet._host_run] and fleet.boxes[fleet.record.host_on].is_up
 
     def _check_checkpoint(self, stage=""):
         """This runs at every stage, where the launcher would take an exception for a failure of the machine."""
@@ -256,11 +256,11 @@ class ChangingJob:
 
     async def break_connections(self, failed_attempts=0):
         fleet = self.fleet
-        before = (fleet.stages["start"], fleet.plan.last_host_number)
+        before = (fleet.stages["start"], fleet.record.last_host_number)
         await self._begin_save()
         await fleet.reconnect(failed_attempts)
         await fleet.advance()
-        assert (fleet.stages["start"], fleet.plan.last_host_number) == before, fleet.said
+        assert (fleet.stages["start"], fleet.record.last_host_number) == before, fleet.said
 
     async def leave_with_the_laptop(self):
         await self.break_connections(failed_attempts=200)
@@ -270,20 +270,20 @@ class ChangingJob:
         assert await self.fleet.type_attach(add=self._strangers[-1]) == 2
 
     def _other_machine(self):
-        [name] = self.fleet.scripts.keys() - {self.fleet.plan.host_on}
+        [name] = self.fleet.scripts.keys() - {self.fleet.record.host_on}
         return name
 
     async def remove_a_worker(self):
         await self._remove(self._other_machine())
 
     async def remove_the_host(self):
-        await self._remove(self.fleet.plan.host_on)
+        await self._remove(self.fleet.record.host_on)
 
     async def kill_a_worker(self):
         await self._kill(self._other_machine())
 
     async def kill_the_host(self):
-        await self._kill(self.fleet.plan.host_on)
+        await self._kill(self.fleet.record.host_on)
 
     async def _remove(self, name):
         fleet = self.fleet

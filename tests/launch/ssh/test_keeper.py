@@ -53,7 +53,7 @@ async def run(folder, code, variables, *, stop_s=1.0, fatal_line=None, **stop):
     """Return the program's exit, and the lines that the launcher would show. With `stop`, its first line ends it."""
     launch = SimpleNamespace(
         folder=SimpleNamespace(log=lambda _: folder / "log"),
-        plan=SimpleNamespace(id="1", is_detached=False),
+        record=SimpleNamespace(id="1", is_detached=False),
         secrets=lambda: "secret",
         screen=Screen(),
     )

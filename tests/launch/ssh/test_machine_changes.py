@@ -35,7 +35,7 @@ def test_no_number_of_lost_connections_restarts_a_script_or_moves_the_host(fleet
 
 def test_a_host_stays_while_another_machine_reaches_it(fleet):
     async def scenario():
-        fleet.plan.host_address = {"hosts": ["gpu1"]}
+        fleet.record.host_address = {"hosts": ["gpu1"]}
         fleet.boxes["gpu1"].accepts_logins = False
         fleet.break_connections()
         await fleet.until(lambda: "gpu2 still reaches the host" in fleet.said, "gpu2 is asked")
@@ -60,7 +60,7 @@ def test_the_last_machine_stays_until_another_one_has_caught_up(fleet):
         assert "add it again once that is done" in fleet.said
         fleet.catching_up.clear()
         assert await removing == 0
-        assert (sorted(fleet.drained), fleet.plan.host_on) == (["gpu1", "gpu2"], "gpu3")
+        assert (sorted(fleet.drained), fleet.record.host_on) == (["gpu1", "gpu2"], "gpu3")
         assert fleet.boxes["gpu1"].holds("a private remark")
         assert await fleet.type_attach(remove="gpu1", delete_data=True) == 0
         assert not fleet.boxes["gpu1"].holds("a private remark")
@@ -94,7 +94,7 @@ def test_a_machine_that_is_gone_is_given_up_but_not_called_free(fleet):
         fleet.boxes["gpu2"].is_up = False
         await fleet.until(lambda: fleet._controller._machines["gpu2"].is_absent, "it is missed")
         assert await fleet.type_attach(remove="gpu2") == 2
-        assert fleet.plan.removed == ["gpu2"]
+        assert fleet.record.removed == ["gpu2"]
 
     assert fleet.run(scenario) == 0
     assert "may be switched off" not in fleet.said

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from anabranch.errors import UsageError
-from anabranch.launch.ssh.plan import packages
-from anabranch.launch.ssh.plan.packages import PackageOptions
+from anabranch.launch.ssh.packaging import packages
+from anabranch.launch.ssh.packaging.packages import PackageOptions
 from tests.support.local_environments import environment
 
 PINS = ["py-yaml==6.0", "torch==2.13.0"]

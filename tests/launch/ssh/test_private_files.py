@@ -7,7 +7,7 @@ import os
 import pytest
 
 from anabranch.errors import UsageError
-from anabranch.launch.ssh.plan import file_choice
+from anabranch.launch.ssh.packaging import file_choice
 from tests.support.planned_launch import commit, git, planned, write
 
 SECRET = "made-up-0123456789"

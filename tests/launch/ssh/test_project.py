@@ -9,11 +9,11 @@ import pytest
 from anabranch._util import compat
 from anabranch.errors import UsageError
 from anabranch.launch.ssh.context import LaunchContext
-from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchRecord
 from anabranch.launch.ssh.outputs import results
 from anabranch.launch.ssh.outputs.arrivals import versions_of
 from anabranch.launch.ssh.outputs.delivery import Delivery
-from anabranch.launch.ssh.plan import file_choice, project, returned
+from anabranch.launch.ssh.packaging import file_choice, project, returned
 from anabranch.launch.ssh.room import Staging
 from tests.support.planned_launch import git, write
 
@@ -256,7 +256,7 @@ def test_results_replace_no_changed_file_and_lose_none(root, tmp_path):
     (fetched / "out/last").symlink_to("model")
     write(tmp_path, "private")
     names += ["away", "away/private", "out/last"]
-    launch = LaunchContext(launch_folder, LaunchPlan(command=[], began_ns=began_ns), found, None, root)
+    launch = LaunchContext(launch_folder, LaunchRecord(command=[], began_ns=began_ns), found, None, root)
     offered = versions_of("gpu1", {name: {"size": 6, "mtime_ns": 1, "age_s": 0} for name in names})
     placed = Delivery(launch, offered, Staging(launch_folder, "fetched"))
     compat.run(placed.run("final"))

@@ -111,4 +111,4 @@ def test_an_ended_worker_gives_all_it_has_and_replaces_nothing_newer(job, first)
     assert compat.run(Retrieval(job.launch, job.machines).fetch_ended("gpu1"))
     assert job.files() == ORIGINALS | {"last.pt": "newer"}
     assert job.files("others/gpu1") == {"last.pt": "original"}
-    assert [holding.folder for holding in job.launch.plan.holdings] == ["gpu2"]
+    assert [holding.folder for holding in job.launch.record.holdings] == ["gpu2"]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from anabranch.hook import earlier_files, marks
-from anabranch.launch.ssh.plan import project
+from anabranch.launch.ssh.packaging import project
 from anabranch.launch.ssh.remote import folder, inventory, restart
 from tests.support.placed_worker import Worker
 

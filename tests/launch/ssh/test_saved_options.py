@@ -13,7 +13,7 @@ from anabranch.cli import app, approval
 from anabranch.cli import launch as launch_command
 from anabranch.cli.fleet import MachineOptions
 from anabranch.errors import AnabranchError, UsageError
-from anabranch.launch.ssh.plan.named_paths import Inputs
+from anabranch.launch.ssh.packaging.named_paths import Inputs
 
 GUARDED = {
     "on": '["b"]',

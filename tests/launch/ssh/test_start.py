@@ -15,7 +15,7 @@ from anabranch.launch.ssh.host.placement import HostPlacement
 from anabranch.launch.ssh.launch_folder import LaunchFolder
 from anabranch.launch.ssh.machines import probe
 from anabranch.launch.ssh.machines.environment import Installation, Installer
-from anabranch.launch.ssh.plan.packages import Packages
+from anabranch.launch.ssh.packaging.packages import Packages
 from anabranch.launch.ssh.workers import worker
 from tests.support.network.stand_in_fleet import EPOCHS, Fleet, newest_epoch
 
@@ -42,7 +42,7 @@ def measurements(fleet, monkeypatch):
 
 
 def newest_plan(fleet):
-    return LaunchFolder.all_in(fleet.project)[0].plan()
+    return LaunchFolder.all_in(fleet.project)[0].record()
 
 
 def test_later_launches_keep_the_hosts_machine_without_renewing_the_measurement(fleet, measurements):
@@ -128,8 +128,8 @@ def test_a_working_gpu_is_tried_again_only_after_the_users_packages_have_changed
             probes.append(script)
         return '{"build": "2.13", "problem": ""}'
 
-    facts = probe.read("@folder f\n@system L\n@connection \n@addresses \n@visible all\n@gpu 0, 580\n@free \n")
-    installer = Installer(SimpleNamespace(run=run), facts, Packages(), dict, print, print)
+    info = probe.read("@folder f\n@system L\n@connection \n@addresses \n@visible all\n@gpu 0, 580\n@free \n")
+    installer = Installer(SimpleNamespace(run=run), info, Packages(), dict, print, print)
     counts = []
     for digest in ("old", "old", "new"):
         assert asyncio.run(installer.gpu_problem(Installation("env/python", packages_digest=digest))) == ""

@@ -6,9 +6,9 @@ import pytest
 
 from anabranch.cli.approval import Approval
 from anabranch.cli.saved_options import with_saved_options
-from anabranch.launch.ssh import planning
-from anabranch.launch.ssh.plan import command, returned
-from anabranch.launch.ssh.plan.project_folders import ProjectFolders
+from anabranch.launch.ssh import preparation
+from anabranch.launch.ssh.packaging import command, returned
+from anabranch.launch.ssh.packaging.project_folders import ProjectFolders
 from tests.support.planned_launch import commit, planned, write
 
 USUAL = {".gitignore", "network/model.py", "trainer/train.py", "trainer/new.py"}
@@ -29,7 +29,7 @@ def root(tmp_path, monkeypatch):
 
 def test_only_tracked_and_named_files_come_from_outside_the_subfolder(root):
     launch = planned(root / "trainer", ["python", "train.py", "--root", "..", f"--top={root}"])
-    assert (launch.folder.root, launch.plan.subfolder, launch.files) == (root, "trainer", USUAL)
+    assert (launch.folder.root, launch.record.subfolder, launch.files) == (root, "trainer", USUAL)
     assert "trainer/, where the script starts, and the tracked files" in launch.said
     assert "left out as untracked: ../colleague/, ../data/" in launch.said
     launch = planned(root / "trainer", ["python", "../data/a.csv", f"{root}/data/b.csv"], sent=["../colleague"])
@@ -56,12 +56,12 @@ def test_a_path_through_the_shells_link_is_mapped(root, monkeypatch):
     (link := root.parent / "link").symlink_to(root / "trainer")
     monkeypatch.setenv("PWD", str(link))
     launch = planned(root / "trainer", ["python", f"{link}/train.py"])
-    assert command.mapped(launch.plan.command[1], launch.folder.project().root_names, "/r") == "/r/trainer/train.py"
+    assert command.mapped(launch.record.command[1], launch.folder.project().root_names, "/r") == "/r/trainer/train.py"
 
 
 def test_some_folders_stay_projects_of_their_own(root, monkeypatch):
     def is_alone(name, is_only_this_folder=False):
-        return planning.locate(root / name, is_only_this_folder=is_only_this_folder) == ProjectFolders(root / name)
+        return preparation.locate(root / name, is_only_this_folder=is_only_this_folder) == ProjectFolders(root / name)
 
     assert is_alone("colleague")
     assert is_alone("data")
@@ -73,14 +73,14 @@ def test_some_folders_stay_projects_of_their_own(root, monkeypatch):
         launch = planned(root / "trainer")
     assert launch.files == {"train.py", "new.py"}
     assert not is_alone("trainer")
-    launch.plan.state = "training"
-    launch.folder.store(launch.plan)
+    launch.record.state = "training"
+    launch.folder.store(launch.record)
     assert is_alone("trainer"), "its interrupted job can be continued"
 
 
 def test_the_nearest_list_of_packages_counts(root):
     def wanted(**more):
-        return planned(root / "trainer", **more).plan.packages.files["requirements.txt"].split()
+        return planned(root / "trainer", **more).record.packages.files["requirements.txt"].split()
 
     write(root, "requirements.txt", text="top")
     write(root, "trainer/pyproject.toml", text="[tool.ruff]")

@@ -33,7 +33,7 @@ def interrupt(fleet, how, *arguments, **options):
 
 
 def places(fleet):
-    return [int(launch.plan().place.rpartition("/")[2]) for launch in reversed(LaunchFolder.all_in(fleet.project))]
+    return [int(launch.record().place.rpartition("/")[2]) for launch in reversed(LaunchFolder.all_in(fleet.project))]
 
 
 def test_the_same_command_continues_despite_its_own_fetched_files_and_an_undone_edit(fleet):
@@ -109,7 +109,7 @@ def test_it_resumes_also_if_a_later_launch_has_finished_meanwhile(fleet):
     interrupt(fleet, fleet.kill_launcher)
     [first] = LaunchFolder.all_in(fleet.project)
     second = LaunchFolder.create(fleet.project)
-    second.store(first.plan().model_copy(update={"state": "finished", "holdings": []}))
+    second.store(first.record().model_copy(update={"state": "finished", "holdings": []}))
     second.unlock()
     assert fleet.launch("--resume") == 0
     assert fleet.first_epochs == [2]

@@ -10,7 +10,7 @@ import pytest
 
 from anabranch.launch.ssh.machines import probe
 from anabranch.launch.ssh.machines.environment import Installation, Installer
-from anabranch.launch.ssh.plan.packages import Packages
+from anabranch.launch.ssh.packaging.packages import Packages
 from anabranch.launch.ssh.remote import install, torch_builds
 
 pytestmark = pytest.mark.processes
@@ -76,9 +76,9 @@ def test_an_amd_gpu_is_probed_with_the_commands_variables(tmp_path, build, probl
 
     write_torch(tmp_path, build, f"import os; os.environ['HSA_OVERRIDE_GFX_VERSION']\n{WORKS}")
     (tmp_path / "installed").mkdir()
-    facts = probe.read(f"@folder {tmp_path}\n@system L\n@connection \n@addresses \n@visible all\n@amd yes\n@free \n")
+    info = probe.read(f"@folder {tmp_path}\n@system L\n@connection \n@addresses \n@visible all\n@amd yes\n@free \n")
     variables = {"HSA_OVERRIDE_GFX_VERSION": "10.3.0"}
-    installer = Installer(SimpleNamespace(run=run), facts, Packages(), variables.copy, print, print)
+    installer = Installer(SimpleNamespace(run=run), info, Packages(), variables.copy, print, print)
     found = asyncio.run(installer.gpu_problem(Installation(sys.executable, (str(tmp_path),))))
     assert found.endswith(problem)
     assert bool(found) == bool(problem)

@@ -18,7 +18,7 @@ def test_the_local_environment_is_checked_where_it_counts(tmp_path, machine):
     with pytest.raises(UsageError, match=r"torch 1\.12\.1\+cu113, and Anabranch needs torch 2\.4 or newer\. Upgrade"):
         planned(tmp_path, here=here, machines={machine: machine})
     assert not (tmp_path / ".anabranch").exists()
-    assert planned(tmp_path, here=here, python="/theirs").plan.packages.floors == {"torch": (2, 4)}
+    assert planned(tmp_path, here=here, python="/theirs").record.packages.floors == {"torch": (2, 4)}
     planned(tmp_path, here=here, setup="pip install --upgrade torch")
     planned(tmp_path, here=environment(torch="2.4.0a0+f70bd71"))
 
@@ -27,7 +27,7 @@ def test_an_old_python_is_replaced_only_on_request(tmp_path):
     here = environment().model_copy(update={"version": (3, 9)})
     with pytest.raises(UsageError, match=r"Python 3\.9, and Anabranch needs Python 3\.10.*--packages installed"):
         planned(tmp_path, here=here)
-    assert planned(tmp_path, here=here, packages="installed").plan.packages.version == "3.10"
+    assert planned(tmp_path, here=here, packages="installed").record.packages.version == "3.10"
 
 
 @pytest.mark.parametrize(

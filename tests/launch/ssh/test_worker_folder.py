@@ -10,7 +10,7 @@ import pytest
 
 from anabranch.hook import guards, marks
 from anabranch.hook.file_stamps import stamp
-from anabranch.launch.ssh.plan import project, returned
+from anabranch.launch.ssh.packaging import project, returned
 from anabranch.launch.ssh.remote import folder, inventory
 from tests.support.placed_worker import Worker
 

@@ -3,14 +3,14 @@
 import pytest
 
 from anabranch.orchestrator.planning import search
-from anabranch.orchestrator.planning.facts import GradientFacts, Situation, TrainingFacts, WorkerFacts
+from anabranch.orchestrator.planning.situation import GradientProfile, Situation, TrainingProfile, WorkerProfile
 from anabranch.queue.protocol.messages import JobRecipe
 
 
 def planned_stride(response, steps, inner_steps, noise=100.0, **gradients):
     recipe = JobRecipe(steps=0, batch=16, averaged=True, sliced=True, response=response)
-    job = TrainingFacts(recipe, steps, gradients=GradientFacts(noise, **gradients), fixed_inner_steps=inner_steps)
-    best = search.best_plan(Situation(job, dict.fromkeys(range(4), WorkerFacts(1.0, least=16, most=16))))
+    job = TrainingProfile(recipe, steps, gradients=GradientProfile(noise, **gradients), fixed_inner_steps=inner_steps)
+    best = search.best_plan(Situation(job, dict.fromkeys(range(4), WorkerProfile(1.0, least=16, most=16))))
     return len(best.candidate.shares) * best.discount
 
 
@@ -28,9 +28,9 @@ def test_only_gradients_that_are_nearly_all_noise_allow_such_a_job_more(noise, s
 @pytest.mark.parametrize(("inner_steps", "is_protected", "count"), [(8, False, 4), (48, False, 1), (48, True, 4)])
 def test_smaller_batches_of_sgd_need_frequent_merges_from_the_first_step(is_loop, inner_steps, is_protected, count):
     recipe = JobRecipe(steps=0 if is_loop else 10**6, batch=16, averaged=True, sliced=is_loop, response="linear")
-    gradients = GradientFacts(is_settled=False, is_scale_invariant=is_protected)
-    job = TrainingFacts(recipe, 10**6, gradients=gradients, fixed_inner_steps=inner_steps)
-    worker = WorkerFacts(1.0, least=1, most=16, repeat_s=None)
+    gradients = GradientProfile(is_settled=False, is_scale_invariant=is_protected)
+    job = TrainingProfile(recipe, 10**6, gradients=gradients, fixed_inner_steps=inner_steps)
+    worker = WorkerProfile(1.0, least=1, most=16, repeat_s=None)
     best = search.best_plan(Situation(job, dict.fromkeys(range(4), worker)))
     assert len(best.candidate.shares) == count
 

@@ -6,8 +6,14 @@ from dataclasses import replace
 import pytest
 
 from anabranch.orchestrator.planning import shares, stride
-from anabranch.orchestrator.planning.facts import GradientFacts, NetworkFacts, Situation, TrainingFacts, WorkerFacts
 from anabranch.orchestrator.planning.search import best_plan
+from anabranch.orchestrator.planning.situation import (
+    GradientProfile,
+    NetworkProfile,
+    Situation,
+    TrainingProfile,
+    WorkerProfile,
+)
 from anabranch.queue.protocol.messages import JobRecipe
 
 BATCH = 32
@@ -19,7 +25,7 @@ both_front_ends = pytest.mark.parametrize("recipe", [LOOP, TRAINER], ids=["loop"
 def situation(speeds, recipe=LOOP, link_s=0.0, evaluation_s=0.0, **job):
     """An epoch takes 40 s at the speed 1. The first worker is beside the host."""
     workers = {
-        number: WorkerFacts(
+        number: WorkerProfile(
             0.2 / speed,
             least=BATCH if recipe.is_unchanged_loop else 1,
             most=BATCH,
@@ -30,8 +36,8 @@ def situation(speeds, recipe=LOOP, link_s=0.0, evaluation_s=0.0, **job):
         )
         for number, speed in enumerate(speeds)
     }
-    usual = {"steps": 20_000, "pause_batches": 200, "can_run_ahead": True, "gradients": GradientFacts(noise=3000)}
-    return Situation(TrainingFacts(recipe, **usual | job), workers, NetworkFacts(host_link_s=link_s))
+    usual = {"steps": 20_000, "pause_batches": 200, "can_run_ahead": True, "gradients": GradientProfile(noise=3000)}
+    return Situation(TrainingProfile(recipe, **usual | job), workers, NetworkProfile(host_link_s=link_s))
 
 
 @pytest.mark.parametrize(("slowdowns", "training"), [({}, 3), ({3: 1.5}, 2), ({3: 1.5, 2: 1.5}, 3)])
@@ -74,7 +80,7 @@ def test_a_fixed_interval_limits_the_workers_of_a_short_job(recipe, inner_steps,
 )
 def test_fragile_sgd_gains_no_more_by_smaller_batches_than_by_a_stride(recipe, accumulation, least):
     def speedup(noise, **gradients):
-        job = {"accumulation": accumulation, "min_inner_steps": 8, "gradients": GradientFacts(noise, **gradients)}
+        job = {"accumulation": accumulation, "min_inner_steps": 8, "gradients": GradientProfile(noise, **gradients)}
         facts = situation([1] * 4, recipe.model_copy(update={"response": "linear"}), **job)
         workers = {number: replace(worker, least=least) for number, worker in facts.workers.items()}
         return 0.2 / best_plan(replace(facts, workers=workers)).batch_s
@@ -87,7 +93,7 @@ def test_fragile_sgd_gains_no_more_by_smaller_batches_than_by_a_stride(recipe, a
 @pytest.mark.parametrize(("least", "most_steps"), [(BATCH, 7), (1, 8)], ids=["turns", "slices"])
 def test_sgd_saves_no_time_by_rare_merges_before_its_gradients_are_known(least, most_steps):
     sgd = LOOP.model_copy(update={"response": "linear"})
-    facts = situation([1, 1], sgd, accumulation=2, gradients=GradientFacts(is_settled=False))
+    facts = situation([1, 1], sgd, accumulation=2, gradients=GradientProfile(is_settled=False))
     workers = {number: replace(worker, sync_s=0.2, least=least) for number, worker in facts.workers.items()}
     assert best_plan(replace(facts, workers=workers)).inner_steps <= most_steps
 
@@ -96,7 +102,7 @@ def test_sgd_saves_no_time_by_rare_merges_before_its_gradients_are_known(least, 
 def test_sgd_divides_its_first_steps_fully_only_once_its_model_is_known_to_be_protected(turns):
     def discount(**gradients):
         sgd = LOOP.model_copy(update={"response": "linear"})
-        job = TrainingFacts(sgd, 1000, accumulation=4, gradients=GradientFacts(is_settled=False, **gradients))
+        job = TrainingProfile(sgd, 1000, accumulation=4, gradients=GradientProfile(is_settled=False, **gradients))
         return stride.allowed_discount(job, 1.0, turns, 8)
 
     assert discount() == 1.5 / 4
@@ -122,7 +128,7 @@ def test_neither_a_further_worker_nor_a_faster_link_makes_the_plan_slower(recipe
     for _ in range(40):
         speeds = [1, *sorted((draw.uniform(0.2, 1) for _ in range(draw.randint(1, 4))), reverse=True)]
         link_s = draw.choice([0.2, 2, 6, 20])
-        job = {"evaluation_s": draw.uniform(0, 15), "gradients": GradientFacts(draw.choice([2, 20, 300]))}
+        job = {"evaluation_s": draw.uniform(0, 15), "gradients": GradientProfile(draw.choice([2, 20, 300]))}
         batch_s = best_plan(situation(speeds, recipe, link_s, **job)).batch_s
         assert batch_s < 1.02 * best_plan(situation(speeds[:-1], recipe, link_s, **job)).batch_s
         assert batch_s < 1.02 * best_plan(situation(speeds, recipe, 2 * link_s, **job)).batch_s
@@ -135,7 +141,7 @@ def test_slices_add_up_to_the_batch_and_no_grain_could_go_to_a_faster_worker():
         batch = grain * draw.randint(36, 80)
         least = grain * draw.choice([1, 1, 4])
         group = {
-            number: WorkerFacts(draw.uniform(1, 4), least, batch, grain, draw.choice([0, 5, 50]))
+            number: WorkerProfile(draw.uniform(1, 4), least, batch, grain, draw.choice([0, 5, 50]))
             for number in range(draw.randint(1, 9))
         }
         sizes = shares.slices(batch, group)

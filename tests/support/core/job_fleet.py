@@ -24,7 +24,7 @@ class Script:
         self.progress = 0.0  # in steps of the recipe
 
     def train(self, positions, done, boost):
-        stride = self.planner.stride[0] if self.planner.status.recipe.averaged else 1
+        stride = self.chooser.stride[0] if self.chooser.status.recipe.averaged else 1
         with torch.no_grad():
             for parameter in self.model.parameters():
                 parameter += 0.01 * boost * stride

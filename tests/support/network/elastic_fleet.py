@@ -62,8 +62,8 @@ class ElasticFleet(Fleet):
         monkeypatch.setattr(own_hosting, "ASK_OTHERS_S", TICK_S)
 
     @property
-    def plan(self):
-        return self._controller._plan
+    def record(self):
+        return self._controller._record
 
     def run(self, scenario, *arguments, finishes=True, **options) -> int:
         """Launch, and await `scenario()` once the job trains. The job then `finishes`, or else trains on."""
@@ -71,7 +71,7 @@ class ElasticFleet(Fleet):
         has_played = []
 
         async def play():
-            await self.until(lambda: len(self.scripts) == len(self.plan.machines), "all scripts have joined")
+            await self.until(lambda: len(self.scripts) == len(self.record.machines), "all scripts have joined")
             await self.advance()
             await scenario()
             self._is_over = finishes

@@ -29,20 +29,20 @@ from anabranch._util import compat
 from anabranch.errors import AnabranchError, ConnectionLost, MachineFailed
 from anabranch.hook import earlier_files, late_url, marks
 from anabranch.host.run_setup.run_directory import RunDirectory
-from anabranch.launch.ssh import controller, planning, recovery, release, removal
+from anabranch.launch.ssh import controller, preparation, recovery, release, removal
 from anabranch.launch.ssh.connection.address import LOCAL
 from anabranch.launch.ssh.context import opened
 from anabranch.launch.ssh.display.activity import MachineActivity
 from anabranch.launch.ssh.host import host_backup, host_copy, host_process, own_hosting, relocation, routes, survivors
 from anabranch.launch.ssh.inputs import distribution, proposal, transfers, watcher
-from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchRecord
 from anabranch.launch.ssh.machines import machine as machine_module
 from anabranch.launch.ssh.machines import occupation, probe, remote_process
 from anabranch.launch.ssh.machines.environment import Installation
 from anabranch.launch.ssh.machines.remote_process import ProcessExit, RemoteProcess
 from anabranch.launch.ssh.outputs import collection, mirror, results, retrieval
-from anabranch.launch.ssh.plan import local_environment
-from anabranch.launch.ssh.plan.project_folders import ProjectFolders
+from anabranch.launch.ssh.packaging import local_environment
+from anabranch.launch.ssh.packaging.project_folders import ProjectFolders
 from anabranch.launch.ssh.remote import (
     deletion,
     finished_files,
@@ -177,7 +177,7 @@ class Fleet:
         def run(screen):
             compat.run(recovery.before_next_launch(self.project, screen))
             machines = {name: name for name in on or self.boxes}
-            plan = LaunchPlan(command=["python", "train.py", *arguments], machines=machines, **options)
+            plan = LaunchRecord(command=["python", "train.py", *arguments], machines=machines, **options)
             plan.python = "python"
             plan.wait_s = options.get("wait_s", 0.0)
             plan.remote_dir = "~"
@@ -186,7 +186,7 @@ class Fleet:
             )
             if trust:
                 inputs.approve()
-            launch_folder = planning.begin(
+            launch_folder = preparation.begin(
                 self.project, plan, screen.notify, sent=sent, ignored=ignored, inputs=inputs
             )
             with opened(launch_folder, screen) as launch:
@@ -197,7 +197,7 @@ class Fleet:
 
     def attach(self) -> int | None:
         """Return None if no launch has left anything."""
-        active = [one for one in LaunchFolder.all_in(self.project) if one.plan().holdings]
+        active = [one for one in LaunchFolder.all_in(self.project) if one.record().holdings]
         if not active:
             return None
         assert active[0].lock()
@@ -289,7 +289,7 @@ class Fleet:
                 raise ConnectionLost("it is unreachable")
             said = f"@folder {box.path}\n@system L\n@connection \n@addresses \n@visible all\n@gpu 0, 580\n"
             needs_room = machine.needs_room and not machine.connection_count
-            machine.facts = probe.read(f"{said}@free {0 if box.is_full else 10**9}\n", needs_room=needs_room)
+            machine.info = probe.read(f"{said}@free {0 if box.is_full else 10**9}\n", needs_room=needs_room)
             machine.shell.has_connected = True
             machine.connection_count += 1
 
@@ -585,7 +585,7 @@ class Fleet:
         return {"progress": progress, "job": job, "tokens": epoch, "live": 0, "ledger": ledger, "members": members}
 
     async def _run_host(self, process, place: Path, start) -> ProcessExit:
-        plan = process._launch.plan
+        plan = process._launch.record
         self._box(process._machine.address)
         self._host_run = place / ("run" if place.name == "host" else host_files.run_name(plan.id))
         for other in place.glob("run-*"):
@@ -606,7 +606,7 @@ class Fleet:
     async def _run_worker(self, process, place: Path, start) -> ProcessExit:
         """A script that loses its launcher ends where it is, and its keeper stores that."""
         box = self._box(process._machine.address)
-        launch = process._launch.plan.id
+        launch = process._launch.record.id
         if start is None:
             end = keeper.last_exit(str(place), launch) or {"status": None}
             return ProcessExit(**end)
@@ -701,7 +701,7 @@ class Fleet:
             self._box(process._machine.address)
             is_served = all(box.is_up for box in self.boxes.values())
             is_unseen = (
-                is_served and newest_epoch(self._host_run, "*.host") and process._launch.plan.state == "starting"
+                is_served and newest_epoch(self._host_run, "*.host") and process._launch.record.state == "starting"
             )
             if not (is_unseen or self._controller._signal):
                 return

@@ -11,7 +11,7 @@ from anabranch.frontends.unchanged_loop.patches.backward import watch_backward
 from anabranch.frontends.unchanged_loop.patches.operations import unobserved
 from anabranch.frontends.unchanged_loop.patches.stand_ins import StandIn
 from anabranch.frontends.unchanged_loop.repetition.draws import RandomStates
-from anabranch.frontends.unchanged_loop.repetition.replay import Replay
+from anabranch.frontends.unchanged_loop.repetition.repeater import Repeater
 from anabranch.frontends.unchanged_loop.states import TrackedBatch
 
 BATCH = 3
@@ -38,8 +38,8 @@ class TurnTaker:
         self.examination = Examination(self.evidence, list(self.model.parameters()), BATCH, stack)
         draws = RandomStates(1, 2, stack)
         parts = {id(part) for part in self.model.modules() if any(one.requires_grad for one in part.parameters())}
-        self.replay = Replay(draws, self.examination, parts, torch.is_grad_enabled, lambda: None, stack)
-        self.gradients = self.replay.gradients
+        self.repeater = Repeater(draws, self.examination, parts, torch.is_grad_enabled, lambda: None, stack)
+        self.gradients = self.repeater.gradients
         self.has_own_data = has_own_data
         self.is_own = True
         self.data = None
@@ -50,7 +50,7 @@ class TurnTaker:
         watch_backward(self, stack)
 
     def before_backward(self, backward):
-        self.replay.before_backward(backward)
+        self.repeater.before_backward(backward)
         self.examination.before_backward(backward)
         return float(self.is_own)
 
@@ -65,7 +65,7 @@ class TurnTaker:
             self._begin_batch()
             results.append(body(self.model))
             self.examination.end_step()
-            self.replay.end()
+            self.repeater.end()
             self.examination.end_batch()
             self.position += 1
         return results
@@ -83,4 +83,4 @@ class TurnTaker:
         if not self.has_own_data:
             self.examination.receive(batch, self.data)
         self.examination.begin_batch(batch)
-        (self.replay.record if self.is_own else self.replay.repeat)(has_own_data=self.has_own_data)
+        (self.repeater.record if self.is_own else self.repeater.repeat)(has_own_data=self.has_own_data)

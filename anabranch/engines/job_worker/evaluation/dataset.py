@@ -27,7 +27,7 @@ from anabranch.engines.remedies import how_to_set
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.identity.disclosure.predictions import Cipher, can_be_sent, on_device, tensor_bytes
 from anabranch.identity.machine import short_digest
-from anabranch.identity.trials.snapshot import StateSnapshot
+from anabranch.identity.trials.saved_state import SavedState
 from anabranch.workers.model.fingerprint import is_readable, sample
 from anabranch.workers.model.host_memory import available_bytes
 from anabranch.workers.sampling.held_out import HeldOut
@@ -127,18 +127,18 @@ class JointEvaluation:
         with ExitStack() as stack:
             if not self.is_final:
                 stack.enter_context(store.global_weights())
-            snapshot = StateSnapshot(step.holds, step.without)
-            if snapshot.obstacle:
-                cost.obstacle = snapshot.obstacle
+            saved = SavedState(step.holds, step.without)
+            if saved.obstacle:
+                cost.obstacle = saved.obstacle
                 return None
             parts = self._parts(len(data), len(workers), secret)
             begin_at = workers.index(own) / len(workers) if own in workers else 0.0
             try:
-                results = parts.gather(partial(_evaluate, data, step, snapshot), own, begin_at, cost.seconds)
-                _refuse_changes(snapshot)  # A part may have been left unfinished.
+                results = parts.gather(partial(_evaluate, data, step, saved), own, begin_at, cost.seconds)
+                _refuse_changes(saved)  # A part may have been left unfinished.
             except CannotDivide as refusal:
                 cost.obstacle = str(refusal)
-                _restore(snapshot, cost.obstacle)
+                _restore(saved, cost.obstacle)
                 return None
         if parts.own_s:
             cost.seconds = parts.own_s / len(parts.own) * len(data)
@@ -174,28 +174,28 @@ def _undivided(data: HeldOut, cost: DatasetCost, first: list[Any]) -> Iterator[A
 def _try_first_batch(data: HeldOut, step: BatchEvaluator, cost: DatasetCost) -> list[Any]:
     """Estimate the `cost`, and return the batch's result unless the batch must be evaluated again."""
     batch = next(data.load([0]))
-    snapshot = StateSnapshot(step.holds, step.without)
-    if snapshot.obstacle:
-        cost.obstacle = snapshot.obstacle
+    saved = SavedState(step.holds, step.without)
+    if saved.obstacle:
+        cost.obstacle = saved.obstacle
         return []
     began = clocks.monotonic()
     try:
         result = step(0, batch)
     except CannotDivide as refusal:
         cost.obstacle = str(refusal)
-        _restore(snapshot, cost.obstacle)
+        _restore(saved, cost.obstacle)
         return []
     cost.result_bytes = tensor_bytes(result) * len(data)
     can_send = cost.result_bytes > MAX_RESULT_BYTES or can_be_sent(result)  # This also waits for the device.
     cost.seconds = (clocks.monotonic() - began) * len(data)
     if not can_send:
         cost.obstacle = "its results are not only tensors and numbers"
-    elif changed := snapshot.change():
+    elif changed := saved.change():
         cost.obstacle = _CHANGES.format(changed)
     return [result]
 
 
-def _evaluate(data: HeldOut, step: BatchEvaluator, snapshot: StateSnapshot, numbers: list[int]) -> Iterator[Any]:
+def _evaluate(data: HeldOut, step: BatchEvaluator, saved: SavedState, numbers: list[int]) -> Iterator[Any]:
     for number, batch in zip(numbers, data.load(numbers), strict=True):
         try:
             result = on_device(step(number, batch), "cpu")
@@ -204,18 +204,18 @@ def _evaluate(data: HeldOut, step: BatchEvaluator, snapshot: StateSnapshot, numb
         except Exception as error:  # The step may rely on an earlier batch. Otherwise it fails again in its turn.
             raise CannotDivide(f"a batch raised {error!r:.120} when it came out of its order") from None
         if number == numbers[-1]:
-            _refuse_changes(snapshot)
+            _refuse_changes(saved)
         yield result
 
 
-def _refuse_changes(snapshot: StateSnapshot) -> None:
-    changed = snapshot.change()
+def _refuse_changes(saved: SavedState) -> None:
+    changed = saved.change()
     if changed:
         raise CannotDivide(_CHANGES.format(changed))
 
 
-def _restore(snapshot: StateSnapshot, obstacle: str) -> None:
-    remaining = snapshot.restore()
+def _restore(saved: SavedState, obstacle: str) -> None:
+    remaining = saved.restore()
     if remaining:
         raise UsageError(
             f"the evaluation cannot be divided, because {obstacle}. It cannot be repeated either, because "

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.engines.refusal import refuse
-from anabranch.frontends.share_loop.plan import LoopPlan
+from anabranch.frontends.share_loop.share_setup import ShareSetup
 from anabranch.frontends.share_loop.step import LoopStep
 from anabranch.identity.disclosure.values import decoded, encoded
 from anabranch.workers.common.notes import is_rank_0
@@ -46,10 +46,10 @@ class SettingsGuard:
         wants_probe: Whether the last step should be rehearsed once more.
     """
 
-    def __init__(self, plan: LoopPlan, worker: JobWorker) -> None:
+    def __init__(self, setup: ShareSetup, worker: JobWorker) -> None:
         self._worker = worker
         self._optimizers = worker.optimizer_step.optimizers
-        self._parameters = list(plan.model.parameters())
+        self._parameters = list(setup.model.parameters())
         self.own: set[str] = set()
         self.wants_probe = False
         self._group_copies: list[dict[str, Any]] = []

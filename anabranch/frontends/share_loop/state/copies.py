@@ -12,8 +12,8 @@ from typing import Any
 import torch
 
 from anabranch.errors import UsageError
-from anabranch.frontends.share_loop.plan import LoopPlan
 from anabranch.frontends.share_loop.samples import is_dense, on_host, overwrite, sample, spread
+from anabranch.frontends.share_loop.share_setup import ShareSetup
 from anabranch.frontends.share_loop.state.variables import Found, LoopVariables, Path, path_text
 from anabranch.queue.protocol.messages import pack, unpack
 from anabranch.workers.common.notes import is_rank_0
@@ -72,22 +72,22 @@ def _paired(own: Tensors, model: Tensors) -> dict[str, str]:
 class WeightCopies:
     """Finds a loop's copies of the weights. After joining, `synchronized` has the names of the run's tensors."""
 
-    def __init__(self, plan: LoopPlan, variables: LoopVariables) -> None:
-        self._plan = plan
+    def __init__(self, setup: ShareSetup, variables: LoopVariables) -> None:
+        self._setup = setup
         self._variables = variables
-        self._trained = [name for name, parameter in _parameters(plan.model).items() if parameter.requires_grad]
+        self._trained = [name for name, parameter in _parameters(setup.model).items() if parameter.requires_grad]
         self.synchronized: Container[str] = ()
         self.weights: Tensors = {}  # the model's, as of the last search
 
     def holders(self, found: Found) -> dict[Path, TensorContainer]:
-        model = self._plan.model
+        model = self._setup.model
         reshard(model)
         parameters = _parameters(model)
         buffers = _buffers(model)
         self.weights = parameters | buffers
         trained = {name: parameters[name] for name in self._trained if name in parameters}
         taken = {0, *(_address(weight) for name, weight in self.weights.items() if name in self.synchronized)}
-        for group in (group for optimizer in self._plan.optimizers for group in inner(optimizer).param_groups):
+        for group in (group for optimizer in self._setup.optimizers for group in inner(optimizer).param_groups):
             taken.update(map(_address, group["params"]))
         taken.update(_address(tensor) for p in trained.values() for tensor in (p, p.grad) if tensor is not None)
         candidates = self._modules(found, parameters, buffers)

@@ -13,8 +13,8 @@ import torch
 
 from anabranch.engines.refusal import refuse
 from anabranch.errors import UsageError
-from anabranch.frontends.share_loop.plan import LoopPlan
 from anabranch.frontends.share_loop.samples import distance, on_host, overwrite, preserved, sample, spread
+from anabranch.frontends.share_loop.share_setup import ShareSetup
 from anabranch.frontends.share_loop.state.copies import SAMPLED_TENSORS, TensorContainer, WeightCopies
 from anabranch.frontends.share_loop.state.variables import Found, LoopVariables, Path, path_text
 
@@ -43,11 +43,11 @@ class TensorInventory:
         unrecorded: The kept holders that have changed since the last record.
     """
 
-    def __init__(self, plan: LoopPlan, variables: LoopVariables) -> None:
+    def __init__(self, setup: ShareSetup, variables: LoopVariables) -> None:
         self._variables = variables
-        self.copies = WeightCopies(plan, variables)
+        self.copies = WeightCopies(setup, variables)
         holders = self.holders()
-        for number, average in enumerate(plan.averages):
+        for number, average in enumerate(setup.averages):
             own = [holder for path, holder in holders.items() if path[:2] == ("ema", number) and holder.originals]
             if not own:
                 raise UsageError(

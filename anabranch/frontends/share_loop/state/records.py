@@ -13,8 +13,8 @@ from typing import Any
 from anabranch._util.values import list_some
 from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.frontends.share_loop.guards.settings import SettingsGuard
-from anabranch.frontends.share_loop.plan import LoopPlan
 from anabranch.frontends.share_loop.schedules import Schedules
+from anabranch.frontends.share_loop.share_setup import ShareSetup
 from anabranch.frontends.share_loop.state.copies import TensorContainer
 from anabranch.frontends.share_loop.state.files import SavedFiles
 from anabranch.frontends.share_loop.state.handover import Handover
@@ -36,9 +36,9 @@ MAX_NAMED_VARIABLES = 8  # variables in a message
 _SETTINGS = ("optimizer", "scheduler", "ema")  # A site with its own data describes only these.
 
 
-def plain_state(plan: LoopPlan, holders: dict[Path, TensorContainer]) -> Any:
+def plain_state(setup: ShareSetup, holders: dict[Path, TensorContainer]) -> Any:
     """Describe `state` without the copies of the weights, which are sent separately."""
-    return described_state(plan.state, {path: holder.tensors.values() for path, holder in holders.items()})
+    return described_state(setup.state, {path: holder.tensors.values() for path, holder in holders.items()})
 
 
 class StepRecords:
@@ -53,7 +53,7 @@ class StepRecords:
 
     def __init__(
         self,
-        plan: LoopPlan,
+        setup: ShareSetup,
         worker: JobWorker,
         schedules: Schedules,
         settings: SettingsGuard,
@@ -62,14 +62,14 @@ class StepRecords:
         references: References,
         files: SavedFiles,
     ) -> None:
-        self._plan = plan
+        self._setup = setup
         self._worker = worker
         self._schedules = schedules
         self._settings = settings
         self._variables = variables
         self._inventory = inventory
         self.files = files
-        self.handover = Handover(worker, inventory, variables, references, plan.steps)
+        self.handover = Handover(worker, inventory, variables, references, setup.steps)
         self._references = references
         self._warned = set[str]()
         self._taken: dict[str, None] = {}  # the variables that replays have set since the last message
@@ -81,7 +81,7 @@ class StepRecords:
     def begin(self) -> int:
         """Call this when the loop begins. Returns the step of the checkpoint from which the job began, or our own."""
         found = self._variables.find()
-        start = self._plan.start
+        start = self._setup.start
         worker = self._worker
         self._values = ValueTracker(self._variables, found)
         self._inventory.begin(found, is_late=worker.step > start)
@@ -91,7 +91,7 @@ class StepRecords:
                 "values": describe_all(found, ("optimizer", "scheduler")),
                 "trained": self._layout.requires_grad,
             }
-            declared = plain_state(self._plan, self._inventory.copies.holders(found))
+            declared = plain_state(self._setup, self._inventory.copies.holders(found))
             worker.propose(RESUMED, self._packed_record([], effects, declared))
         elif start < worker.start:
             record = worker.on_rank_0(lambda: worker.facts.awaited(RESUMED, RESUMED_WAIT_S))
@@ -125,15 +125,15 @@ class StepRecords:
         return self._worker.on_rank_0(lambda: self._values.has_counted(self._variables.find(), first, number))
 
     def record(self, point: str, step: int, calls: list[Any]) -> None:
-        if step < self._plan.steps:
+        if step < self._setup.steps:
             self._schedules.catch_up(step)
         found = self._variables.find()
         holders = self.note_changes(step, found)
         copies = {path for path, holder in holders.items() if holder.originals}
-        changes, built = self._values.take(found, copies | {("ema", n) for n in range(len(self._plan.averages))})
+        changes, built = self._values.take(found, copies | {("ema", n) for n in range(len(self._setup.averages))})
         before = self._layout
         self._layout = self._settings.layout()
-        declared = plain_state(self._plan, holders)
+        declared = plain_state(self._setup, holders)
         changes = [change for change in changes if not self._is_sent_otherwise(change[0], declared)]
         if self._worker.script.own_data:
             private = (path for path, *_ in changes if path[0] not in _SETTINGS and self._is_lasting(path))
@@ -176,8 +176,8 @@ class StepRecords:
         return record
 
     def agree_on_state(self) -> None:
-        own = plain_state(self._plan, self._inventory.holders())
-        restore_state(self._plan.state, own, self._worker.agree("final state", own), device_of(self._plan.model))
+        own = plain_state(self._setup, self._inventory.holders())
+        restore_state(self._setup.state, own, self._worker.agree("final state", own), device_of(self._setup.model))
 
     def _is_lasting(self, path: Path) -> bool:
         """Whether the variable is from before the loop. One that an epoch creates is created again by the next."""
@@ -227,18 +227,18 @@ class StepRecords:
     def _apply(self, record: list[Any], step: int) -> None:
         effects = _effects(record)
         self._schedules.replay(record[0])
-        if step < self._plan.steps:
+        if step < self._setup.steps:
             self._schedules.catch_up(step)
         self._has_replayed = True
         found = self._variables.find()
         changes = list(filter(None, map(self._references.revealed_change, effects.get("values", []))))
         self._taken |= dict.fromkeys(map(_variable, self._values.apply(found, changes)))
         if record[1]:
-            own = plain_state(self._plan, self._inventory.copies.holders(found))
+            own = plain_state(self._setup, self._inventory.copies.holders(found))
         else:
             own = {}
         theirs = {key: value for key, value in record[1].items() if ("state", key) not in self._inventory.entries}
-        restore_state(self._plan.state, own, theirs, device_of(self._plan.model))
+        restore_state(self._setup.state, own, theirs, device_of(self._setup.model))
         self._settings.set_trained(effects.get("trained", []))
         self.handover.missed(effects.get("kept", []), step)
         self.handover.recorded = step

@@ -24,7 +24,7 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
-from anabranch.frontends.share_loop.plan import LoopPlan
+from anabranch.frontends.share_loop.share_setup import ShareSetup
 from anabranch.identity.captured_values import attributes, slots
 from anabranch.identity.disclosure.references import DictKey, is_reference
 from anabranch.identity.disclosure.values import MAX_ITEMS
@@ -46,8 +46,8 @@ _MODULE_INTERNALS = frozenset(vars(torch.nn.Module())) - {"training"}
 class LoopVariables:
     """Finds the variables that a loop can reach. `frame` contains the loop, or consumes the `generator` that does."""
 
-    def __init__(self, plan: LoopPlan, frame: FrameType) -> None:
-        self._plan = plan
+    def __init__(self, setup: ShareSetup, frame: FrameType) -> None:
+        self._setup = setup
         self.frame = frame
         self.generator: FrameType | None = None
         self._file = frame.f_code.co_filename
@@ -83,18 +83,18 @@ class LoopVariables:
 
     def find(self, inner_frame: FrameType | None = None) -> Found:
         """With the frame of the inner loop, also search the function that trains an epoch."""
-        plan = self._plan
+        setup = self._setup
         frame = self.frame
         search = _Search(str(frame.f_globals.get("__name__")).partition(".")[0])
-        for number, optimizer in enumerate(plan.optimizers):
+        for number, optimizer in enumerate(setup.optimizers):
             # Each worker has its own moments, and a checkpoint's dictionary holds these very objects.
             search.seen.update(map(id, getattr(inner(optimizer), "state", {}).values()))
             for index, group in enumerate(inner(optimizer).param_groups):
                 search.seen.add(id(group["params"]))
                 search.start(("optimizer", number, index), group)
-        given: Found = {("model",): unwrapped(plan.model), ("state",): plan.state, ("data",): plan.data}
-        given |= {("scheduler", number): scheduler for number, scheduler in enumerate(plan.schedulers)}
-        given |= {("ema", number): average for number, average in enumerate(plan.averages)}
+        given: Found = {("model",): unwrapped(setup.model), ("state",): setup.state, ("data",): setup.data}
+        given |= {("scheduler", number): scheduler for number, scheduler in enumerate(setup.schedulers)}
+        given |= {("ema", number): average for number, average in enumerate(setup.averages)}
         search.found |= given  # They keep these names, even if one of them refers to another.
         search.seen.update(map(id, given.values()))
         for path, argument in given.items():

@@ -27,7 +27,7 @@ _KEEP_VALUES = frozenset({"requires_grad_", "detach_"})
 
 
 class OperationEffects(NamedTuple):
-    """One operation that has succeeded.
+    """The tensors that one successful torch operation has read, written and made.
 
     Attributes:
         inputs: The tensors whose values it may have used, and its targets.

@@ -46,7 +46,7 @@ MAX_RECEIVED = 64  # The script may read so many batches ahead, from all of its 
 
 
 class Examination:
-    """The training thread reports the script's actions in the order in which the methods stand here.
+    """Examines whether a script may skip other workers' batches. Its methods stand in the order of their calls.
 
     Attributes:
         is_complete: Whether the first batches have been watched.

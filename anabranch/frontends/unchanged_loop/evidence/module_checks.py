@@ -79,7 +79,7 @@ def _alive(references: list[weakref.ref[torch.Tensor]]) -> list[torch.Tensor]:
 
 @dataclass
 class CallCheck:
-    """What examines one real call. Close `stack` as soon as that has ended or failed."""
+    """The checks that watch one real call of a module. Close `stack` as soon as that has ended or failed."""
 
     stack: ExitStack = field(default_factory=ExitStack)
     state: ModuleState | None = None
@@ -88,7 +88,7 @@ class CallCheck:
 
 
 class ModuleChecks:
-    """Call `begin` and `is_unchanged` around each real call in a training batch."""
+    """Detects module calls with side effects. Call `begin` and `is_unchanged` around each real training call."""
 
     def __init__(self, evidence: Evidence) -> None:
         self._evidence = evidence

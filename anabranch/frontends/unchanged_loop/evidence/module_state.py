@@ -61,7 +61,7 @@ def _stored(owner: Any, name: str) -> Any:
 
 
 class ModuleState:
-    """Reading it waits for the device, because torch does not count a write through `.data`."""
+    """A module's attributes and buffers before a call, to detect changes. Reading it waits for the device."""
 
     def __init__(self, module: torch.nn.Module) -> None:
         self.attributes: dict[str, ModuleAttribute] = {}
@@ -72,7 +72,7 @@ class ModuleState:
             if not isinstance(value, torch.nn.Parameter):  # Offloading replaces and rewrites those.
                 depth = 2 if len(attribute.path) == 1 else 0
                 self._marks[attribute.name] = _mark(value, depth, _tensor_mark)
-            if _can_be_summed(value) and len(attribute.path) == 1:
+            if _can_be_summed(value) and len(attribute.path) == 1:  # torch does not count a write through `.data`.
                 tensors[attribute.name] = value
         self._sums = _sums(tensors)
 

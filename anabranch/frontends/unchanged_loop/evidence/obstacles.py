@@ -18,7 +18,7 @@ _FACT = "reason against repetitions"
 
 
 class Obstacle(Enum):
-    """Each value completes "the script …". Workers exchange their numbers, so add new ones at the end."""
+    """Why a script must compute every batch. Values complete "the script …". Their numbers are sent, so append."""
 
     CARRIED_STATE = "carries a recurrent state or other tensors from one batch into a later one"
     STATE_PER_EXAMPLE = "keeps its outputs for each example"
@@ -79,7 +79,7 @@ _REMEDIES = {
 
 
 class Evidence:
-    """What this worker knows about the script.
+    """This worker's findings on whether its script may safely skip the other workers' batches.
 
     Attributes:
         obstacle: Why the shortcuts are refused.

@@ -13,7 +13,7 @@ MAX_RATE_CHANGES = 2
 
 
 class OptimizerChecks:
-    """Call `before_step` and `after_step` around the step of each of the job's optimizers."""
+    """Detects weight updates outside the optimizers' steps. Call `before_step` and `after_step` around each step."""
 
     def __init__(self, evidence: Evidence) -> None:
         self._evidence = evidence

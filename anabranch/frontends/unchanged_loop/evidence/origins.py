@@ -39,7 +39,7 @@ DATA = frozenset({SourceKind.INPUTS, SourceKind.LABELS, SourceKind.INDICES})
 
 @dataclass(eq=False)
 class Period:
-    """The time of one batch, or of one step's gradients. `end` is the number of batches that had begun by then."""
+    """The span of one batch, or of one step's gradients. `end` is the number of batches that had begun at its end."""
 
     end: int | None = None
 
@@ -74,7 +74,7 @@ def combined(of_inputs: list[Sources]) -> Sources:
 
 
 class Origins:
-    """A tensor shares its sources with its views."""
+    """Records from which batches each of the script's tensors was computed. Views share their tensor's sources."""
 
     def __init__(self, batch_size: int) -> None:
         self._batch_size = batch_size

@@ -16,7 +16,7 @@ MIN_ELEMENTS = 1 << 16  # A smaller output costs little to record.
 
 
 class OutputReads:
-    """The large outputs of training calls that a traced script has used. Each has a *place* among its call's."""
+    """Records which large outputs of its model a traced script uses. Each has a *place* among its call's outputs."""
 
     def __init__(self) -> None:
         self._is_read: dict[tuple[Interceptor, int], bool] = {}  # by the module and the place

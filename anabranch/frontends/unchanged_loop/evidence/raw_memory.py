@@ -21,7 +21,7 @@ MAX_SUMMED_WORDS = 1 << 20
 
 
 class RawMemory:
-    """Call `settle` before the sources of a tensor are used."""
+    """Traces values that leave torch by a pointer, NumPy or DLPack. Call `settle` before using a tensor's sources."""
 
     def __init__(self, origins: Origins) -> None:
         self._origins = origins

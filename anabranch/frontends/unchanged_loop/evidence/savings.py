@@ -9,7 +9,7 @@ MAX_FUTILE_BATCHES = 8  # in a row
 
 
 class Savings:
-    """Weighs the calls of each repeated batch by the parameters of their modules."""
+    """Detects that repeating batches saves too little work. It weighs each call by its module's parameters."""
 
     def __init__(self, evidence: Evidence) -> None:
         self._evidence = evidence

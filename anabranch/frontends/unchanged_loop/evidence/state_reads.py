@@ -25,7 +25,7 @@ _ADDITION = [AttributeUse.READ, AttributeUse.ADD, AttributeUse.WRITE]
 
 
 class AttributeRole(IntEnum):
-    """What a changing attribute is to its module. The highest role that any call has shown counts."""
+    """How a module uses an attribute that changes, from a mere note to a recurrent state. The highest role counts."""
 
     UNKNOWN = 0
     NOTE = 1  # A call writes it, and none reads the earlier value.
@@ -34,7 +34,7 @@ class AttributeRole(IntEnum):
 
 
 class StateReads:
-    """Give `follow` the call's operations, and ask for the `roles` afterwards."""
+    """Detects whether a call reads what earlier calls have left. Give `follow` its operations, then read `roles`."""
 
     def __init__(self, attributes: list[ModuleAttribute], arguments: list[torch.Tensor]) -> None:
         """What the call gets among its `arguments` is the tracer's concern."""

@@ -44,7 +44,7 @@ _IMPORTS = frozenset({"tensor", "as_tensor", "asarray", "new_tensor"})
 
 
 class Tracer:
-    """It gets each operation and each call of a module, and reports its findings to the `Evidence`.
+    """Traces a script's operations and module calls, and tells the `Evidence` which a repeated batch would mislead.
 
     Attributes:
         period: That of the current batch.

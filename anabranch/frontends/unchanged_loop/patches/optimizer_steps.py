@@ -12,6 +12,7 @@ from functools import wraps
 from typing import Any, Protocol
 
 import torch
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from anabranch.frontends.unchanged_loop.patches.eager import outside_graphs
@@ -93,3 +94,14 @@ def _unobserved_step(step: Callable[..., Any]) -> Callable[..., Any]:
             return step(optimizer, *args, **named)
 
     return outside_graphs(unobserved_step, recursive=False)
+
+
+def replace_plateau_metrics(metric_for: Callable[[Any, Any], Any], stack: ExitStack) -> None:
+    """Give each `ReduceLROnPlateau` the result of `metric_for(optimizer, metric)`, until `stack` closes."""
+    step = ReduceLROnPlateau.step
+
+    @wraps(step)
+    def replacing_step(scheduler: ReduceLROnPlateau, metrics: Any, *args: Any, **named: Any) -> None:
+        step(scheduler, metric_for(scheduler.optimizer, metrics), *args, **named)
+
+    replace(stack, ReduceLROnPlateau, "step", replacing_step)

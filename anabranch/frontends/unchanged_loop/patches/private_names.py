@@ -1,6 +1,6 @@
 """Lists the private names of torch that an unchanged loop relies on, and stops a job if this release lacks one.
 
-A test compares the list with the source.
+A test compares the list with the source, and has the names that only instances have.
 """
 
 from __future__ import annotations
@@ -34,16 +34,6 @@ PRIVATE_NAMES = {
     "torch.utils.data.dataloader": "_BaseDataLoaderIter _MultiProcessingDataLoaderIter _SingleProcessDataLoaderIter",
     "torch.utils.data.dataloader:_BaseDataLoaderIter": "_next_index _reset",
     "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter": "_try_put_index",
-}
-#: Only instances have these, so the test looks for them. A worker that lacks one fails at its first use.
-INSTANCE_NAMES = {
-    "module": "_forward_hooks _forward_pre_hooks",
-    "iterator with processes": """
-        _base_seed _dataset_kind _index_queues _send_idx _task_info _tasks_outstanding _worker_queue_idx_cycle
-    """,
-    "node of a sum": "_saved_self_sym_sizes _sequence_nr",
-    "node of a division": "_saved_other",
-    "node of a cross entropy": "_saved_reduction _saved_self _saved_total_weight _saved_weight",
 }
 
 

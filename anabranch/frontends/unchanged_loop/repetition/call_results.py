@@ -40,7 +40,7 @@ class CallResult(NamedTuple):
 
 
 class BeforeCall:
-    """Notes what a real call may add to."""
+    """A module's counters and dict arguments before a real call, to find out what the call adds to them."""
 
     def __init__(self, arguments: Any, tallies: list[ModuleAttribute]) -> None:
         self._keys = [(argument, set(argument)) for argument in dicts_in(arguments)]

@@ -26,7 +26,7 @@ from anabranch.frontends.unchanged_loop.repetition.summaries import Summaries
 from anabranch.frontends.unchanged_loop.structures import tensors_in
 
 
-class ReplayMode(Enum):
+class CallMode(Enum):
     OFF = auto()
     WATCHING = auto()  # The batch is real, and no repetition will need its record.
     RECORDING = auto()
@@ -45,7 +45,7 @@ class ScriptCall(NamedTuple):
 
 
 class RealCall(NamedTuple):
-    """What held before such a call ran."""
+    """A module call that really runs instead of being repeated, with the state before it."""
 
     call: ScriptCall
     passes: int
@@ -54,7 +54,7 @@ class RealCall(NamedTuple):
 
 
 class BatchCalls:
-    """Try to `answer` each call. Otherwise run it between `begin_real` and `end_real`.
+    """Records or repeats a batch's module calls. Try `answer`, or else run one between `begin_real` and `end_real`.
 
     Attributes:
         passes: The backward passes of the current batch.
@@ -65,7 +65,7 @@ class BatchCalls:
 
     def __init__(self, draws: RandomStates, examination: Examination) -> None:
         evidence = examination.evidence
-        self.mode = ReplayMode.OFF
+        self.mode = CallMode.OFF
         self.passes = 0
         self.follows_summaries = False
         self.is_on_path = True
@@ -83,12 +83,12 @@ class BatchCalls:
         self._has_compared_inputs = False
 
     def end_batch(self) -> None:
-        if self.mode is ReplayMode.REPEATING and self.follows_summaries and self.other_data.differs:
+        if self.mode is CallMode.REPEATING and self.follows_summaries and self.other_data.differs:
             self._check_answers()
-        if self.mode is ReplayMode.REPEATING and self.passes:
+        if self.mode is CallMode.REPEATING and self.passes:
             self._savings.end_batch()
             self.other_data.end_repetition(has_compared_inputs=self._has_compared_inputs)
-        self.mode = ReplayMode.OFF
+        self.mode = CallMode.OFF
         self.passes = 0
         self.follows_summaries = False
         self.is_on_path = True
@@ -139,7 +139,7 @@ class BatchCalls:
             self.summaries.on_call(call.key, inputs, outputs, trains=not call.is_frozen, is_answered=True)
 
     def take(self, inputs: CallInputs) -> RecordedCall | None:
-        if self.mode is not ReplayMode.REPEATING:
+        if self.mode is not CallMode.REPEATING:
             return None
         candidates = self.records.candidates(inputs.signature, with_earlier=self.follows_summaries)
         call = next((call for call in candidates if self._can_answer(call, inputs)), None)
@@ -193,7 +193,7 @@ class BatchCalls:
         token.has_side_effects |= real.passes != self.passes  # The module makes its own backward pass.
         is_unchanged = real.check is None or self._is_unchanged(call, real.check, outputs, trains=trains)
         self._trace(call, outputs, nodes)
-        if trains and self.mode is ReplayMode.REPEATING:
+        if trains and self.mode is CallMode.REPEATING:
             self._note_unanswered(call)
         is_metric = not trains and (token.has_side_effects or not is_unchanged)
         if is_metric and self.other_data.differs and self.summaries.are_repeated(inputs.tensors):
@@ -247,10 +247,10 @@ class BatchCalls:
         key = self.records.note_call(inputs.signature)
         if self.follows_summaries:
             self.summaries.on_call(key, inputs.tensors, result.tensors, trains=trains, is_answered=False)
-        if self.mode is ReplayMode.REPEATING:
+        if self.mode is CallMode.REPEATING:
             is_wanted &= trains and other_data.differs and not self.summaries.are_repeated(inputs.tensors)
         else:
-            is_wanted &= self.mode is ReplayMode.RECORDING
+            is_wanted &= self.mode is CallMode.RECORDING
         if not is_wanted or not self.records.has_room(is_essential=trains and not self.passes):
             return ""
         keeps_inputs = not trains or (other_data.has_own_data and not other_data.differs)

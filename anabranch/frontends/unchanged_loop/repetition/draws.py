@@ -30,7 +30,7 @@ class RandomState(NamedTuple):
 
 
 class RandomStates:
-    """The own state is in force at first, and the common one after `stack` has closed."""
+    """Switches the random generators between this worker's state (at first) and a common one (after `stack`)."""
 
     def __init__(
         self, common_seed: int, data_seed: int, stack: ExitStack, accelerators: Iterable[torch.device] = ()

@@ -13,7 +13,7 @@ REGULAR = 3  # What happens in so many of the last `PROBED_REPETITIONS` is a hab
 
 
 class _Habit:
-    """Something that may happen in each repetition."""
+    """Counts how regularly something happens in the repeated batches."""
 
     def __init__(self) -> None:
         self.has_happened = False
@@ -27,7 +27,7 @@ class _Habit:
 
 
 class OtherData:
-    """A script `has_own_data` unless it gets a copy of the recorded batch.
+    """Detects repeated batches that meet other data than the recorded one. Without a copy, a script `has_own_data`.
 
     Even then it may get the same data again, if it draws that from the borrowed random state.
     """

@@ -41,7 +41,7 @@ class _Variants:
 
 
 class CallRecords:
-    """Each recorded call answers at most one call of a repetition.
+    """The recorded module calls of recent real batches. Each answers at most one call of a repeated batch.
 
     Attributes:
         last: The record of the last real batch.

@@ -15,7 +15,10 @@ import torch
 
 
 class StandInGradients:
-    """Call `after_real_pass` or else `vacancies` and `fill` for each pass, and `remove` before any real work."""
+    """Gives a script gradients to inspect after another worker's batch. No optimizer applies them.
+
+    Call `after_real_pass` or else `vacancies` and `fill` for each pass, and `remove` before any real work.
+    """
 
     def __init__(self, parameters: Iterable[torch.Tensor]) -> None:
         self._parameters = list(parameters)

@@ -52,7 +52,7 @@ class _Derivation(NamedTuple):
 
 
 class Summaries:
-    """It gets the calls and the operations of real batches and of repetitions.
+    """Makes a repeated batch show a real batch's loss and accuracy, by following the script's calls and operations.
 
     Attributes:
         reached: The keys of the current batch's calls that have reached a backward pass.

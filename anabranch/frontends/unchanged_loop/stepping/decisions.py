@@ -9,7 +9,7 @@ from typing import Any
 from anabranch.engines.facts import JobFacts
 from anabranch.frontends.unchanged_loop.catching_up import CatchUp
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence, Obstacle
-from anabranch.frontends.unchanged_loop.patches.plateau import replace_plateau_metrics
+from anabranch.frontends.unchanged_loop.patches.optimizer_steps import replace_plateau_metrics
 from anabranch.frontends.unchanged_loop.tracking.modes import ScriptMode
 
 TOLERANCE = 0.02  # Two GPUs or two moving averages may differ so much in a validation.

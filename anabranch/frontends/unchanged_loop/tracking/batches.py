@@ -36,7 +36,7 @@ class BatchTracker:
         step_lengths: Those uses in each of the last steps.
         source: The pass that the last backward pass has belonged to.
         batch: The last batch that was used.
-        replayed: The steps in a row that have reused batches which the script has kept, as in `itertools.cycle`.
+        reused: The steps in a row that have reused batches which the script has kept, as in `itertools.cycle`.
         skipped_slices: The slices and copies that the script has received since its last backward pass.
     """
 
@@ -49,7 +49,7 @@ class BatchTracker:
         self._trained_passes = 0  # in a row
         self.source: LoaderPass | None = None
         self.batch: TrackedBatch | None = None
-        self.replayed = 0
+        self.reused = 0
         self.skipped_slices = 0
         self._has_scored_a_pass = False
         self._altered_pass: LoaderPass | None = None  # the last one with a slice or a copy
@@ -97,7 +97,7 @@ class BatchTracker:
         """Whether the training thread asks a loader for each batch, and so shows when it is done with the last."""
         source = self.source
         is_in_this_thread = source is not None and source.thread == threading.get_ident()
-        return is_in_this_thread and self.has_loader and not self.replayed
+        return is_in_this_thread and self.has_loader and not self.reused
 
     @property
     def counts_skipped_batches(self) -> bool:
@@ -112,7 +112,7 @@ class BatchTracker:
             return False
         if self._mixed or self._has_lost_read_ahead or self.uses < self._uncertain_until:
             return False
-        return not (self._took_several >= SEVERAL_STEPS or self._smallest_use > 1 or self.replayed)
+        return not (self._took_several >= SEVERAL_STEPS or self._smallest_use > 1 or self.reused)
 
     def observe_read_ahead(self, source: LoaderPass, forwarded: list[TrackedBatch], *, is_last_chance: bool) -> bool:
         """Correct the estimate by the batches that have reached a forward pass. Return whether the
@@ -252,7 +252,7 @@ class BatchTracker:
             self._has_lost_read_ahead |= _may_be_read_across(self.source, source)
             self.count_skipped_rest()
         self.source = source
-        self.replayed = 0
+        self.reused = 0
         for other in running:
             if other is not source:
                 self._take_current(other)
@@ -299,7 +299,7 @@ class BatchTracker:
             return self._take(source, 1)
         if not (source.is_exhausted and self._has_stepped and source.used):
             return []
-        self.replayed += 1
+        self.reused += 1
         source.used.rotate(-1)
         return [source.used[-1]]
 

@@ -23,7 +23,7 @@ from anabranch.frontends.unchanged_loop.link import RunLink
 from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass
 from anabranch.frontends.unchanged_loop.patches.loaders import LoaderPass
 from anabranch.frontends.unchanged_loop.patches.stand_ins import cloned
-from anabranch.frontends.unchanged_loop.repetition.replay import Replay
+from anabranch.frontends.unchanged_loop.repetition.repeater import Repeater
 from anabranch.frontends.unchanged_loop.states import BatchContent, BatchState, Shortcuts, TrackedBatch
 from anabranch.frontends.unchanged_loop.stepping.accounts import StepAccounts
 from anabranch.frontends.unchanged_loop.structures import with_tensors
@@ -52,7 +52,7 @@ class TurnTaking:
         link: RunLink,
         tracker: BatchTracker,
         mode: ScriptMode,
-        replay: Replay,
+        repeater: Repeater,
         examination: Examination,
         statistics: RunningStatistics,
         accounts: StepAccounts,
@@ -64,7 +64,7 @@ class TurnTaking:
         self._link = link
         self._tracker = tracker
         self._mode = mode
-        self._replay = replay
+        self._repeater = repeater
         self._examination = examination
         self._evidence = examination.evidence
         self._dealer = Dealer()
@@ -234,26 +234,26 @@ class TurnTaking:
         if is_repeated and self._may_repeat:
             source = self._tracker.source
             holds_several = source is not None and source.is_exhausted and (source.read_ahead or 0) > 1
-            self._replay.repeat(has_own_data=holds_several or not self._follows_loader)
+            self._repeater.repeat(has_own_data=holds_several or not self._follows_loader)
             return
         if batch.is_own:
             self._statistics.speed_up(batch.share)
         if is_recorded and self._evidence.obstacle is None:
-            self._replay.record(has_own_data=not self._follows_loader)
+            self._repeater.record(has_own_data=not self._follows_loader)
             return
         if not self.needs_record:
-            self._replay.forget()
-        self._replay.watch()
+            self._repeater.forget()
+        self._repeater.watch()
 
     def _end_batch(self) -> None:
         self.batch = None
-        self._replay.end()
+        self._repeater.end()
         self._statistics.restore()
         self._examination.end_batch()
 
     def pause(self) -> None:
         """The script evaluates or saves, and may copy its model."""
-        self._replay.pause()
+        self._repeater.pause()
         self._statistics.restore()
 
     # --- backward passes and steps ------------------------------------------------------------------------
@@ -290,14 +290,14 @@ class TurnTaking:
             self._used_batches += 1
         batch.note_backward()
         if any(one.is_copy for one in loaded):
-            self._replay.note_copy()
-        self._replay.before_backward(backward)
+            self._repeater.note_copy()
+        self._repeater.before_backward(backward)
         return batch
 
     def _reconcile(self, batch: TrackedBatch, loaded: list[TrackedBatch]) -> TrackedBatch:
         """The turn was decided apart from its data. A copy is never trained, and each lost turn is made up for."""
         is_due = loaded[-1].is_own if self._follows_loader else batch.state is BatchState.OWN
-        has_copy = loaded[-1].is_copy and not self._tracker.replayed  # A stored copy is data like any other.
+        has_copy = loaded[-1].is_copy and not self._tracker.reused  # A stored copy is data like any other.
         if has_copy and batch.is_own and self._may_repeat:
             batch = TrackedBatch(1, 1, BatchState.FOREIGN)
         if is_due and not batch.is_own and self._link.status.turns is not None:

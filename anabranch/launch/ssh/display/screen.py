@@ -55,7 +55,7 @@ class Screen:
     """The launcher's display of machines and progress: redrawn in a terminal, or else summarized at intervals."""
 
     def __init__(self) -> None:
-        self.started_at = time.monotonic()  # The command creates its screen before it plans the launch.
+        self.started_at = time.monotonic()  # The command creates its screen before it prepares the launch.
         self._console = plain_console(stderr=True, highlight=False, soft_wrap=True)
         self._live = Live(console=self._console, transient=True, redirect_stdout=False, auto_refresh=False)
         self._loss = RecentLoss()

@@ -16,7 +16,7 @@ from importlib import import_module
 from anabranch._util import compat
 from anabranch.errors import AnabranchError
 from anabranch.host.run_setup.run_directory import RunDirectory
-from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchRecord
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.host import (
     FILES_ANNOUNCED,
@@ -43,7 +43,7 @@ class LaunchDescription:
     """Describes a launch for the host's status page. Its functions are called every second, and must not block."""
 
     folder: LaunchFolder
-    plan: LaunchPlan
+    record: LaunchRecord
     machines: Callable[[], list[MachineState]]
     script_files: Callable[[], list[ScriptFile]]
     script_curves: Callable[[], ScriptCurves]
@@ -51,24 +51,24 @@ class LaunchDescription:
 
     def heading(self) -> LaunchHeading | None:
         """Return None if the host is the user's own."""
-        if self.plan.url:
+        if self.record.url:
             return None
-        return LaunchHeading(project=self.folder.root.name, host_on=self.plan.host_on)
+        return LaunchHeading(project=self.folder.root.name, host_on=self.record.host_on)
 
     def announcement(self) -> Announcement:
         """The project's name and curves go only to a machine that runs the same script on the same data."""
-        plan = self.plan
+        record = self.record
         states = self.machines()[:MACHINES_ANNOUNCED]
-        if plan.url:  # A detail may name files and packages.
+        if record.url:  # A detail may name files and packages.
             return Announcement(machines=[state.model_copy(update={"detail": ""}) for state in states])
-        may_know = not plan.host_on or (plan.host_on in plan.started and "--own-data" not in plan.options)
+        may_know = not record.host_on or (record.host_on in record.started and "--own-data" not in record.options)
         are_curves_due = self._count % CURVES_EVERY == 0
         self._count += 1
         return Announcement(
             machines=states,
             launch_folder=str(self.folder.path.relative_to(self.folder.root)),
             script_files=sorted(self.script_files(), key=lambda file: file.age_s)[:FILES_ANNOUNCED],
-            heading=self.heading() if may_know else LaunchHeading(host_on=plan.host_on),
+            heading=self.heading() if may_know else LaunchHeading(host_on=record.host_on),
             script_curves=self.script_curves() if may_know and are_curves_due else None,
         )
 

@@ -57,7 +57,7 @@ class HostBackup:
 
     async def copy_ended(self, machine: Machine, folder: str) -> None:
         """Copy the last model of a host that was stopped. Raises `MachineFailed` if that is not possible."""
-        launch = self._launch.plan.id
+        launch = self._launch.record.id
         try:
             is_newest = await machine.persist(lambda: self._copy.finish(machine, machine.worker_path(folder), launch))
         except OSError as error:
@@ -92,10 +92,10 @@ class HostBackup:
         return ""
 
     async def track_progress(self, host: HostProcess) -> None:
-        plan = self._launch.plan
+        record = self._launch.record
         while True:
             await asyncio.sleep(STATUS_INTERVAL_S)
-            if not host.is_up or (host.local_url is None and plan.state != "starting"):
+            if not host.is_up or (host.local_url is None and record.state != "starting"):
                 continue
             status = await host.status()
             # Without a forwarded port, `JobWatcher` gets no status, and so cannot notice that the training has begun.

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from anabranch.errors import UsageError
 from anabranch.launch.ssh.display.status_page import URL_FILE
-from anabranch.launch.ssh.launch_folder import ESTIMATE, LaunchFolder, LaunchPlan
+from anabranch.launch.ssh.launch_folder import ESTIMATE, LaunchFolder, LaunchRecord
 from anabranch.queue.client.url import RunUrl
 
 _RUN_DIRECTORY = Path("host", "run")  # of a host that runs on this machine
@@ -37,8 +37,8 @@ def host_of(folder: Path, *, accepts_copy: bool = False) -> str:
     if has_launcher:  # A launcher that was killed has left its file behind.
         announced = _url_in(folder / URL_FILE)
     elif accepts_copy and (folder / _COPY).is_dir():
-        plan = launch_folder.plan()
-        if plan.format >= 3 and not any(holding.kind == "host" for holding in plan.holdings):
+        record = launch_folder.record()
+        if record.format >= 3 and not any(holding.kind == "host" for holding in record.holdings):
             return str(folder / _COPY)
     local = _url_in(folder / _RUN_DIRECTORY / "url")
     # The directory may be that of an earlier attempt, before the host moved. Each host has its own certificate.
@@ -46,22 +46,22 @@ def host_of(folder: Path, *, accepts_copy: bool = False) -> str:
         return str(folder / _RUN_DIRECTORY)
     if announced is not None:
         return str(announced)
-    plan = launch_folder.plan()
-    if plan.url and (plan.state == "collecting" or launch_folder.is_running(plan)):
-        return plan.url
+    record = launch_folder.record()
+    if record.url and (record.state == "collecting" or launch_folder.is_running(record)):
+        return record.url
     if has_launcher:
         raise UsageError(f"the host of the launch {folder} is not running at the moment; try again shortly")
-    raise UsageError(f"the launch {folder} {_why_unreachable(plan, folder)}")
+    raise UsageError(f"the launch {folder} {_why_unreachable(record, folder)}")
 
 
 def why_machine_must_stay(folder: Path, worker: str) -> str:
     """Explain why ending a worker of one of the project's launches does not free its machine, or return ""."""
     for launch_folder in LaunchFolder.all_around(folder):
         with suppress(UsageError):  # A later release has written it.
-            plan = launch_folder.plan()
-            for machine, workers in plan.workers.items():
-                if worker in workers and launch_folder.is_running(plan):
-                    reason = "runs the job's host" if machine == plan.host_on else "has the script's files"
+            record = launch_folder.record()
+            for machine, workers in record.workers.items():
+                if worker in workers and launch_folder.is_running(record):
+                    reason = "runs the job's host" if machine == record.host_on else "has the script's files"
                     return (
                         f"{machine} still {reason}, so do not switch it off. "
                         f"`anabranch attach --remove {machine}` frees it"
@@ -75,19 +75,19 @@ def _url_in(file: Path) -> RunUrl | None:
     return None
 
 
-def _why_unreachable(plan: LaunchPlan, folder: Path) -> str:
-    if plan.state == "finished":
-        if plan.url:
+def _why_unreachable(record: LaunchRecord, folder: Path) -> str:
+    if record.state == "finished":
+        if record.url:
             return "is finished, and the script's files are in the project. To reach its host, give the run's URL"
         return "is finished, and its host is gone. The script's files are in the project"
-    if plan.state == "collecting":
+    if record.state == "collecting":
         return "has finished its job, but its files are still on the machines: `anabranch attach` fetches them"
-    if plan.is_detached:
+    if record.is_detached:
         return "is detached: run `anabranch attach` in another terminal, which connects this machine to its host"
-    if plan.url:
+    if record.url:
         return "is not running. To reach its host, give the run's URL"
     why = "is not running, and its host was on another machine. Repeat its command to continue the job"
-    if plan.holds_its_place:
+    if record.holds_its_place:
         why += ", or fetch its model with `anabranch attach`"
     if (folder / _COPY).is_dir():
         return f"{why}, or export its last copied checkpoint: `anabranch export {folder / _COPY} weights`"

@@ -82,13 +82,13 @@ class HostProcess:
         self._is_moved = is_moved
         self._had_the_page = may_be_running
         self._is_here = machine is None
-        self._run_name = "run" if self._is_here else host_files.run_name(launch.plan.id)
+        self._run_name = "run" if self._is_here else host_files.run_name(launch.record.id)
         # A log holds one keeper's output, and the host may move here.
         log_name = f"{self.folder_name}.{self.machine.name}" if self.is_remote else NAME
         self._process = RemoteProcess(launch, self.machine, log_name, self._show_line)
         if may_be_running:
             self._life = _Life.MAY_BE_RUNNING
-        elif is_moved or launch.plan.state == "starting":
+        elif is_moved or launch.record.state == "starting":
             self._life = _Life.NEW
         else:
             self._life = _Life.EXITED
@@ -205,8 +205,8 @@ class HostProcess:
 
     def _holds_the_job(self) -> bool:
         """Whether the run directory holds a job of which the launcher may have a copy."""
-        plan = self._launch.plan
-        return not self._is_here and plan.state == "training" and not self._is_ending
+        record = self._launch.record
+        return not self._is_here and record.state == "training" and not self._is_ending
 
     async def _prepare_restart(self) -> None:
         """Remove a killed host's sign of life. A machine that was replaced would begin the job anew in silence."""
@@ -231,14 +231,14 @@ class HostProcess:
         if is_restart or self._is_moved:
             options += " --stay"
         # No launch gets this folder while another one's model is only here.
-        kept = f"{self._run_name}|{host_files.run_name(self._launch.plan.spared_launch)}"
+        kept = f"{self._run_name}|{host_files.run_name(self._launch.record.spared_launch)}"
         script = f"""for one in run-*; do case $one in {kept}) ;; *) rm -rf "$one" ;; esac; done
             {self.machine.installation.command("anabranch")} up --dir {self._run_name} {options}"""
         variables = {"PYTHONUNBUFFERED": "1", log_only.VARIABLE: "1"}
-        for name, value in self._launch.plan.variables.items():
+        for name, value in self._launch.record.variables.items():
             if name.startswith("ANABRANCH_") and value is not None:  # Settings hold wherever the host runs.
                 variables[name] = value
-        return StartRequest(script, variables, self._launch.plan.away_s, SAVE_S, SAVE_S)
+        return StartRequest(script, variables, self._launch.record.away_s, SAVE_S, SAVE_S)
 
     def _show_line(self, line: str) -> None:
         if not (self._is_ending or self.is_quiet):

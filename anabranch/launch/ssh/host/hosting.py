@@ -68,7 +68,7 @@ class Hosting:
 
     async def url(self) -> RunUrl:
         """Return the URL for this machine, starting the host if that is necessary."""
-        return RunUrl.parse(self._launch.plan.url)
+        return RunUrl.parse(self._launch.record.url)
 
     async def current_url(self) -> RunUrl | None:
         """Like `url`, but return None instead of waiting for a host."""
@@ -114,14 +114,14 @@ class Hosting:
 
     def _explain_absence(self, machine: Machine, route: Route) -> None:
         """Say what happens to a machine while the launching machine is away."""
-        plan = self._launch.plan
+        record = self._launch.record
         if machine.shell.is_local:
             return
-        away = "no launcher is attached" if plan.is_detached else "this machine sleeps or is offline"
-        waiting = f"keep their state and wait for up to {duration_text(plan.away_s)}"
+        away = "no launcher is attached" if record.is_detached else "this machine sleeps or is offline"
+        waiting = f"keep their state and wait for up to {duration_text(record.away_s)}"
         if not route.needs_launcher:
             self._notify_once(f"while {away}, the machines that reach the host directly keep training")
-        elif plan.url or plan.host_on:
+        elif record.url or record.host_on:
             self._notify_once(
                 f"{machine.name}: it cannot reach the host directly. While {away}, its workers {waiting}"
             )

@@ -55,16 +55,16 @@ class OwnHosting(Hosting):
 
     def __init__(self, launch: LaunchContext, machines: Mapping[str, Machine], *, attaches: bool) -> None:
         super().__init__(launch)
-        self._plan = launch.plan
+        self._record = launch.record
         self._machines = machines
         self._backup = HostBackup(launch)
-        machine = machines.get(self._plan.host_on)
+        machine = machines.get(self._record.host_on)
         self._page_port = 0  # that the user knows
-        self._host = HostProcess(launch, machine, number=self._plan.host_number, may_be_running=attaches)
+        self._host = HostProcess(launch, machine, number=self._record.host_number, may_be_running=attaches)
         self._attaches = attaches
         self._stage = _Stage.PLACING
         self._is_ending = False  # `end` may come in any stage.
-        self._chooses_machine = self._plan.chooses_host and self._plan.state == "starting" and not attaches
+        self._chooses_machine = self._record.chooses_host and self._record.state == "starting" and not attaches
         self._links_measured = asyncio.Event()
 
         self._main_task: asyncio.Task[None] | None = None
@@ -138,7 +138,7 @@ class OwnHosting(Hosting):
             self._leaving = ()
         if self._obstacle:
             raise UsageError(
-                f"the host cannot leave {self._plan.host_on}, because {self._obstacle}. Keep that machine running, "
+                f"the host cannot leave {self._record.host_on}, because {self._obstacle}. Keep that machine running, "
                 "and repeat this command once that is solved"
             )
         for host, deleting in list(self._deletions.items()):
@@ -183,7 +183,7 @@ class OwnHosting(Hosting):
             await asyncio.sleep(_POLL_INTERVAL_S)
         direct_url = await self._direct_url_to(host, machine, host.own_url)
         url = direct_url or await self._tunnel_to(host.local_url or host.own_url, machine)
-        leads_here = not (host.is_remote or machine.shell.is_local or self._plan.is_detached)
+        leads_here = not (host.is_remote or machine.shell.is_local or self._record.is_detached)
         needs_launcher = direct_url is None or leads_here
         move = self._relocation
         if move is None:
@@ -202,7 +202,7 @@ class OwnHosting(Hosting):
             where: dict[str, Any] = {"hosts": addresses, "port": port, "certificate": own_url.cert}
             address = await machine.call_remote("reach", **where)
             if address:
-                self._plan.host_address = where
+                self._record.host_address = where
                 return own_url.at((address, port))
         if host.local_url is None:
             raise MachineFailed(
@@ -225,12 +225,12 @@ class OwnHosting(Hosting):
             is_just_chosen = await self._take_preferred_machine() or await self._run_here_or_give_way()
             if not is_just_chosen:
                 return
-        if self._plan.host_on not in ("", *self._machines):
+        if self._record.host_on not in ("", *self._machines):
             await self._copy_from_unnamed_machine()
             await self._wait_for_any_machine()
-            await self._move(f"this command does not name {self._plan.host_on}, where the host ran before")
-        elif self._plan.is_host_moving and self.may_move:
-            await asyncio.gather(*(_becomes_ready(self._machines[name]) for name in self._plan.workers))
+            await self._move(f"this command does not name {self._record.host_on}, where the host ran before")
+        elif self._record.is_host_moving and self.may_move:
+            await asyncio.gather(*(_becomes_ready(self._machines[name]) for name in self._record.workers))
             is_reached = await _becomes_ready(self._host.machine)
             await self._move("an earlier launcher has not completed its move", is_planned=is_reached)
         while self._host.is_remote:
@@ -245,7 +245,7 @@ class OwnHosting(Hosting):
 
     async def _take_preferred_machine(self) -> bool:
         """Choose the machine that a recent launch has chosen, and return whether that is possible."""
-        machine = self._machines.get(self._plan.preferred_host)
+        machine = self._machines.get(self._record.preferred_host)
         if machine is None or not await routes.can_host_soon(machine, self._prepare_candidate):
             return False
         self._links_measured.set()
@@ -262,15 +262,15 @@ class OwnHosting(Hosting):
             await asyncio.shield(running)
             return False
         self._retiring = self._spawn(local_host.stop(), "end the host here")
-        self._plan.links_measured_at = time.time()
+        self._record.links_measured_at = time.time()
         self._place_on(chosen.machine, chosen.reason)
         return True
 
     def _place_on(self, name: str, reason: str) -> None:
         self._launch.screen.notify(f"the host runs on {name}: {reason}. --host-on local keeps it on this machine")
-        self._plan.host_on = name
-        self._launch.store_plan()
-        self._host = HostProcess(self._launch, self._machines[name], number=self._plan.host_number)
+        self._record.host_on = name
+        self._launch.store_record()
+        self._host = HostProcess(self._launch, self._machines[name], number=self._record.host_number)
 
     def _prepare_candidate(self, machine: Machine) -> asyncio.Task[bool]:
         return self._spawn(_becomes_ready(machine), f"prepare {machine.name}")
@@ -292,7 +292,7 @@ class OwnHosting(Hosting):
                 await asyncio.wait([running], timeout=SETTLE_S)
         except ServerError as error:
             can_move = self._may_move() and await self._wait_for_any_machine() and await self._is_gone()
-            if self._plan.state == "collecting":
+            if self._record.state == "collecting":
                 return ""
             if not can_move:
                 raise
@@ -306,10 +306,10 @@ class OwnHosting(Hosting):
     async def _is_gone(self) -> bool:
         """The job may be training well on a host that only the launcher cannot reach, so the machines are asked."""
         host = self._host
-        others = [self._machines[name] for name in self._plan.workers if name != host.machine.name]
-        for machine in others if self._plan.host_address and not self._must_leave() else ():
+        others = [self._machines[name] for name in self._record.workers if name != host.machine.name]
+        for machine in others if self._record.host_address and not self._must_leave() else ():
             with suppress(MachineFailed):
-                if await machine.persist(partial(machine.call_remote, "reach", **self._plan.host_address)):
+                if await machine.persist(partial(machine.call_remote, "reach", **self._record.host_address)):
                     self._notify_once(f"{machine.name} still reaches the host on {host.machine.name}, so it stays")
                     await asyncio.sleep(ASK_OTHERS_S)
                     return self._must_leave()
@@ -320,12 +320,12 @@ class OwnHosting(Hosting):
         return self._host.is_remote and self._host.machine.name in self._leaving and not self._obstacle
 
     def _is_copy_wanted(self) -> bool:
-        return self._plan.state == "training" and not self._is_ending
+        return self._record.state == "training" and not self._is_ending
 
     def _may_move(self) -> bool:
         if self._is_ending or not self.may_move:
             return False
-        return self._plan.state == "training" or (self._plan.state == "starting" and self._plan.chooses_host)
+        return self._record.state == "training" or (self._record.state == "starting" and self._record.chooses_host)
 
     def _is_any_machine_connected(self) -> bool:
         return any(machine.shell.is_connected for machine in self._machines.values())
@@ -371,8 +371,8 @@ class OwnHosting(Hosting):
             await relocation.run(reason, unfit={*self._leaving, *self._failed})
         except MachineFailed as error:
             self._obstacle = str(error)
-            self._plan.is_host_moving = False
-            self._launch.store_plan()
+            self._record.is_host_moving = False
+            self._launch.store_record()
         except ServerError:
             self.is_lost = self._is_any_machine_connected()
             raise
@@ -381,7 +381,7 @@ class OwnHosting(Hosting):
             if self._host.machine is former.machine:
                 self._obstacle = "no other machine can run it"
         for host in relocation.discarded:
-            self._deletions[host] = self._spawn(delete_host(host, self._plan.id), "delete a former host")
+            self._deletions[host] = self._spawn(delete_host(host, self._record.id), "delete a former host")
 
 
 async def _becomes_ready(machine: Machine) -> bool:

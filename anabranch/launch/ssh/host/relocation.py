@@ -6,7 +6,7 @@
 | trainers keep running | Likewise, unless only the copy has the best model. | They leave, and the host saves. |
 | all others start again | The copied checkpoint continues the job. | They send their work, and the host saves it. |
 
-Each attempt gets a new number, and so a folder of its own. The plan names the former host until the new one has the
+Each attempt gets a new number, and so a folder of its own. The record names the former host until the new one has the
 job, so another launcher can repeat an interrupted move. Afterwards, `workers/worker_route.py` redirects each script.
 """
 
@@ -60,7 +60,7 @@ class Relocation:
         self.followers: list[Survivor] = []
         self.is_restored = False
         self._launch = launch
-        self._plan = launch.plan
+        self._record = launch.record
         self._notify = launch.screen.notify
         self._machines = machines
         self._former = former
@@ -82,7 +82,7 @@ class Relocation:
             donor = await self._secure_job()
             machine = await self._choose_machine(donor, excluded)
             self._notify(f"{reason}. The host moves to {'this machine' if machine is None else machine.name}")
-            self.host = HostProcess(self._launch, machine, number=self._plan.last_host_number, is_moved=True)
+            self.host = HostProcess(self._launch, machine, number=self._record.last_host_number, is_moved=True)
             try:
                 if await run_beside(self._give_job(donor), self._watch_new_host(), "move the host"):
                     break
@@ -94,17 +94,17 @@ class Relocation:
                 reason = f"{machine.name} cannot take the host: {error}"
             await self.host.abandon()
             self.discarded.append(self.host)
-        self._record(reason, "" if machine is None else machine.name)
+        self._store_move(reason, "" if machine is None else machine.name)
         await self._former.abandon()
         self.discarded.append(self._former)
 
     async def _secure_job(self) -> Survivor | None:
         """Return the script that supplies the job, or None once the copy on this machine does."""
-        plan = self._plan
-        plan.last_host_number += 1
-        plan.is_host_moving = True
-        self._launch.store_plan()
-        found = await survivors.find(self._scripts(), Question(plan.last_host_number, self._is_planned))
+        record = self._record
+        record.last_host_number += 1
+        record.is_host_moving = True
+        self._launch.store_record()
+        found = await survivors.find(self._scripts(), Question(record.last_host_number, self._is_planned))
         self.followers = [one for one in found if one.report is not None and one.name not in self._failed_donors]
         reports = [one.report for one in self.followers if one.report is not None]
         are_trainers = any(report.is_trainer for report in reports)
@@ -112,15 +112,15 @@ class Relocation:
             return self.followers[0]
         if self._is_planned:
             await self._save_job(spared={one.name for one in found if one.name not in self._failed_donors})
-        elif plan.state == "training":
+        elif record.state == "training":
             self._check_copy()
         return None
 
     def _scripts(self, spared: Collection[str] = ()) -> dict[Machine, list[str]]:
         """Return the workers that have a host's URL, by their machines."""
         scripts = {}
-        for name, workers in self._plan.workers.items():
-            routed = [worker for worker in workers if worker in self._plan.worker_hosts and worker not in spared]
+        for name, workers in self._record.workers.items():
+            routed = [worker for worker in workers if worker in self._record.worker_hosts and worker not in spared]
             if routed:
                 scripts[self._machines[name]] = routed
         return scripts
@@ -137,7 +137,7 @@ class Relocation:
 
     async def _stop_followers(self) -> None:
         """They have left their host, and no other will have their job."""
-        others = self._plan.worker_hosts.keys() - {one.name for one in self.followers}
+        others = self._record.worker_hosts.keys() - {one.name for one in self.followers}
         await _stop_scripts(self._scripts(spared=others))
 
     def _check_copy(self) -> None:
@@ -145,20 +145,20 @@ class Relocation:
         own_checkpoint = "resume the script from a checkpoint of its own, and add --again"
         if age_s is None:
             raise ServerError(
-                f"the host on {self._plan.host_on} is lost, and no checkpoint of it had been copied here. If that "
+                f"the host on {self._record.host_on} is lost, and no checkpoint of it had been copied here. If that "
                 f"machine returns, repeat the command. Otherwise {own_checkpoint}. --again alone starts anew"
             )
         if age_s > MAX_REPEATED_S and not self._accepts_old_copy:
             raise ServerError(
-                f"the host on {self._plan.host_on} is lost, and its last checkpoint here is {duration_text(age_s)} "
+                f"the host on {self._record.host_on} is lost, and its last checkpoint here is {duration_text(age_s)} "
                 f"old. To go on without the later training, repeat the command. To keep it, {own_checkpoint}"
             )
 
     async def _choose_machine(self, donor: Survivor | None, excluded: Collection[str]) -> Machine | None:
         """Return None for the launching machine, which may sleep, and so comes last."""
-        used = [self._machines[name] for name in self._plan.workers if name not in excluded]
+        used = [self._machines[name] for name in self._record.workers if name not in excluded]
         used = [machine for machine in used if not machine.shell.is_local]
-        if self._plan.state == "starting" and self._plan.chooses_host:
+        if self._record.state == "starting" and self._record.chooses_host:
             return None
         # A machine without a script may still be installing, and the donor's weights need no network on its own.
         candidates = [machine for machine in used if machine in self._scripts() and not machine.is_absent]
@@ -166,7 +166,7 @@ class Relocation:
         candidates = candidates or [machine for machine in used if machine.shell.is_connected]
         if candidates:
             return await routes.best_reached(candidates)
-        if not self._plan.is_detached:
+        if not self._record.is_detached:
             return None
         if self._is_planned and self.host.machine is not self._former.machine:
             return self._former.machine
@@ -199,19 +199,19 @@ class Relocation:
         if position is None:
             self._failed_donors.add(donor.name)
             return False
-        self._plan.worker_hosts[donor.name] = host.number
+        self._record.worker_hosts[donor.name] = host.number
         unit = "step" if donor.report is not None and donor.report.is_trainer else "batch"
         self._notify(f"the job continues at {unit} {position:,}")
         return True
 
-    def _record(self, reason: str, machine: str) -> None:
-        plan = self._plan
+    def _store_move(self, reason: str, machine: str) -> None:
+        record = self._record
         self._backup.record_move(reason)
-        plan.host_on = machine
-        plan.host_number = self.host.number
-        plan.host_address = {}
-        plan.is_host_moving = False
-        self._launch.settle([holding for holding in self._launch.held("host") if holding.folder != plan.host_folder])
+        record.host_on = machine
+        record.host_number = self.host.number
+        record.host_address = {}
+        record.is_host_moving = False
+        self._launch.settle([held for held in self._launch.held("host") if held.folder != record.host_folder])
         if not machine:
             self._backup.remove_copy()
 

@@ -68,7 +68,7 @@ async def choose(machines: Mapping[str, Machine], prepare: Prepare, measured: as
     links = await _measure_links(list(machines.values()), measured)
     measured.set()
     checked = [machine for machine in machines.values() if machine.connection_count and not _is_busy(machine)]
-    workers = [machine for machine in checked if machine.facts.has_gpu] or checked
+    workers = [machine for machine in checked if machine.info.has_gpu] or checked
     links = {machine.name: links[machine.name] for machine in workers if machine.name in links}
     if placement.is_fast(links):
         return placement.decide(links, [])
@@ -126,7 +126,7 @@ async def _choose_among(
 
 def _is_busy(machine: Machine) -> bool:
     """Such a machine gets no worker, and should get no installation either."""
-    return bool(machine.facts.gpus) and not machine.facts.free_gpus
+    return bool(machine.info.gpus) and not machine.info.free_gpus
 
 
 async def _measure_links(machines: Sequence[Machine], measured: asyncio.Event) -> dict[str, Link]:
@@ -254,7 +254,7 @@ async def _echo(machine: Machine, hosts: Sequence[str], port: int, token: str) -
 
 
 async def addresses_of(machine: Machine) -> list[str]:
-    hosts = dict.fromkeys([await machine.shell.host_name(), *machine.facts.addresses])
+    hosts = dict.fromkeys([await machine.shell.host_name(), *machine.info.addresses])
     return [host for host in hosts if not is_loopback(host)]
 
 
@@ -263,7 +263,7 @@ def our_addresses_for(machine: Machine) -> list[str]:
 
     Behind a jump host or NAT, that machine sees somebody else's address, to which no socket here can bind.
     """
-    address = machine.facts.client
+    address = machine.info.client
     with suppress(OSError), socket.socket() as probe:
         probe.bind((address, 0))
         if address and not is_loopback(address):

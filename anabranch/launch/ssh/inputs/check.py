@@ -27,9 +27,9 @@ from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.inputs import copies, settings_text
 from anabranch.launch.ssh.inputs.copies import Counterpart
 from anabranch.launch.ssh.machines.machine import Machine
-from anabranch.launch.ssh.plan import returned, variables
-from anabranch.launch.ssh.plan.named_paths import belongs_to_machine, is_crowded
-from anabranch.launch.ssh.plan.secret_files import is_key
+from anabranch.launch.ssh.packaging import returned, variables
+from anabranch.launch.ssh.packaging.named_paths import belongs_to_machine, is_crowded
+from anabranch.launch.ssh.packaging.secret_files import is_key
 from anabranch.launch.ssh.remote import sought
 
 #: A script writes these anew, and looks for them only to choose between writing and appending.
@@ -89,7 +89,7 @@ async def look(
         store=machine.store if checks_data else "",
     )
     findings = Findings(report["offset"], report["has_joined"], report["marks"], overwritten=report["overwritten"])
-    findings.variables = sorted(set(report["variables"]) & set(launch.plan.unsent_variables))
+    findings.variables = sorted(set(report["variables"]) & set(launch.record.unsent_variables))
     findings.placeholders = sorted(set(report["placeholders"]) & set(launch.project.placeholders))
     if report["paths"]:
         comparison = _Comparison(launch)
@@ -106,7 +106,7 @@ class _Comparison:
         self.lacking: set[str] = set()
         self.larger: set[str] = set()  # folders in which the machine has further examples
         self.pairs: dict[str, Counterpart] = {}  # files whose content must be equal
-        self._plan = launch.plan
+        self._record = launch.record
         self._project = launch.project
         self._root = launch.folder.root
         self._folders = set(launch.project.folders)
@@ -132,12 +132,12 @@ class _Comparison:
         is_outside = not is_within(os.path.realpath(path), [str(self._root)])
         if is_within(path, self._project.inputs.accepted) or belongs_to_machine(path, self._root):
             return False
-        if is_outside and ("--own-data" in self._plan.options or os.path.basename(path) in _MARKERS):
+        if is_outside and ("--own-data" in self._record.options or os.path.basename(path) in _MARKERS):
             return False
         if any(is_key(above) for above in (Path(path), *Path(path).parents) if not self._root.is_relative_to(above)):
             # A script without its login fails by itself, but a `.env` may hold settings too.
             assigned = dict(_ASSIGNMENT.findall(settings_text.read(path))) if ".env" in os.path.basename(path) else {}
-            return bool(set(variables.scripts_own(assigned)) - self._plan.variables.keys())
+            return bool(set(variables.scripts_own(assigned)) - self._record.variables.keys())
         return True
 
     def _was_sent(self, note: Sought, path: str) -> bool:
@@ -148,7 +148,7 @@ class _Comparison:
         """Yield the files at or below a path that were here before the launch."""
         below = ((f"{path}/{name}", status) for name, status in files_in(path))
         for file, status in [(path, os.stat(path))] if os.path.isfile(path) else below:
-            if status.st_ctime_ns <= self._plan.began_ns and self._name(file) not in self._delivered:
+            if status.st_ctime_ns <= self._record.began_ns and self._name(file) not in self._delivered:
                 yield file
 
     def _compare_miss(self, note: Sought) -> None:

@@ -57,8 +57,8 @@ async def differing(machine: Machine, pairs: Mapping[str, Counterpart]) -> list[
     if resized or not doubtful:
         return resized
     sizes = {pairs[path].path: pairs[path].size for path in doubtful}
-    facts = ascii([machine.address, [(path, stamps[path], pairs[path]) for path in doubtful]])
-    record = hashlib.sha256(facts.encode()).hexdigest()[:32]
+    compared = ascii([machine.address, [(path, stamps[path], pairs[path]) for path in doubtful]])
+    record = hashlib.sha256(compared.encode()).hexdigest()[:32]
     with suppress(UsageError):
         if (user_state.folder("equal-copies") / record).exists():
             return []

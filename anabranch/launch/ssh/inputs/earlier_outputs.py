@@ -14,11 +14,11 @@ from pathlib import Path
 from anabranch.hook.file_stamps import files_in, stamp
 from anabranch.hook.machine_paths import is_librarys_name, is_weights
 from anabranch.launch.ssh import ownership
-from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
-from anabranch.launch.ssh.plan import returned
-from anabranch.launch.ssh.plan.command import paths_in
-from anabranch.launch.ssh.plan.named_paths import NamedPath
-from anabranch.launch.ssh.plan.project_folders import ProjectFolders
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchRecord
+from anabranch.launch.ssh.packaging import returned
+from anabranch.launch.ssh.packaging.command import paths_in
+from anabranch.launch.ssh.packaging.named_paths import NamedPath
+from anabranch.launch.ssh.packaging.project_folders import ProjectFolders
 
 MAX_SEARCHED_FILES = 2000  # of each ignored folder
 
@@ -54,28 +54,28 @@ def approve_returned(root: Path, paths: Collection[NamedPath], machines: Collect
         named.is_approved = all(known.get(name) == its_stamp for name, its_stamp in files)
 
 
-def resumed_launches(folders: ProjectFolders, words: list[str]) -> list[LaunchPlan]:
+def resumed_launches(folders: ProjectFolders, words: list[str]) -> list[LaunchRecord]:
     """If a command names a checkpoint to resume from, return the launches that have written it, the newest first.
 
     The list ends with the launch in which that training began.
     """
     names = [str(folders.absolute(path)).removeprefix(f"{folders.root}/") for path in paths_in(words)]
-    plans: list[LaunchPlan] = []
+    records: list[LaunchRecord] = []
     for launch_folder in LaunchFolder.all_in(folders.root):
-        if not any("resume" in word for word in (plans[-1].command if plans else words)):
+        if not any("resume" in word for word in (records[-1].command if records else words)):
             break
-        plan = launch_folder.plan()
+        record = launch_folder.record()
         has_written = any(is_weights(name) and name in names for name in launch_folder.delivered())
-        if has_written and plan.subfolder == folders.subfolder and ownership.is_own(launch_folder, plan):
-            plans.append(plan)
-    return plans
+        if has_written and record.subfolder == folders.subfolder and ownership.is_own(launch_folder, record):
+            records.append(record)
+    return records
 
 
 def _returned_from(root: Path, machines: Collection[str]) -> Mapping[str, list[int]]:
     known: dict[str, list[int]] = {}
     for launch_folder in reversed(LaunchFolder.all_in(root)):
-        plan = launch_folder.plan()
-        if set(machines) <= set(plan.machines.values()) and ownership.is_own(launch_folder, plan):
+        record = launch_folder.record()
+        if set(machines) <= set(record.machines.values()) and ownership.is_own(launch_folder, record):
             known |= launch_folder.delivered()
     return known
 

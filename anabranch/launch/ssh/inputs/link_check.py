@@ -14,8 +14,8 @@ from anabranch.hook.file_layout import is_within
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.inputs import copies, settings_text
 from anabranch.launch.ssh.machines.machine import Machine
+from anabranch.launch.ssh.packaging.project import Project
 from anabranch.launch.ssh.phrases import option
-from anabranch.launch.ssh.plan.project import Project
 from anabranch.launch.ssh.remote import folder, links
 
 _REASONS = {
@@ -88,7 +88,11 @@ class _Naming:
         self._all = {text: meant for text, meant in inputs.spellings.items() if is_within(meant, [path])}
         self._texts = [text for text in self._all if is_by_home in (None, not text.startswith("/"))]
         self._code = "\n".join(text for _, text in launch.project.texts(launch.folder.snapshot, ".py"))
-        replaceable = [*launch.plan.command, *launch.variables().values(), *map(settings_text.read, inputs.settings)]
+        replaceable = [
+            *launch.record.command,
+            *launch.variables().values(),
+            *map(settings_text.read, inputs.settings),
+        ]
         self._replaceable = "\n".join(replaceable)
 
     def fixed_paths(self) -> list[str]:

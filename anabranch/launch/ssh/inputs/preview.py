@@ -11,10 +11,10 @@ from pathlib import Path
 from anabranch._util.values import count_text, list_some, size_text
 from anabranch.hook.file_layout import is_within
 from anabranch.hook.file_stamps import files_in
-from anabranch.launch.ssh.launch_folder import LaunchPlan
+from anabranch.launch.ssh.launch_folder import LaunchRecord
+from anabranch.launch.ssh.packaging.named_paths import NamedPath, topmost
+from anabranch.launch.ssh.packaging.project import Project
 from anabranch.launch.ssh.phrases import printable
-from anabranch.launch.ssh.plan.named_paths import NamedPath, topmost
-from anabranch.launch.ssh.plan.project import Project
 from anabranch.launch.ssh.remote.folder import ancestry
 
 
@@ -66,20 +66,20 @@ def _report(sections: dict[str, list[str]]) -> list[str]:
     return report
 
 
-def lines(plan: LaunchPlan, project: Project) -> list[str]:
+def lines(record: LaunchRecord, project: Project) -> list[str]:
     """Return the report, with one line for each entry of the project's top and each path outside it."""
     placeholders = set(project.placeholders)
     sections = {
         "These files would travel:": _by_top(project, project.files.keys() - placeholders),
         "These earlier outputs would travel only if the script reads them:": _by_top(project, placeholders),
         "What the script writes here would come back:": [".", *project.outside],
-        "These variables would travel:": sorted({*plan.variables, *plan.settings}),
+        "These variables would travel:": sorted({*record.variables, *record.settings}),
         "These would stay here:": [
             *(f"{project.as_typed(name)} (ignored or untracked)" for name in project.ignored),
             *(f"{project.as_typed(name)} (a key, or a file with a secret)" for name in project.keys),
             *(f"{project.as_typed(name)} (an environment)" for name in project.environments),
             *(f"{path} (expected on the machines)" for path in (*project.required, *project.linked)),
-            *(f"${name} (a login)" for name in plan.withheld_logins),
+            *(f"${name} (a login)" for name in record.withheld_logins),
         ],
     }
     return [*_report(sections), "No machine was contacted."]

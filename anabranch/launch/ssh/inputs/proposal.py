@@ -20,9 +20,9 @@ from anabranch.hook.file_stamps import files_in
 from anabranch.launch.ssh.connection.address import LOCAL
 from anabranch.launch.ssh.inputs import earlier_outputs, settings_text, tool_settings
 from anabranch.launch.ssh.inputs.settings_text import LISTS, SETTINGS, WRAPPERS, Value
-from anabranch.launch.ssh.plan import command as commands
-from anabranch.launch.ssh.plan import file_choice, variables
-from anabranch.launch.ssh.plan.named_paths import (
+from anabranch.launch.ssh.packaging import command as commands
+from anabranch.launch.ssh.packaging import file_choice, variables
+from anabranch.launch.ssh.packaging.named_paths import (
     Inputs,
     NamedPath,
     Spelling,
@@ -30,8 +30,8 @@ from anabranch.launch.ssh.plan.named_paths import (
     is_crowded,
     topmost,
 )
-from anabranch.launch.ssh.plan.project_folders import ProjectFolders
-from anabranch.launch.ssh.plan.secret_files import is_key
+from anabranch.launch.ssh.packaging.project_folders import ProjectFolders
+from anabranch.launch.ssh.packaging.secret_files import is_key
 from anabranch.launch.ssh.remote.folder import ancestry
 
 MAX_FILES = 200  # that are read
@@ -69,9 +69,9 @@ def propose(
     search = _Search(folders, assigned, passed, ignored)
     search.run(words)
     inputs = search.inputs
-    for plan in earlier_outputs.resumed_launches(folders, words):  # A tool may take all settings from its checkpoint.
-        search.run(plan.command)
-        inputs.former_trees += plan.trees
+    for record in earlier_outputs.resumed_launches(folders, words):  # A tool may take settings from a checkpoint.
+        search.run(record.command)
+        inputs.former_trees += record.trees
     typed = [str(folders.absolute(os.path.expanduser(path))) for path in sent]
     sent_inside = [path for path in typed if is_within(path, [root]) and os.path.exists(path)]
     left_out = file_choice.choose(

@@ -10,8 +10,8 @@ from anabranch._util.values import list_some
 from anabranch.hook.file_layout import is_within
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.inputs.check import Findings
+from anabranch.launch.ssh.packaging.named_paths import is_crowded, topmost
 from anabranch.launch.ssh.phrases import option
-from anabranch.launch.ssh.plan.named_paths import is_crowded, topmost
 from anabranch.launch.ssh.remote.folder import ancestry
 
 MAX_SINGLE_PATHS = 2  # Beyond so many in one folder, the remedy names that folder.
@@ -22,7 +22,7 @@ def describe(launch: LaunchContext, worker: str, findings: Findings) -> str:
     root = launch.folder.root
     project = launch.project
     if findings.overwritten:
-        again = " with --again" if launch.plan.url else ""
+        again = " with --again" if launch.record.url else ""
         names = list_some([project.as_typed(name) for name in findings.overwritten], 3)
         return (
             f"on {worker}, a shell or compiled code has written to {names}, which several workers share, so the "
@@ -47,7 +47,7 @@ def describe(launch: LaunchContext, worker: str, findings: Findings) -> str:
     wanted = _typed(launch, _widened(launch, [path for path in unsent if not is_crowded(path, root)]))
     remedy = f"{option('--send', wanted)} {option('--env', findings.variables)}".strip()
     if remedy:
-        sentences.append(f"Add `{remedy}{' --again' if launch.plan.url else ''}`")
+        sentences.append(f"Add `{remedy}{' --again' if launch.record.url else ''}`")
     if remedy and project.inputs.pending:
         sentences.append("--trust approves all paths that were proposed above")
     if unplaced:
@@ -78,5 +78,5 @@ def _widened(launch: LaunchContext, paths: list[str]) -> list[str]:
 
 def _typed(launch: LaunchContext, paths: Iterable[str]) -> list[str]:
     root = launch.folder.root
-    start = root / launch.plan.subfolder
+    start = root / launch.record.subfolder
     return [os.path.relpath(path, start) if is_within(path, [str(root)]) else path for path in paths]

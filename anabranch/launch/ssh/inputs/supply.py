@@ -48,7 +48,7 @@ class Supply:
 
     async def manifest_for(self, machine: Machine) -> Manifest:
         """Raises `MachineFailed` if the machine has data of its own that it must not use."""
-        plan = self._launch.plan
+        record = self._launch.record
         project = self._launch.project
         root = str(self._launch.folder.root)
         home = str(Path.home())
@@ -58,13 +58,13 @@ class Supply:
         own = self._own_copies[key]
         left_out = tuple(f"{path}/" for path in own.paths if path in project.outside)
         names, unshared, data = self._split(left_out)
-        on_demand = set() if plan.sends_outputs else set(project.placeholders).difference(*plan.sent_outputs)
+        on_demand = set() if record.sends_outputs else set(project.placeholders).difference(*record.sent_outputs)
         placeholders = names & {*on_demand, *project.name_only}
         outside = [path for path in project.outside if path not in own.paths]
         by_full_path = {named.path for named in project.inputs.paths if named.spelling in ("absolute", "relative")}
         folders = [name for name in project.folders if not f"{name}/".startswith(left_out)]
         fields = project.model_dump(include={"links", "outputs", "unsent", "name_only", "names_its_root"}) | {
-            "launch": plan.id,
+            "launch": record.id,
             "root": root,
             "home": home,
             "unshared": unshared,
@@ -89,20 +89,20 @@ class Supply:
             },
             "former_trees": project.inputs.former_trees,
             "bases": project.inputs.bases,
-            "variables": plan.unsent_variables,
-            "keeps_downloads": plan.keeps_downloads,
+            "variables": record.unsent_variables,
+            "keeps_downloads": record.keeps_downloads,
         }
         return Manifest(fields, data, names.difference(placeholders, project.links))
 
     @cached_property
     def _shell_code(self) -> str:
         """The commands that may use the files without Python's wrappers."""
-        plan = self._launch.plan
-        programs = {os.path.basename(word) for word in plan.command}
-        if not plan.setup and not any(_SHELL.fullmatch(program) for program in programs):
+        record = self._launch.record
+        programs = {os.path.basename(word) for word in record.command}
+        if not record.setup and not any(_SHELL.fullmatch(program) for program in programs):
             return ""
         wrappers = self._launch.project.texts(self._launch.folder.snapshot, ".sh", ".bash", "Makefile")
-        return "\n".join([plan.setup, *plan.command, *(text for _, text in wrappers)])
+        return "\n".join([record.setup, *record.command, *(text for _, text in wrappers)])
 
     def _plain_inputs(self, outside: list[str]) -> list[str]:
         """Return the paths for which a link will do. `find` follows none, and a script may replace an output."""

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from anabranch.launch.ssh.inputs import settings_text
-from anabranch.launch.ssh.plan import variables
+from anabranch.launch.ssh.packaging import variables
 
 _ULTRALYTICS = re.compile(r"^(\S*/)?yolo\s|^\s*(from|import) ultralytics\b", re.MULTILINE)
 

@@ -104,7 +104,7 @@ async def serving(machine: Machine, place: str) -> AsyncIterator[dict[str, Any]]
         write(process, json.dumps({"store": machine.store, "place": place}).encode() + b"\n")
         server = await read_report(process, "port")
         # Two logins on one machine know each other by its loopback address.
-        yield server | {"hosts": await routes.addresses_of(machine) or machine.facts.addresses}
+        yield server | {"hosts": await routes.addresses_of(machine) or machine.info.addresses}
 
 
 async def pull(

@@ -21,7 +21,7 @@ from anabranch.launch.ssh.inputs import check, remedy
 from anabranch.launch.ssh.inputs.check import Findings
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.remote_process import ProcessExit
-from anabranch.launch.ssh.plan.project import MAX_COPIED_FILE_BYTES
+from anabranch.launch.ssh.packaging.project import MAX_COPIED_FILE_BYTES
 
 MIN_INTERVAL_S = 2.0
 MAX_INTERVAL_S = 15.0
@@ -61,7 +61,7 @@ class InputWatcher:
             await asyncio.sleep(min(max(MIN_INTERVAL_S, (time.monotonic() - joined_at) / 4), MAX_INTERVAL_S))
             if not self.has_joined:
                 joined_at = time.monotonic()
-            if self._launch.plan.state == "starting" and not self._launch.plan.url:  # No script trains yet.
+            if self._launch.record.state == "starting" and not self._launch.record.url:  # No script trains yet.
                 continue
             with suppress(MachineFailed):  # `check_exit` must succeed in any case.
                 checks_data = time.monotonic() >= data_due_at
@@ -89,19 +89,19 @@ class InputWatcher:
             self.problem = remedy.describe(self._launch, self._worker, findings)
 
     def _judge(self, findings: Findings) -> None:
-        plan = self._launch.plan
-        if not findings.is_as_alone and not plan.missing_inputs:
-            plan.missing_inputs = remedy.describe(self._launch, self._worker, findings)
-            self._launch.store_plan()
+        record = self._launch.record
+        if not findings.is_as_alone and not record.missing_inputs:
+            record.missing_inputs = remedy.describe(self._launch, self._worker, findings)
+            self._launch.store_record()
         self._offset = findings.offset
         self.marks = findings.marks
         self.has_joined = True
 
     def _add_outputs(self, read: list[str]) -> None:
         """Send what the script has read with the rest of its checkpoint, since a folder may hold many others."""
-        plan = self._launch.plan
+        record = self._launch.record
         files = self._launch.project.files
-        if read and not set(read).difference(*plan.sent_outputs):  # Another worker has asked for the same.
+        if read and not set(read).difference(*record.sent_outputs):  # Another worker has asked for the same.
             return
         added = []
         for name in self._launch.project.placeholders:
@@ -109,6 +109,6 @@ class InputWatcher:
             is_same_save = any(abs(files[name][1] - files[one][1]) <= SAME_SAVE_NS for one in near)
             if is_same_save or files[name][0] <= MAX_COPIED_FILE_BYTES:
                 added.append(name)
-        plan.sends_outputs = not read or len(plan.sent_outputs) >= MAX_PARTIAL_UPLOADS
-        plan.sent_outputs.append(added)
-        self._launch.store_plan()
+        record.sends_outputs = not read or len(record.sent_outputs) >= MAX_PARTIAL_UPLOADS
+        record.sent_outputs.append(added)
+        self._launch.store_record()

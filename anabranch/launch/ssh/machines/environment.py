@@ -28,10 +28,10 @@ from anabranch.launch.ssh.connection.shell import MachineShell
 from anabranch.launch.ssh.connection.subprocesses import last_line, output_of
 from anabranch.launch.ssh.display.activity import MachineActivity
 from anabranch.launch.ssh.machines.login import expanded
-from anabranch.launch.ssh.machines.probe import MachineFacts
-from anabranch.launch.ssh.plan.local_environment import PROBE, PythonEnvironment
-from anabranch.launch.ssh.plan.packages import USABLE_PYTHONS, Packages
-from anabranch.launch.ssh.plan.versions import problem_of
+from anabranch.launch.ssh.machines.probe import MachineInfo
+from anabranch.launch.ssh.packaging.local_environment import PROBE, PythonEnvironment
+from anabranch.launch.ssh.packaging.packages import USABLE_PYTHONS, Packages
+from anabranch.launch.ssh.packaging.versions import problem_of
 from anabranch.launch.ssh.release import module_arguments
 from anabranch.launch.ssh.remote import foreign_output, gpu_probe, install, torch_builds
 
@@ -85,7 +85,7 @@ class Installer:
     """Builds the Python environment on one machine. `Machine` calls `install` once for each connection."""
 
     shell: MachineShell
-    facts: MachineFacts
+    info: MachineInfo
     packages: Packages
     variables: Callable[[], Mapping[str, str]]  # that uv gets too, such as a proxy or an index
     notify: Callable[[str], None]
@@ -119,14 +119,14 @@ class Installer:
 
     async def gpu_problem(self, installation: Installation) -> str:
         """Say why torch cannot use the machine's free GPUs, or return "". A success is remembered."""
-        gpus = self.facts.free_gpus
+        gpus = self.info.free_gpus
         if not self._has_free_gpu:
             return ""
         torch = (os.path.dirname(installation.python), installation.paths[1:], installation.packages_digest)
-        name = f"gpu-works-{_digest(torch, self.facts.driver, self.facts.addresses, gpus)}"
-        if name in self.facts.installed:  # The probe imports torch and starts CUDA, which takes seconds.
+        name = f"gpu-works-{_digest(torch, self.info.driver, self.info.addresses, gpus)}"
+        if name in self.info.installed:  # The probe imports torch and starts CUDA, which takes seconds.
             return ""
-        script = f"{self._gpu_choice()}{installation.command(gpu_probe.__name__)} {self.facts.backend}"
+        script = f"{self._gpu_choice()}{installation.command(gpu_probe.__name__)} {self.info.backend}"
         try:
             result = json.loads(last_line(await self.shell.run(script)))
         except ConnectionLost:
@@ -134,7 +134,7 @@ class Installer:
         except MachineFailed as error:  # A broken driver can crash the process.
             result = {"build": "as installed", "problem": str(error)}
         if result["problem"]:
-            driver = f" with driver {self.facts.driver}" if self.facts.driver else ""
+            driver = f" with driver {self.info.driver}" if self.info.driver else ""
             return f"torch {result['build']} cannot use its GPU{driver} ({result['problem']})"
         await self._ensure_folder(name, ":")
         return ""
@@ -142,15 +142,15 @@ class Installer:
     @property
     def _has_free_gpu(self) -> bool:
         """Only NVIDIA's GPUs report their load."""
-        if self.facts.backend == "CUDA":
-            return bool(self.facts.free_gpus)
-        return self.facts.has_gpu
+        if self.info.backend == "CUDA":
+            return bool(self.info.free_gpus)
+        return self.info.has_gpu
 
     def _gpu_choice(self) -> str:
         """Return shell commands after which a probe sees the GPU as a worker will."""
         variables = {name: value for name, value in self.variables().items() if name.startswith(_ROCM_PREFIXES)}
-        if self.facts.free_gpus:
-            variables = {"CUDA_VISIBLE_DEVICES": self.facts.free_gpus[0], "CUDA_DEVICE_ORDER": "PCI_BUS_ID"}
+        if self.info.free_gpus:
+            variables = {"CUDA_VISIBLE_DEVICES": self.info.free_gpus[0], "CUDA_DEVICE_ORDER": "PCI_BUS_ID"}
         return "".join(f"export {name}={quote(value)}\n" for name, value in variables.items())
 
     async def _describe(self, python: str, typed: str) -> PythonEnvironment:
@@ -193,7 +193,7 @@ class Installer:
         own_torch = packages.expected.get("torch", "")
         its_torch = versions.get("torch", "")
         if (
-            self.facts.has_gpu
+            self.info.has_gpu
             and own_torch
             and its_torch
             and own_torch.partition("+")[2] != its_torch.partition("+")[2]
@@ -207,15 +207,15 @@ class Installer:
                 f"({folder}/install.log; delete that folder to try again). If the script needs any of them, "
                 f"{OTHER_WAYS}"
             )
-        if self.facts.gpus and not found.has_headers:
+        if self.info.gpus and not found.has_headers:
             self.notify("its Python has no headers, which torch.compile and Triton need: install python3-dev there")
         return tuple(missing), changed
 
     async def _ensure_folder(self, name: str, script: str, data: Callable[[], bytes] | None = None) -> str:
         """Return the folder `name`, which `script` fills if it does not exist."""
-        if name not in self.facts.installed:
+        if name not in self.info.installed:
             await self.shell.run(
-                f"""set -e; cd {quote(self.facts.folder)}/installed; new=$(mktemp -d "$PWD/{name}.XXXXXX")
+                f"""set -e; cd {quote(self.info.folder)}/installed; new=$(mktemp -d "$PWD/{name}.XXXXXX")
                 trap 'rm -rf "$new"' EXIT; trap exit HUP INT TERM PIPE; cd "$new"
                 {script}
                 cd ..; [ -e {name} ] && exit
@@ -223,24 +223,24 @@ class Installer:
                 None if data is None else await asyncio.to_thread(data),
                 self.activity.note,
             )
-            self.facts.installed.add(name)
-        return f"{self.facts.folder}/installed/{name}"
+            self.info.installed.add(name)
+        return f"{self.info.folder}/installed/{name}"
 
     async def _ensure_uv(self) -> str:
         version = metadata.version("uv")
-        name = f"uv-{version}-{_digest(self.facts.system)[:6]}"
-        if name in self.facts.installed:
+        name = f"uv-{version}-{_digest(self.info.system)[:6]}"
+        if name in self.info.installed:
             program = b""
         else:
-            program = await _uv_for(self.facts.system, version)
+            program = await _uv_for(self.info.system, version)
         return await self._ensure_folder(name, "gzip -d >uv; chmod +x uv", lambda: gzip.compress(program, 1)) + "/uv"
 
     async def _install_with_uv(
         self, name: str, what: str, request: Mapping[str, Any], python: str, before: str = ""
     ) -> str:
         """Run `remote/install.py` with `python`, a word for the shell that the script `before` may create."""
-        if name in self.facts.installed:
-            return f"{self.facts.folder}/installed/{name}"
+        if name in self.info.installed:
+            return f"{self.info.folder}/installed/{name}"
         self.notify(f"installing {what}")
         with self.activity.doing("installing", what):
             uv = await self._ensure_uv()
@@ -274,15 +274,15 @@ class Installer:
     async def _build_environment(self) -> str:
         packages = self.packages
         request = packages.model_dump(include={"files", "lock_options", "follows_local", "local_only"})
-        builds = torch_builds.candidates(packages.torch_build, self.facts.backend)
+        builds = torch_builds.candidates(packages.torch_build, self.info.backend)
         request["torch_builds"] = builds
-        request["gpu_backend"] = self.facts.backend if self._has_free_gpu and len(builds) > 1 else None
+        request["gpu_backend"] = self.info.backend if self._has_free_gpu and len(builds) > 1 else None
         request["tolerates_failures"] = packages.follows_local or self.has_setup
-        hardware = self.facts.system, self.facts.driver, self.facts.gpu_models
+        hardware = self.info.system, self.info.driver, self.info.gpu_models
         name = f"environment-{_digest(request, packages.version, hardware)}"
         create = '"$uv" venv --quiet --no-project --clear env --python'
         before = f"{self._gpu_choice()}{create} {quote(packages.version)} || {create} {quote(USABLE_PYTHONS)}"
-        if self.facts.driver:  # Triton compiles against the headers, which a system's Python often lacks.
+        if self.info.driver:  # Triton compiles against the headers, which a system's Python often lacks.
             before += f"""
                 env/bin/python -c {quote(_HAS_HEADERS)} || {create} {quote(packages.version)} --managed-python || :"""
         return await self._install_with_uv(
@@ -294,7 +294,7 @@ class Installer:
         installation = Installation(found.python, (self._anabranch,), packages_digest=_digest(found.packages))
         if not found.lacks(self.packages.own):
             return installation
-        name = additions_name(found, self.packages.own, self.facts.system)
+        name = additions_name(found, self.packages.own, self.info.system)
         request = {"beside": self.packages.own, "present": found.versions()}
         folder = await self._install_with_uv(name, "the packages that Anabranch needs", request, quote(found.python))
         listed = await self.shell.run(f"sed 's/^/@/' {quote(folder)}/replaced")  # A login may print something too.

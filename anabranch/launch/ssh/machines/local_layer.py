@@ -19,9 +19,9 @@ from anabranch.errors import UsageError
 from anabranch.launch.ssh import release, user_state
 from anabranch.launch.ssh.launch_folder import DEFAULT_REMOTE_DIR
 from anabranch.launch.ssh.machines.environment import additions_name, replacement_notice
-from anabranch.launch.ssh.plan import local_environment, versions
-from anabranch.launch.ssh.plan.local_environment import PythonEnvironment
-from anabranch.launch.ssh.plan.project_folders import ProjectFolders
+from anabranch.launch.ssh.packaging import local_environment, versions
+from anabranch.launch.ssh.packaging.local_environment import PythonEnvironment
+from anabranch.launch.ssh.packaging.project_folders import ProjectFolders
 from anabranch.launch.ssh.remote import foreign_output, install
 
 

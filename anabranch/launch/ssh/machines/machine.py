@@ -42,11 +42,11 @@ class Machine:
     """One machine of a launch, which its workers and perhaps the host share.
 
     Each of them calls `ensure_ready` before it uses the machine, and again after a `ConnectionLost`. The first call
-    connects and reads the `facts`, and the first with `installs` builds the `installation`. A failure is raised again
+    connects and reads the `info`, and the first with `installs` builds the `installation`. A failure is raised again
     for all later callers, until `reset_failure`. The controller calls `close` last.
     """
 
-    facts: probe.MachineFacts
+    info: probe.MachineInfo
     installation: Installation
 
     def __init__(self, launch: LaunchContext, name: str, address: str) -> None:
@@ -76,11 +76,11 @@ class Machine:
         return MachineHolding(kind=kind, machine=self.name, address=self.address, folder=own_folder)
 
     def worker_path(self, worker: str) -> str:
-        return f"{self.facts.folder}/projects/{self._launch.plan.place}/{worker}"
+        return f"{self.info.folder}/projects/{self._launch.record.place}/{worker}"
 
     @property
     def store(self) -> str:
-        return f"{self.facts.folder}/{store.FOLDER}"
+        return f"{self.info.folder}/{store.FOLDER}"
 
     @property
     def is_absent(self) -> bool:
@@ -108,7 +108,7 @@ class Machine:
                 if not self.shell.is_connected:
                     await self._connect_patiently()
             except MachineFailed as error:
-                await self.close()  # It may have answered, so that `is_connected` would hold without any `facts`.
+                await self.close()  # It may have answered, so that `is_connected` would hold without any `info`.
                 self._failure = MachineFailed(str(error))
                 raise self._failure from None
             if installs and self._installed_on != self.connection_count:
@@ -133,7 +133,7 @@ class Machine:
         return await run_beside(repeat(), watch(), f"work on {self.name}")
 
     async def _connect_patiently(self) -> None:
-        left_s = self._launch.plan.wait_s
+        left_s = self._launch.record.wait_s
         if self._is_awaited() and left_s and not self._absent_s:
             self.notify(
                 f"the connection is lost; trying again for {duration_text(left_s)} (--wait-s). If the machine is "
@@ -160,7 +160,7 @@ class Machine:
         self._absent_s = 0.0
 
     def _is_awaited(self) -> bool:
-        is_needless = self.is_gone and self._launch.plan.state in ("collecting", "finished")
+        is_needless = self.is_gone and self._launch.record.state in ("collecting", "finished")
         return self.connection_count > 0 and self.waits_for_return and not is_needless
 
     def _count_absence(self, spent_s: float, *, was_online: bool) -> None:
@@ -177,50 +177,52 @@ class Machine:
         return REFUSED_RETRY_S
 
     async def _connect(self) -> None:
-        plan = self._launch.plan
+        record = self._launch.record
         await self.close()
         is_remote = not self.shell.is_local  # This machine's commands inherit the launcher's environment.
-        script = probe.script(plan.remote_dir, logs_in=is_remote, conda_environment=plan.conda)
+        script = probe.script(record.remote_dir, logs_in=is_remote, conda_environment=record.conda)
         output = await self._stack.enter_async_context(self.shell.connected(script))
         needs_room = self.needs_room and not self.connection_count
-        self.facts = probe.read(output, plan.variables.get("CUDA_VISIBLE_DEVICES"), needs_room=needs_room)
-        self.shell.has_rsync = self.facts.has_rsync
+        self.info = probe.read(output, record.variables.get("CUDA_VISIBLE_DEVICES"), needs_room=needs_room)
+        self.shell.has_rsync = self.info.has_rsync
         if is_remote:
             self._use_login()
         self.connection_count += 1
 
     def _use_login(self) -> None:
-        plan = self._launch.plan
-        if plan.conda and not self.facts.conda_prefix:
+        record = self._launch.record
+        if record.conda and not self.info.conda_prefix:
             raise MachineFailed(
-                f"it has no conda environment {plan.conda}, or its login finds no conda: check --conda"
+                f"it has no conda environment {record.conda}, or its login finds no conda: check --conda"
             )
-        if not self.facts.login_file and not self.connection_count:
+        if not self.info.login_file and not self.connection_count:
             self.notify("its login shell does not run a command, so the script lacks the variables of a login")
-        if plan.remote_dir == DEFAULT_REMOTE_DIR:
+        if record.remote_dir == DEFAULT_REMOTE_DIR:
             cache_parent = ""
         else:
-            cache_parent = self.facts.folder
-        self.shell.preamble = login.preamble(self.facts.login_file, cache_parent)
+            cache_parent = self.info.folder
+        self.shell.preamble = login.preamble(self.info.login_file, cache_parent)
 
     def _installer(self) -> Installer:
         launch = self._launch
-        packages = launch.plan.packages
-        has_setup = bool(launch.plan.setup)
+        packages = launch.record.packages
+        has_setup = bool(launch.record.setup)
         return Installer(
-            self.shell, self.facts, packages, launch.variables, self.notify, self.store_log, self.activity, has_setup
+            self.shell, self.info, packages, launch.variables, self.notify, self.store_log, self.activity, has_setup
         )
 
     async def _install(self) -> None:
-        plan = self._launch.plan
-        python = plan.python
+        record = self._launch.record
+        python = record.python
         if self.shell.is_local:
-            python = plan.packages.local_python
-        elif plan.conda:
-            python = f"{self.facts.conda_prefix}/bin/python"
+            python = record.packages.local_python
+        elif record.conda:
+            python = f"{self.info.conda_prefix}/bin/python"
         try:
             with self.activity.doing("checking", "its environment"):
-                self.installation = await self._installer().install(python, plan.release, self._launch.folder.archive)
+                self.installation = await self._installer().install(
+                    python, record.release, self._launch.folder.archive
+                )
         except MachineFailed as error:
             self._failure = None if isinstance(error, ConnectionLost) else error
             raise
@@ -234,11 +236,11 @@ class Machine:
                     self.gpu_problem = await self._installer().gpu_problem(self.installation)
 
     async def refresh_busy_gpus(self) -> None:
-        """Update the `facts`. GPUs that the user has named are used even if they are busy."""
-        if self.facts.gpus and "CUDA_VISIBLE_DEVICES" not in self._launch.plan.variables:
+        """Update the `info`. GPUs that the user has named are used even if they are busy."""
+        if self.info.gpus and "CUDA_VISIBLE_DEVICES" not in self._launch.record.variables:
             output = await self.shell.run(f"echo{probe.LIST_GPUS}")
             rows = [gpus.Gpu.parse(line.removeprefix("@gpu ")) for line in output.splitlines()]
-            self.facts = replace(self.facts, busy_gpus=gpus.busy(list(filter(None, rows)), self.facts.gpus))
+            self.info = replace(self.info, busy_gpus=gpus.busy(list(filter(None, rows)), self.info.gpus))
 
     def store_log(self, text: str, kind: str = "install") -> Path:
         log = self._launch.folder.log(f"{self.name}.{kind}")

@@ -35,7 +35,7 @@ _AFTER_LOGIN = 'echo "@visible ${CUDA_VISIBLE_DEVICES-all}"' + LIST_GPUS
 
 
 @dataclass(frozen=True)
-class MachineFacts:
+class MachineInfo:
     """A machine's system, addresses, tools and GPUs, as probed at its latest connection."""
 
     folder: str  # in which Anabranch keeps everything
@@ -63,12 +63,12 @@ class MachineFacts:
 
 
 def script(folder: str, *, logs_in: bool = False, conda_environment: str = "") -> str:
-    """Return a shell script that creates Anabranch's `folder`, and prints each fact as a line `@NAME VALUE`."""
+    """Return a shell script that creates Anabranch's `folder`, and prints each result as a line `@NAME VALUE`."""
     capture = login.capture(conda_environment) if logs_in else ""
     return _BEFORE_LOGIN.replace("FOLDER", login.expanded(folder)) + capture + _AFTER_LOGIN
 
 
-def read(output: str, chosen_gpus: str | None = None, *, needs_room: bool = True) -> MachineFacts:
+def read(output: str, chosen_gpus: str | None = None, *, needs_room: bool = True) -> MachineInfo:
     """Parse the output of `script`. Raises `MachineFailed` for a full disk, if the caller `needs_room`.
 
     `chosen_gpus` is the user's CUDA_VISIBLE_DEVICES for all machines. Those GPUs are used even if they are busy.
@@ -96,7 +96,7 @@ def read(output: str, chosen_gpus: str | None = None, *, needs_room: bool = True
     elif values["system"] == "Darwin arm64":
         backend = "MPS"
     connection = values["connection"].split() or ["", "", ""]
-    return MachineFacts(
+    return MachineInfo(
         folder=values["folder"],
         system=values["system"],
         client=connection[0],

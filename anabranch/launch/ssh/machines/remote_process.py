@@ -123,13 +123,13 @@ class RemoteProcess:
 
     async def run(self, folder: str, start: StartRequest | None) -> ProcessExit:
         """Start the program, or with None follow the earlier start. Cancelling leaves it running."""
-        request: dict[str, Any] = {"place": folder, "launch": self._launch.plan.id, "offset": self._offset}
+        request: dict[str, Any] = {"place": folder, "launch": self._launch.record.id, "offset": self._offset}
         if start is not None:
             request |= vars(start) | {"secrets": self._launch.secrets()}
             self.recent.clear()
             self._bars = ScriptBars()
         command = self._machine.installation.command(keeper.__name__)
-        last_sign = b"" if self._launch.plan.is_detached else keeper.GONE
+        last_sign = b"" if self._launch.record.is_detached else keeper.GONE
         async with self._machine.shell.start(command) as process, sending_at_death(process, last_sign):
             assert process.stdout is not None
             heartbeats = asyncio.create_task(

@@ -23,7 +23,7 @@ from anabranch.hook.file_stamps import stamp
 from anabranch.hook.machine_paths import is_weights
 from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.ssh.launch_folder import LaunchFolder
-from anabranch.launch.ssh.plan import returned
+from anabranch.launch.ssh.packaging import returned
 from anabranch.launch.ssh.remote.store import digest_of, is_same_time
 from anabranch.launch.ssh.remote.written_files import WrittenFile
 

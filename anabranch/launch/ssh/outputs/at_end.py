@@ -14,13 +14,13 @@ from anabranch._util import compat
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.launch.ssh import ownership
 from anabranch.launch.ssh.context import LaunchContext
-from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchRecord
 from anabranch.launch.ssh.machines import occupation
 from anabranch.launch.ssh.machines.machine import Machine
 
 TIMEOUT_S = 120.0
 
-_Launches = list[tuple[LaunchFolder, LaunchPlan]]
+_Launches = list[tuple[LaunchFolder, LaunchRecord]]
 
 
 async def run(launch: LaunchContext, machines: Iterable[Machine], status: int) -> bool:
@@ -28,16 +28,16 @@ async def run(launch: LaunchContext, machines: Iterable[Machine], status: int) -
 
     Returns False if a machine keeps running because of this launch's files, or because the command has failed.
     """
-    plan = launch.plan
+    record = launch.record
     is_complete = True
     due = []
     for machine in machines:
-        if machine.shell.is_local or machine.address in plan.ended:
+        if machine.shell.is_local or machine.address in record.ended:
             continue
-        if any(holding.address == machine.address for holding in plan.holdings):
+        if any(holding.address == machine.address for holding in record.holdings):
             _spare(machine, "the machine has files that are not here")
             is_complete = False
-        elif machine.name in plan.workers or machine.name == plan.host_on:
+        elif machine.name in record.workers or machine.name == record.host_on:
             due.append(machine)
         else:
             _spare(machine, "this launch has not used the machine")
@@ -99,7 +99,7 @@ async def _other_use(launch: LaunchContext, machine: Machine, others: _Launches)
 
 
 async def _run_on(launch: LaunchContext, machine: Machine, status: int) -> bool:
-    command = quote(launch.plan.at_end)
+    command = quote(launch.record.at_end)
     # The command outlives the connection, which it may well end itself.
     script = f"cd; trap '' HUP PIPE; LAUNCH_STATUS={status} $(command -v bash || echo sh) -c {command} >&2"
     outcome = "has run"
@@ -115,6 +115,6 @@ async def _run_on(launch: LaunchContext, machine: Machine, status: int) -> bool:
         _report_failure(machine, f"it still runs after {TIMEOUT_S:g} s")
         return False
     machine.notify(f"the command of --at-end {outcome}")
-    launch.plan.ended.append(machine.address)
-    launch.store_plan()
+    launch.record.ended.append(machine.address)
+    launch.store_record()
     return True

@@ -19,7 +19,7 @@ from anabranch.launch.ssh.connection.subprocesses import last_line
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.outputs.arrivals import FileVersion, versions_of
-from anabranch.launch.ssh.plan.command import paths_in
+from anabranch.launch.ssh.packaging.command import paths_in
 from anabranch.launch.ssh.remote import inventory
 from anabranch.launch.ssh.room import NoRoomHere
 
@@ -76,16 +76,16 @@ async def take_inventory(launch: LaunchContext, machine: Machine, worker: str) -
     if not await has_folder(machine, worker):
         return None
     await machine.ensure_ready()
-    plan = launch.plan
+    record = launch.record
     named = list(launch.project.outside_outputs)
-    if plan.at_end:  # Most of these are inputs, and searching a large dataset takes time.
+    if record.at_end:  # Most of these are inputs, and searching a large dataset takes time.
         named += [*outside_paths(launch), *launch.project.inputs.mentioned]
     answer = await machine.call_remote(
         "take",
         inventory.__name__,
         place=machine.worker_path(worker),
-        launch=plan.id,
-        subfolder=plan.subfolder,
+        launch=record.id,
+        subfolder=record.subfolder,
         named_paths=named,
     )
     if answer is None:
@@ -96,9 +96,9 @@ async def take_inventory(launch: LaunchContext, machine: Machine, worker: str) -
 def outside_paths(launch: LaunchContext) -> list[str]:
     """Return the command's paths outside the project, apart from those of input files."""
     root = launch.folder.root
-    start = root / launch.plan.subfolder
+    start = root / launch.record.subfolder
     paths = []
-    for path in paths_in(launch.plan.command[1:]):
+    for path in paths_in(launch.record.command[1:]):
         if not path.startswith(("/", "../", "~/")) or path.startswith("//"):
             continue
         here = start / os.path.expanduser(path)

@@ -19,7 +19,7 @@ from anabranch.launch.ssh import room
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.outputs import arrivals, results, swap
 from anabranch.launch.ssh.outputs.arrivals import ArrivalRecord, FileVersion
-from anabranch.launch.ssh.plan.project import MAX_COPIED_FILE_BYTES, Project
+from anabranch.launch.ssh.packaging.project import MAX_COPIED_FILE_BYTES, Project
 from anabranch.launch.ssh.remote.store import digest_of
 
 #: Whether the files' script still runs, has ended before the job, or has the job's result.
@@ -55,7 +55,7 @@ class Delivery:
         self._sort(sorted(choice.due), home)
         record = ArrivalRecord.read(self._folder)
         placeholders = set(self._launch.project.placeholders)
-        moves = [self._plan(name, home.get(name), record, occasion, name in placeholders) for name in self.moved]
+        moves = [self._move_for(name, home.get(name), record, occasion, name in placeholders) for name in self.moved]
         for name in home.keys() & self.unchanged:  # It now belongs to a later save.
             if home[name].origin == offered[name].origin:
                 offered[name].follows_deletion = home[name].follows_deletion
@@ -73,7 +73,7 @@ class Delivery:
             path = self._fetched.path_of(name)
             if not path.is_symlink():
                 if not version.file.is_log:
-                    results.restore_paths(path, self._launch.plan.trees)
+                    results.restore_paths(path, self._launch.record.trees)
                 version.digest = digest_of(path, path.stat().st_size)
 
     def _sort(self, names: list[str], home: Mapping[str, FileVersion]) -> None:
@@ -86,7 +86,7 @@ class Delivery:
                 continue
             rest.append(name)
             sent = self._launch.project.files.get(name)
-            if name not in home and results.has_changed(target, sent, self._launch.plan.began_ns):
+            if name not in home and results.has_changed(target, sent, self._launch.record.began_ns):
                 changed.add(name)
         self.edited = sorted(changed)
         blocked = {self._checkpoint_of(name) for name in changed if is_weights(name)}
@@ -97,7 +97,7 @@ class Delivery:
     def _checkpoint_of(self, name: str) -> tuple[str, int]:
         return os.path.dirname(name), self._offered[name].file.save_ns
 
-    def _plan(
+    def _move_for(
         self, name: str, here: FileVersion | None, record: ArrivalRecord, occasion: Occasion, is_placeholder: bool
     ) -> swap.Move:
         version = self._offered[name]

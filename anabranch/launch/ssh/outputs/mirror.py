@@ -73,7 +73,7 @@ class Mirror:
             if _training(current_workers()):
                 await asyncio.sleep(INTERVAL_PER_FILE_S * len(self._launch.project.files))
             training = _training(current_workers())
-            if not training or self._launch.plan.missing_inputs:
+            if not training or self._launch.record.missing_inputs:
                 self._worked_at = time.monotonic()
                 continue
             try:
@@ -203,7 +203,7 @@ class Mirror:
         except EOFError:
             self._overwritten.update(group)
             return False
-        if not offered or self._launch.plan.missing_inputs or any(one.file.is_behind for one in offered.values()):
+        if not offered or self._launch.record.missing_inputs or any(one.file.is_behind for one in offered.values()):
             return False
         self._files |= offered
         continued = {name: offered.pop(name) for name in list(offered) if sizes[name] < offered[name].file.size}

@@ -13,9 +13,9 @@ from anabranch.hook.catch_up_files import STALE_SUFFIX
 from anabranch.hook.file_layout import is_within
 from anabranch.hook.file_stamps import is_unchanged, stamp
 from anabranch.hook.machine_paths import is_generated_code
-from anabranch.launch.ssh.plan.file_choice import is_ignored
-from anabranch.launch.ssh.plan.project import MAX_COPIED_FILE_BYTES, OURS, Project
-from anabranch.launch.ssh.plan.secret_files import has_keys_name
+from anabranch.launch.ssh.packaging.file_choice import is_ignored
+from anabranch.launch.ssh.packaging.project import MAX_COPIED_FILE_BYTES, OURS, Project
+from anabranch.launch.ssh.packaging.secret_files import has_keys_name
 from anabranch.launch.ssh.remote import links
 from anabranch.launch.ssh.remote.folder import LARGE_DOWNLOAD_BYTES, by_top, overlaps
 

@@ -1,6 +1,6 @@
-"""Brings to the launching machine what the record of holdings lists, and removes each entry whose thing is here.
+"""Brings to the launching machine what the list of holdings lists, and removes each entry whose thing is here.
 
-It needs only the stored plan, so it works alike at the end of a launch and after its launcher was killed.
+It needs only the stored record, so it works alike at the end of a launch and after its launcher was killed.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from anabranch.launch.ssh.machines.remote_process import MAX_RESTARTS, SETTLE_S
 from anabranch.launch.ssh.outputs import arrivals, collection, delivery, results, similar_files, swap
 from anabranch.launch.ssh.outputs.arrivals import SAME_SAVE_S, Choice, FileVersion
 from anabranch.launch.ssh.outputs.collection import Inventory
-from anabranch.launch.ssh.plan.project import OUTSIDE
+from anabranch.launch.ssh.packaging.project import OUTSIDE
 from anabranch.launch.ssh.remote import host_files, inventory
 from anabranch.launch.ssh.room import NoRoomHere, Staging
 
@@ -40,7 +40,7 @@ _INCOMING = "incoming"  # in the launch's folder, with a folder for each worker
 
 
 class Retrieval:
-    """Fetches the results that remain on a launch's machines, and removes them from the record of holdings.
+    """Fetches the results that remain on a launch's machines, and removes them from the list of holdings.
 
     Once no script will start again, `run` fetches these things. A failure is shown, and leaves its entry.
 
@@ -54,7 +54,7 @@ class Retrieval:
         self.is_incomplete = False  # A result is missing, or could not go to its place in the project.
         self.results_from = ""  # the worker whose results are here
         self._launch = launch
-        self._plan = launch.plan
+        self._record = launch.record
         self._notify = launch.screen.notify
         self._machines = machines
         self._former_machines: dict[str, Machine] = {}  # by address; the continuing command does not name them
@@ -66,7 +66,7 @@ class Retrieval:
         """`finished` names the workers that are known to have results, the best first."""
         try:
             await self._look_at_project()
-            if self._plan.state != "finished" and not await self._fetch_results(finished):
+            if self._record.state != "finished" and not await self._fetch_results(finished):
                 await self._fetch_unfinished()
             if ending_host is not None:
                 await ending_host
@@ -75,7 +75,7 @@ class Retrieval:
             for holding in self._launch.held("outside"):
                 if outside or holding.is_in_tree:
                     await self._try(holding, partial(self._copy_outside, holding))
-            if self._plan.state == "finished":
+            if self._record.state == "finished":
                 await self._delete_leftovers()
         except OSError as error:
             self._report(error, _INCOMING)
@@ -117,13 +117,13 @@ class Retrieval:
     async def _delete_leftovers(self) -> None:
         """A finished launch needs neither its code nor its host any more."""
         self._launch.folder.remove("snapshot")
-        if not self._plan.keeps_host_model:
+        if not self._record.keeps_host_model:
             self._launch.folder.remove("host")
         elif (self._launch.folder.path / "host").exists():
             self._notify(f"the host's model stays in {self._launch.folder}, from which `anabranch export` writes it")
-        machine = self._machines.get(self._plan.host_on)
+        machine = self._machines.get(self._record.host_on)
         if machine is not None and machine.shell.is_connected and not self._launch.held("host"):
-            run = f"{machine.worker_path(self._plan.host_folder)}/{host_files.run_name(self._plan.id)}"
+            run = f"{machine.worker_path(self._record.host_folder)}/{host_files.run_name(self._record.id)}"
             with suppress(MachineFailed, TimeoutError):  # The next launch there deletes it otherwise.
                 async with compat.timeout(CLEANUP_TIMEOUT_S):
                     await machine.shell.run(f"rm -rf {quote(run)}")
@@ -132,7 +132,7 @@ class Retrieval:
 
     async def _fetch_results(self, finished: Sequence[str]) -> bool:
         """Deliver the files of the first of these workers that still has them, and return whether there is one."""
-        addresses = self._plan.machines.values()
+        addresses = self._record.machines.values()
         held = {holding.folder: holding for holding in self._launch.held("files") if holding.address in addresses}
         for worker in finished:
             if worker not in held:
@@ -177,10 +177,10 @@ class Retrieval:
         incoming = self._incoming(holding)
         if not due or not takes_places:
             delivery.keep_apart(launch, due, incoming)
-        elif self._plan.missing_inputs:
+        elif self._record.missing_inputs:
             delivery.set_aside(launch, due, incoming, "results")
             self._notify(f"the files that the script wrote without all its inputs are in {launch.folder}/results")
-        elif self._plan.has_script_failed and not self._plan.is_unchanged_loop:
+        elif self._record.has_script_failed and not self._record.is_unchanged_loop:
             delivery.set_aside(launch, due, incoming, "results")
             self._notify(f"the files that the script wrote before it failed are in {launch.folder}/results")
         else:
@@ -197,11 +197,11 @@ class Retrieval:
         async def look() -> None:
             findings = await check.look(self._launch, self._machine_of(holding, waits=False), holding.folder)
             if not findings.is_as_alone:
-                self._plan.missing_inputs = remedy.describe(self._launch, holding.folder, findings)
-                self._notify(self._plan.missing_inputs)
+                self._record.missing_inputs = remedy.describe(self._launch, holding.folder, findings)
+                self._notify(self._record.missing_inputs)
                 self.is_incomplete = True
 
-        return not self._plan.missing_inputs and await self._try(holding, look) and not self._plan.missing_inputs
+        return not self._record.missing_inputs and await self._try(holding, look) and not self._record.missing_inputs
 
     async def _fetch_absent(
         self, holding: MachineHolding, offered: Mapping[str, FileVersion], *, is_final: bool
@@ -260,13 +260,13 @@ class Retrieval:
         self.results_from = holding.folder
         replaced = self._launch.held("files") + self._launch.held("outside")
         # A script may save in a way that nobody sees. That matters only if its machine is about to be given up.
-        replaces_host = bool(offered) and (marks.SAVED in found.marks or not self._plan.at_end)
+        replaces_host = bool(offered) and (marks.SAVED in found.marks or not self._record.at_end)
         if replaces_host:
             replaced += self._launch.held("host")
-        self._plan.state = "finished"
-        self._plan.is_trained = True
-        self._plan.keeps_host_model = not replaces_host
-        self._plan.exit_status = 0
+        self._record.state = "finished"
+        self._record.is_trained = True
+        self._record.keeps_host_model = not replaces_host
+        self._record.exit_status = 0
         self._launch.settle(replaced, self._outside_of(holding, found))
         Staging(self._launch.folder, _INCOMING).clear()
         return True
@@ -342,18 +342,18 @@ class Retrieval:
         """A short job may have ended between two polls of its status, and a killed launcher has seen nothing."""
         left = {mark for found in inventories for mark in found.marks}
         if marks.OWN_CHECKPOINTS in left:
-            self._plan.is_unchanged_loop = True
+            self._record.is_unchanged_loop = True
         if marks.TRAINED in left:
-            self._plan.is_trained = True
-        if self._plan.is_trained or self._plan.state == "collecting":
+            self._record.is_trained = True
+        if self._record.is_trained or self._record.state == "collecting":
             # No worker's results can be had, so the same command must get the model from the host again.
-            self._plan.state = "training"
-        self._launch.store_plan()
+            self._record.state = "training"
+        self._launch.store_record()
 
     def _select(self, holding: MachineHolding, found: Inventory, *, is_final: bool) -> dict[str, FileVersion]:
         """Return the files to fetch, and say which downloads stay on the machine."""
         written = {name: (version.file.size, version.file.is_early) for name, version in found.files.items()}
-        if not (is_final or found.has_joined or self._plan.at_end):  # It has ended before its training.
+        if not (is_final or found.has_joined or self._record.at_end):  # It has ended before its training.
             written = {name: (size, True) for name, (size, _) in written.items()}
         names, downloads = results.select(written, self._launch.folder.root, self._launch.project)
         if downloads and is_final:
@@ -395,7 +395,7 @@ class Retrieval:
                 await fetch_from(f"{machine.worker_path(holding.folder)}/{TREE}", outside, top / OUTSIDE)
 
         async def fetch_from(source: str, part: Mapping[str, int], target: Path) -> None:
-            is_link_slow = self._plan.chooses_host and bool(self._plan.host_on)  # The host has given way for that.
+            is_link_slow = self._record.chooses_host and bool(self._record.host_on)  # The host gave way for that.
             with similar_files.linked(self._launch.folder, part) if is_link_slow else nullcontext() as similar:
                 await collection.fetch(machine, holding.folder, source, part, target, similar)
 
@@ -428,8 +428,8 @@ class Retrieval:
             return
         await machine.ensure_ready()
         copy = HostCopy(self._launch.folder.path / "host")
-        is_newest = await copy.finish(machine, machine.worker_path(holding.folder), self._plan.id)
-        if is_newest or not self._plan.can_continue:
+        is_newest = await copy.finish(machine, machine.worker_path(holding.folder), self._record.id)
+        if is_newest or not self._record.can_continue:
             self._launch.settle([holding])
         else:
             self._notify(
@@ -456,7 +456,7 @@ class Retrieval:
 
     @property
     def _place(self) -> str:
-        return self._plan.place_on_machines
+        return self._record.place_on_machines
 
     def _machine_of(self, holding: MachineHolding, *, waits: bool) -> Machine:
         """Return the holding's machine. Without `waits`, one that is not connected gets a single try."""

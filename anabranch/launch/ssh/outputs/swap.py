@@ -27,7 +27,7 @@ from anabranch.launch.ssh import room
 from anabranch.launch.ssh.launch_folder import LaunchFolder
 from anabranch.launch.ssh.outputs import arrivals, results
 from anabranch.launch.ssh.outputs.arrivals import ArrivalRecord, FileVersion
-from anabranch.launch.ssh.plan.project import OURS, Project
+from anabranch.launch.ssh.packaging.project import OURS, Project
 
 _FILE = "swap.json"
 

@@ -64,11 +64,11 @@ class JobWatcher:
                 await asyncio.sleep(POLL_INTERVAL_S)
 
     def _update(self, status: dict[str, Any], our_workers: set[str]) -> None:
-        plan = self._launch.plan
+        record = self._launch.record
         live = {member["name"] for member in status.get("members", ()) if not member["gone"]}
-        if plan.url and live and len(our_workers) == 1:  # Our worker may have an invitation's name in the run.
+        if record.url and live and len(our_workers) == 1:  # Our worker may have an invitation's name in the run.
             self.live_workers = our_workers
-        elif plan.url and live.isdisjoint(our_workers):  # The user's host may still show an earlier job.
+        elif record.url and live.isdisjoint(our_workers):  # The user's host may still show an earlier job.
             return
         else:
             self.live_workers = live

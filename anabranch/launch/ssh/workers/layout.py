@@ -9,36 +9,36 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 
 from anabranch.launch.local import gpus
-from anabranch.launch.ssh.launch_folder import LaunchPlan
+from anabranch.launch.ssh.launch_folder import LaunchRecord
 from anabranch.launch.ssh.machines.machine import Machine
-from anabranch.launch.ssh.plan.command import starts_its_own_ranks
+from anabranch.launch.ssh.packaging.command import starts_its_own_ranks
 from anabranch.launch.ssh.workers.worker import RemoteWorker, WorkerState
 from anabranch.launch.ssh.workers.worker_command import WorkerSlot
 from anabranch.queue.client.url import RunUrl
 
 
-def choose(plan: LaunchPlan, machine: Machine) -> list[WorkerSlot]:
+def choose(record: LaunchRecord, machine: Machine) -> list[WorkerSlot]:
     """Divide a machine's free GPUs among its workers, and tell the user about any that are left out."""
-    free = machine.facts.free_gpus
-    for gpu, load in machine.facts.busy_gpus.items():
+    free = machine.info.free_gpus
+    for gpu, load in machine.info.busy_gpus.items():
         machine.notify(f"GPU {gpu} is left alone, because it is busy ({load})")
-    is_invited = bool(plan.url) and RunUrl.parse(plan.url).invitation is not None  # That admits one worker.
-    stays_whole = plan.per_machine or is_invited or starts_its_own_ranks(plan.command)
-    per_gpu = plan.per_gpu or (len(free) > 1 and not stays_whole)
-    if per_gpu and len(free) > 1 and not plan.is_estimate:
+    is_invited = bool(record.url) and RunUrl.parse(record.url).invitation is not None  # That admits one worker.
+    stays_whole = record.per_machine or is_invited or starts_its_own_ranks(record.command)
+    per_gpu = record.per_gpu or (len(free) > 1 and not stays_whole)
+    if per_gpu and len(free) > 1 and not record.is_estimate:
         machine.notify(f"starting a worker on each of its {len(free)} free GPUs")
-    return _slots(plan, gpus.divide(machine.name, machine.facts.gpus, free, per_gpu=per_gpu))
+    return _slots(record, gpus.divide(machine.name, machine.info.gpus, free, per_gpu=per_gpu))
 
 
-def recorded(plan: LaunchPlan, machine: Machine) -> list[WorkerSlot]:
+def recorded(record: LaunchRecord, machine: Machine) -> list[WorkerSlot]:
     """Return the slots that an earlier launcher has chosen. Its scripts now keep those GPUs busy."""
-    return _slots(plan, plan.workers[machine.name])
+    return _slots(record, record.workers[machine.name])
 
 
-def _slots(plan: LaunchPlan, workers: Mapping[str, str | None]) -> list[WorkerSlot]:
+def _slots(record: LaunchRecord, workers: Mapping[str, str | None]) -> list[WorkerSlot]:
     names = list(workers)
     has_siblings = len(names) > 1
-    is_tentative = has_siblings and not plan.per_gpu
+    is_tentative = has_siblings and not record.per_gpu
     return [
         WorkerSlot(name, workers[name], names[:index], is_tentative, has_siblings) for index, name in enumerate(names)
     ]
@@ -47,15 +47,15 @@ def _slots(plan: LaunchPlan, workers: Mapping[str, str | None]) -> list[WorkerSl
 def warn_of_shared_gpus(machine: Machine, others: Iterable[Machine]) -> None:
     """Two addresses may lead to one machine, or to containers with the same GPU."""
     for other in others:
-        if other is not machine and other.facts.gpu_uuids & machine.facts.gpu_uuids:
+        if other is not machine and other.info.gpu_uuids & machine.info.gpu_uuids:
             machine.notify(f"it has the same GPU as {other.name}, so their workers share it. Name only one in --on")
             return
 
 
 def all_are_busy(machine: Machine) -> str:
-    loads = "; ".join(f"GPU {gpu} has {load}" for gpu, load in machine.facts.busy_gpus.items())
+    loads = "; ".join(f"GPU {gpu} has {load}" for gpu, load in machine.info.busy_gpus.items())
     return (
-        f"all its GPUs are busy ({loads}). To use one anyway, write CUDA_VISIBLE_DEVICES={machine.facts.gpus[0]} "
+        f"all its GPUs are busy ({loads}). To use one anyway, write CUDA_VISIBLE_DEVICES={machine.info.gpus[0]} "
         "before your program"
     )
 
@@ -68,15 +68,13 @@ def needs_all_gpus(group: Sequence[RemoteWorker], merged_tokens: Mapping[str, fl
     )
 
 
-def together(plan: LaunchPlan, machine: Machine) -> list[WorkerSlot]:
-    free = [gpu for gpu in plan.workers[machine.name].values() if gpu is not None]
-    return [
-        WorkerSlot(machine.name, gpus.divide(machine.name, machine.facts.gpus, free, per_gpu=False)[machine.name])
-    ]
+def together(record: LaunchRecord, machine: Machine) -> list[WorkerSlot]:
+    free = [gpu for gpu in record.workers[machine.name].values() if gpu is not None]
+    return [WorkerSlot(machine.name, gpus.divide(machine.name, machine.info.gpus, free, per_gpu=False)[machine.name])]
 
 
-def retry_message(plan: LaunchPlan, group: Sequence[RemoteWorker]) -> str:
-    count = len(plan.workers[group[0].machine.name])
+def retry_message(record: LaunchRecord, group: Sequence[RemoteWorker]) -> str:
+    count = len(record.workers[group[0].machine.name])
     if any(worker.state == WorkerState.NEEDS_ALL_GPUS for worker in group):
         return f"the script needs all {count} GPUs, so it starts again as one worker. --per-machine does so at once"
     return f"the script has failed with one GPU, so it starts again as one worker with all {count}"

@@ -12,7 +12,7 @@ from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.host.hosting import Hosting
 from anabranch.launch.ssh.inputs.supply import Supply
 from anabranch.launch.ssh.machines.machine import Machine
-from anabranch.launch.ssh.planning import machines_in
+from anabranch.launch.ssh.preparation import machines_in
 from anabranch.launch.ssh.remote.keeper import INTERRUPTED_S
 from anabranch.launch.ssh.workers import layout
 from anabranch.launch.ssh.workers.job_watcher import JobWatcher
@@ -32,7 +32,7 @@ class WorkerPool:
     The controller calls `begin` once, `add_machine` for each request, and `stop_workers` at least once at the end.
     It then cancels the `tasks`. Meanwhile, each machine goes through these steps in tasks of its own:
 
-    1. `_check` connects to it and reads its facts.
+    1. `_check` connects to it and reads its `info`.
     2. `_start_workers` chooses its workers, unless it gets none.
     3. `_run_worker` runs each of them to its end. Before each start of its script, a worker asks `_should_train`.
     """
@@ -48,7 +48,7 @@ class WorkerPool:
     ) -> None:
         self.is_stop_requested = False  # by `attach --stop`. A worker that is found after that is stopped at once.
         self._launch = launch
-        self._plan = launch.plan
+        self._record = launch.record
         self._notify = launch.screen.notify
         self._machines = machines  # The controller and the hosting see the additions.
         self._hosting = hosting
@@ -105,7 +105,7 @@ class WorkerPool:
         names = []
         for name, check in self._checks.items():
             has_answered = check.done() and check.result()
-            if not has_answered and name in self._plan.started:
+            if not has_answered and name in self._record.started:
                 names.append(name)
         return names + [worker.name for worker in self._runs if worker.may_be_running]
 
@@ -121,7 +121,7 @@ class WorkerPool:
 
     def workers_with_results(self, mirrored: RemoteWorker | None = None) -> list[RemoteWorker]:
         """Return the workers whose files may stand for the job, the best first."""
-        if self._plan.missing_inputs:
+        if self._record.missing_inputs:
             return []
         workers = self.in_state(WorkerState.FINISHED)
         if not workers and not self.in_state(WorkerState.FAILED, WorkerState.LOST, WorkerState.STOPPED):
@@ -143,26 +143,26 @@ class WorkerPool:
     def begin(self, *, attaches: bool) -> None:
         """Start on all machines. With `attaches`, follow the workers that an earlier launcher has started."""
         for machine in self._machines.values():
-            if machine.name in self._plan.removed:
+            if machine.name in self._record.removed:
                 continue
-            machine.needs_room = not (attaches and machine.name in self._plan.workers)
+            machine.needs_room = not (attaches and machine.name in self._record.workers)
             self._begin_machine(machine, attaches=attaches)
 
     def add_machine(self, address: str) -> None:
         """Start on a further machine, or again on a machine or its GPUs that have dropped out."""
-        plan = self._plan
-        if address not in plan.machines.values():
-            plan.machines = machines_in([address], plan.machines)
-        [name] = [name for name, known in plan.machines.items() if known == address]
+        record = self._record
+        if address not in record.machines.values():
+            record.machines = machines_in([address], record.machines)
+        [name] = [name for name, known in record.machines.items() if known == address]
         if name not in self._machines:
             self._machines[name] = Machine(self._launch, name, address)
         machine = self._machines[name]
         if self.is_in_use(machine):
             self._replace_ended_workers(machine)
             return
-        plan.removed = [removed for removed in plan.removed if removed != name]
-        plan.cleaned = [cleaned for cleaned in plan.cleaned if cleaned != name]
-        self._launch.store_plan()
+        record.removed = [removed for removed in record.removed if removed != name]
+        record.cleaned = [cleaned for cleaned in record.cleaned if cleaned != name]
+        self._launch.store_record()
         workers = self.workers_of(machine)
         may_be_running = name in self.unreached() or any(worker.may_be_running for worker in workers)
         self._forget(workers)
@@ -187,14 +187,14 @@ class WorkerPool:
         return self.workers_of(machine)
 
     def remove_machine(self, machine: Machine) -> None:
-        plan = self._plan
+        record = self._record
         machine.waits_for_return = False
         self._forget(self.workers_of(machine))
-        for worker in plan.workers.pop(machine.name, ()):
-            plan.worker_hosts.pop(worker, None)
-        plan.started = [name for name in plan.started if name != machine.name]
-        plan.removed = sorted({*plan.removed, machine.name})
-        self._launch.store_plan()
+        for worker in record.workers.pop(machine.name, ()):
+            record.worker_hosts.pop(worker, None)
+        record.started = [name for name in record.started if name != machine.name]
+        record.removed = sorted({*record.removed, machine.name})
+        self._launch.store_record()
 
     async def wait_for_machines(self) -> None:
         await asyncio.wait(self._starts.values())
@@ -246,8 +246,8 @@ class WorkerPool:
         if not await asyncio.shield(self._checks[machine.name]):
             return
         await self._hosting.links_measured()  # Uploads would share the link with that measurement.
-        if attaches and machine.name in self._plan.workers:
-            self._fill_slots(machine, layout.recorded(self._plan, machine), may_be_running=True)
+        if attaches and machine.name in self._record.workers:
+            self._fill_slots(machine, layout.recorded(self._record, machine), may_be_running=True)
             return
         reason = await self._reason_to_skip(machine)
         if reason:
@@ -255,12 +255,12 @@ class WorkerPool:
             self._states.set_idle(machine.name, "unused", reason)
         else:
             layout.warn_of_shared_gpus(machine, [worker.machine for worker in self._runs if worker.is_active])
-            self._fill_slots(machine, layout.choose(self._plan, machine), may_be_running=False)
+            self._fill_slots(machine, layout.choose(self._record, machine), may_be_running=False)
 
     def _fill_slots(self, machine: Machine, slots: list[WorkerSlot], *, may_be_running: bool) -> None:
-        self._plan.workers[machine.name] = {slot.name: slot.gpus for slot in slots}
-        self._launch.store_plan()
-        for slot in slots[:1] if self._plan.is_estimate else slots:
+        self._record.workers[machine.name] = {slot.name: slot.gpus for slot in slots}
+        self._launch.store_record()
+        for slot in slots[:1] if self._record.is_estimate else slots:
             self._start_worker(machine, slot, may_be_running=may_be_running)
 
     def _start_worker(self, machine: Machine, slot: WorkerSlot, *, may_be_running: bool) -> RemoteWorker:
@@ -284,16 +284,16 @@ class WorkerPool:
         await worker.run()
         machine = worker.machine
         group = self.workers_of(machine)
-        may_retry = worker.slot.is_tentative and not (self.is_stop_requested or self._plan.missing_inputs)
+        may_retry = worker.slot.is_tentative and not (self.is_stop_requested or self._record.missing_inputs)
         if may_retry and layout.needs_all_gpus(group, self._job.merged_tokens):
-            machine.notify(layout.retry_message(self._plan, group))
+            machine.notify(layout.retry_message(self._record, group))
             self._forget(group)
-            self._fill_slots(machine, layout.together(self._plan, machine), may_be_running=False)
+            self._fill_slots(machine, layout.together(self._record, machine), may_be_running=False)
             return
         self._output.ended(worker)
         if all(other.state == WorkerState.UNUSED for other in group):  # The command of --at-end must spare it.
-            self._plan.workers.pop(machine.name, None)
-            self._launch.store_plan()
+            self._record.workers.pop(machine.name, None)
+            self._launch.store_record()
 
     def _forget(self, workers: list[RemoteWorker]) -> None:
         for worker in workers:
@@ -303,11 +303,11 @@ class WorkerPool:
 
     async def _reason_to_skip(self, machine: Machine) -> str:
         """Say why a machine gets no worker, or return "". One without a GPU trains only if no other has one."""
-        if machine.facts.gpus and not machine.facts.free_gpus:
+        if machine.info.gpus and not machine.info.free_gpus:
             return layout.all_are_busy(machine)
-        if not machine.facts.has_gpu:
+        if not machine.info.has_gpu:
             await asyncio.wait(self._checks.values())
-            if any(other.connection_count and other.facts.has_gpu for other in self._machines.values()):
+            if any(other.connection_count and other.info.has_gpu for other in self._machines.values()):
                 return "it has no GPU, or nvidia-smi fails there"
             machine.notify("it has no GPU, or nvidia-smi fails there, so it trains on its CPU")
         return ""
@@ -327,7 +327,7 @@ class WorkerPool:
 
     def _has_working_gpu(self) -> bool:
         machines = [worker.machine for worker in self._runs if worker.is_active or worker.has_trained]
-        return any(machine.gpu_problem == "" and machine.facts.has_gpu for machine in machines)
+        return any(machine.gpu_problem == "" and machine.info.has_gpu for machine in machines)
 
     def _has_open_checks(self) -> bool:
         if not all(task.done() for task in self._starts.values()):

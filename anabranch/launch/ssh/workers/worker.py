@@ -160,8 +160,8 @@ class RemoteWorker:
 
     async def _attempt(self) -> str:
         """Start or follow the script. Return the problem if that calls for another attempt."""
-        plan = self._launch.plan
-        if not self.may_be_running and (self._is_stopped or plan.state == "collecting"):
+        record = self._launch.record
+        if not self.may_be_running and (self._is_stopped or record.state == "collecting"):
             self.state = WorkerState.STOPPED
             return ""
         await self.machine.ensure_ready()
@@ -172,9 +172,9 @@ class RemoteWorker:
                 self.state = WorkerState.UNUSED
                 return ""
             start = await self._prepare_start()
-        if self.machine.name not in plan.started:
-            plan.started.append(self.machine.name)
-            self._launch.store_plan()
+        if self.machine.name not in record.started:
+            record.started.append(self.machine.name)
+            self._launch.store_record()
         self._launch.hold(self.machine.holding("files", self.name))
         self.state = WorkerState.RUNNING
         self.may_be_running = True
@@ -213,10 +213,10 @@ class RemoteWorker:
     async def _check_gpus(self) -> None:
         """Raise `MachineFailed` if somebody else has taken a GPU of this worker, perhaps after ending its script."""
         machine = self.machine
-        own = machine.facts.gpus if self.slot.gpus is None else self.slot.gpus.split(",")
+        own = machine.info.gpus if self.slot.gpus is None else self.slot.gpus.split(",")
         for _ in range(GPU_CHECKS):
             await machine.refresh_busy_gpus()
-            taken = [(gpu, load) for gpu, load in machine.facts.busy_gpus.items() if gpu in own]
+            taken = [(gpu, load) for gpu, load in machine.info.busy_gpus.items() if gpu in own]
             if not taken:
                 return
             await asyncio.sleep(SETTLE_S)
@@ -227,9 +227,9 @@ class RemoteWorker:
         )
 
     def _may_start_early(self) -> bool:
-        plan = self._launch.plan
-        has_free_sessions = self.machine.shell.is_local or len(self.machine.facts.free_gpus) <= MAX_EARLY_WORKERS
-        return has_free_sessions and plan.state == "starting" and not self.restarts
+        record = self._launch.record
+        has_free_sessions = self.machine.shell.is_local or len(self.machine.info.free_gpus) <= MAX_EARLY_WORKERS
+        return has_free_sessions and record.state == "starting" and not self.restarts
 
     def _take_exit(self, end: ProcessExit) -> str:
         """Set the final state, or leave the worker `PREPARING` and return the reason for another attempt."""
@@ -278,7 +278,7 @@ class RemoteWorker:
     def _localized(self, line: str) -> str:
         """Replace the machine's paths, so that a traceback names the user's own files and is the same everywhere."""
         line = line.replace(self._folder.tree, "")
-        return re.sub(f"{re.escape(self.machine.facts.folder)}/installed/[^/]+", "…", line)
+        return re.sub(f"{re.escape(self.machine.info.folder)}/installed/[^/]+", "…", line)
 
 
 def _state_after_success(end: ProcessExit) -> WorkerState:

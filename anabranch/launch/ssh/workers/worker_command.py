@@ -40,17 +40,17 @@ class WorkerCommand:
 
     def build(self, *, is_restart: bool) -> StartRequest:
         """Return the request for the keeper. The host's URL follows later (`worker_route.py`)."""
-        plan = self.launch.plan
-        program = [self.folder.mapped(word) for word in plan.command]
+        record = self.launch.record
+        program = [self.folder.mapped(word) for word in record.command]
         arguments = shlex.join([*self._options(is_restart), "--", *program])
         script = f"{self.folder.activation()}\n{self.machine.installation.command('anabranch')} launch {arguments}"
-        return StartRequest(self.folder.in_view(script), self._variables(), plan.away_s, LEAVE_S)
+        return StartRequest(self.folder.in_view(script), self._variables(), record.away_s, LEAVE_S)
 
     def _variables(self) -> dict[str, str]:
-        plan = self.launch.plan
+        record = self.launch.record
         variables = {"PYTHONUNBUFFERED": "1"}
-        if not plan.url:
-            variables[KEY_VARIABLE] = plan.key
+        if not record.url:
+            variables[KEY_VARIABLE] = record.key
         if self.slot.earlier_workers:  # Each worker's torchrun needs a port of its own.
             variables["PET_MASTER_PORT"] = str(_FIRST_RANK_PORT + len(self.slot.earlier_workers))
         variables |= self.folder.variables()
@@ -61,15 +61,15 @@ class WorkerCommand:
         return variables
 
     def _options(self, is_restart: bool) -> list[str]:
-        plan = self.launch.plan
-        options = ["--own-folder", self.folder.path, "--group", plan.id]
-        if not (plan.url and RunUrl.parse(plan.url).invitation):
+        record = self.launch.record
+        options = ["--own-folder", self.folder.path, "--group", record.id]
+        if not (record.url and RunUrl.parse(record.url).invitation):
             options += ["--name", self.slot.name]
-        if not plan.url and plan.packages.is_exact and self.machine.installation.is_as_asked:
+        if not record.url and record.packages.is_exact and self.machine.installation.is_as_asked:
             options.append("--alike")
-        if plan.again and not is_restart:
+        if record.again and not is_restart:
             options.append("--again")
-        if self.starting > 1 and not (is_restart or plan.is_estimate):
+        if self.starting > 1 and not (is_restart or record.is_estimate):
             options.append(f"--starting={self.starting}")
         if self.slot.is_tentative:
             options.append(f"--own-gpu={self.slot.gpus}")
@@ -80,5 +80,5 @@ class WorkerCommand:
         for name in self.slot.earlier_workers:
             options.append(f"--writer-before={self.machine.worker_path(name)}")
         # The launcher notices when its own host fails, so the script may take any silence for an outage.
-        wait_s = plan.wait_s if plan.url else plan.away_s
-        return [*options, *plan.options, f"--wait-s={wait_s}"]
+        wait_s = record.wait_s if record.url else record.away_s
+        return [*options, *record.options, f"--wait-s={wait_s}"]

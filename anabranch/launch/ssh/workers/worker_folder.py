@@ -14,8 +14,8 @@ from anabranch.launch.ssh.inputs import link_check
 from anabranch.launch.ssh.inputs.supply import Manifest, Supply
 from anabranch.launch.ssh.machines import probe
 from anabranch.launch.ssh.machines.machine import Machine
+from anabranch.launch.ssh.packaging import command, variables
 from anabranch.launch.ssh.phrases import option
-from anabranch.launch.ssh.plan import command, variables
 from anabranch.launch.ssh.remote import placing, restart, view
 from anabranch.launch.ssh.remote.overlay import ENVIRONMENT
 
@@ -63,26 +63,26 @@ class WorkerFolder:
         return f"{self._machine.installation.command(view.__name__)} {quote(self.path)} {quote(script)}"
 
     def variables(self) -> dict[str, str]:
-        settings = self._launch.plan.settings
+        settings = self._launch.record.settings
         values = {name: value for name, value in settings.items() if name not in variables.MACHINES_CHOICE}
         return {name: self.mapped(value) for name, value in (values | self._launch.variables()).items()}
 
     def activation(self) -> str:
         """Return the shell code that precedes the script and the setup command."""
-        start = f"{self.project}/{self._launch.plan.subfolder}".removesuffix("/")
+        start = f"{self.project}/{self._launch.record.subfolder}".removesuffix("/")
         lines = [f"cd {quote(start)} || exit 2", f". {quote(f'{self.path}/{ENVIRONMENT}')}/bin/activate"]
-        for name, value in self._launch.plan.settings.items():
+        for name, value in self._launch.record.settings.items():
             if name in variables.MACHINES_CHOICE:
                 lines.append(f'[ -n "${name}" ] || export {name}={quote(value)}')
         # An environment that a wrapper activates by itself has no overlay, so it needs these paths too.
-        paths = [f"{self.project}/{path}".removesuffix("/.") for path in self._launch.plan.packages.paths]
+        paths = [f"{self.project}/{path}".removesuffix("/.") for path in self._launch.record.packages.paths]
         if paths:
             lines.append(f"export PYTHONPATH={quote(':'.join(paths))}${{PYTHONPATH:+:$PYTHONPATH}}")
         return "\n".join(lines)
 
     async def prepare(self) -> None:
         """Give the worker the project as it was when the launch began. A restarted loop keeps its own files."""
-        plan = self._launch.plan
+        record = self._launch.record
         machine = self._machine
         async with machine.folders_lock:
             manifest = await self._supply.manifest_for(machine)
@@ -94,9 +94,9 @@ class WorkerFolder:
                 await machine.call_remote("begin_afresh", restart.__name__, place=self.path, store=machine.store)
                 return
             self._note_placing(manifest)
-            if plan.setup:
-                await self._run_setup(plan.setup)
-                await machine.call_remote("seal", place=self.path, launch=plan.id)
+            if record.setup:
+                await self._run_setup(record.setup)
+                await machine.call_remote("seal", place=self.path, launch=record.id)
 
     async def _fill(self, manifest: Manifest) -> bool:
         """Fill the store and from it the tree, and return whether the folder is new to this launch."""
@@ -119,7 +119,7 @@ class WorkerFolder:
                 self._notify(f"it still has {kept} from an earlier launch. --fresh deletes such files")
             await self._fill_store(manifest, answer)
             placed = await machine.call_remote(
-                "receive", **request, environment=self._environment(), is_complete=not self._launch.plan.setup
+                "receive", **request, environment=self._environment(), is_complete=not self._launch.record.setup
             )
             if placed is not None:
                 self._placing = placed
@@ -133,7 +133,7 @@ class WorkerFolder:
 
     def _environment(self) -> dict[str, Any]:
         """Return the description for `remote/overlay.py`."""
-        packages = self._launch.plan.packages
+        packages = self._launch.record.packages
         return {
             "paths": self._machine.installation.paths,
             "uv": self._machine.installation.uv,
@@ -167,7 +167,7 @@ class WorkerFolder:
         if not manifest.sendable.issuperset(names):
             raise MachineFailed("it asks for a file that this launch does not send")
         if answer["size"] > answer["free"]:
-            raise probe.no_room(self._machine.facts.folder, answer["free"], answer["size"])
+            raise probe.no_room(self._machine.info.folder, answer["free"], answer["size"])
         count = len([name for name in names if not name.startswith(".git/")])
         subject = count_text(count, "file") if count else "the git commit"
         if names:
@@ -178,10 +178,10 @@ class WorkerFolder:
 
     def _note_tree(self) -> None:
         """Without a view, the script sees its tree's own paths, and may store them in its results."""
-        plan = self._launch.plan
-        if self.project.startswith(self.tree) and self.tree not in plan.trees:
-            plan.trees.append(self.tree)
-            self._launch.store_plan()
+        record = self._launch.record
+        if self.project.startswith(self.tree) and self.tree not in record.trees:
+            record.trees.append(self.tree)
+            self._launch.store_record()
 
     def _note_placing(self, manifest: Manifest) -> None:
         if self._placing["has_view"] or not manifest.fields["outside"]:
@@ -195,7 +195,7 @@ class WorkerFolder:
         """Call this once no script of the machine runs any more."""
         was_placed_by_another = not self.project and bool(self._launch.project.outside)  # before `attach`
         has_links = was_placed_by_another or (self._placing["shown"] and not self._placing["has_view"])
-        if has_links and self._machine.shell.is_connected and self.tree in self._launch.plan.trees:
+        if has_links and self._machine.shell.is_connected and self.tree in self._launch.record.trees:
             with suppress(MachineFailed):  # The project's next launch there removes them otherwise.
                 await self._machine.call_remote("remove_links", place=self.path)
 

@@ -93,7 +93,7 @@ class WorkerOutput:
         else:
             outcome = "so it gets no worker"
         remedy = "Install a build of torch that suits this driver and GPU, or update the driver"
-        if "uv.lock" in self._launch.plan.packages.files:
+        if "uv.lock" in self._launch.record.packages.files:
             remedy += ". --extra chooses among the lock's builds, and with `--packages installed` uv chooses one"
         machine.notify(f"{machine.gpu_problem}, {outcome}. {remedy}")
 
@@ -128,11 +128,11 @@ def hints_for(launch: LaunchContext, worker: RemoteWorker, error: list[str]) -> 
         yield "the script has no terminal on a machine, so it can neither ask for input nor stop in a debugger"
     elif worker.inputs.problem:
         yield worker.inputs.problem
-    elif not launch.plan.missing_inputs:
+    elif not launch.record.missing_inputs:
         if Cause.FILE in causes:
             yield from _about_files(launch, worker)
-        if Cause.LOGIN in causes and launch.plan.withheld_logins:
-            yield f"if the script needs your login ({list_some(launch.plan.withheld_logins)}), add --send-logins"
+        if Cause.LOGIN in causes and launch.record.withheld_logins:
+            yield f"if the script needs your login ({list_some(launch.record.withheld_logins)}), add --send-logins"
         if Cause.PACKAGE in causes:
             yield from _about_packages(launch, worker)
 
@@ -149,7 +149,7 @@ def _about_files(launch: LaunchContext, worker: RemoteWorker) -> Iterator[str]:
 
 
 def _about_packages(launch: LaunchContext, worker: RemoteWorker) -> Iterator[str]:
-    packages = launch.plan.packages
+    packages = launch.record.packages
     installation = worker.machine.installation
     if installation.replaced:
         yield (

@@ -27,7 +27,7 @@ class WorkerRoute:
         self.is_delivered = False
         self.problem = ""  # for which the script was stopped, since its machine cannot reach the host
         self._launch = launch
-        self._plan = launch.plan
+        self._record = launch.record
         self._hosting = hosting
         self._machine = machine
         self._worker = worker
@@ -36,14 +36,15 @@ class WorkerRoute:
     @property
     def is_outdated(self) -> bool:
         """Whether the script has the URL of a host that is moving or has moved."""
-        plan = self._plan
-        return plan.is_host_moving or plan.worker_hosts.get(self._worker, plan.host_number) != plan.host_number
+        record = self._record
+        known_host = record.worker_hosts.get(self._worker, record.host_number)
+        return record.is_host_moving or known_host != record.host_number
 
     def begin_start(self) -> None:
         self.is_delivered = False
         self._process.set_dependence(needs_launcher=True)
-        if self._plan.worker_hosts.pop(self._worker, None) is not None:
-            self._launch.store_plan()
+        if self._record.worker_hosts.pop(self._worker, None) is not None:
+            self._launch.store_record()
 
     async def find(self) -> Route:
         with self._machine.activity.doing("waiting", "for the host"):
@@ -62,13 +63,13 @@ class WorkerRoute:
                 raise
             except MachineFailed as error:
                 failures += 1
-                if failures == MAX_RESTARTS or self._worker not in self._plan.worker_hosts:
+                if failures == MAX_RESTARTS or self._worker not in self._record.worker_hosts:
                     self.problem = str(error)
                 else:  # The script has state to lose, and a connection that is just ending can cause any error.
                     await asyncio.sleep(SETTLE_S)
                 continue
             failures = 0
-            while route.host_number == self._plan.host_number:  # noqa: ASYNC110
+            while route.host_number == self._record.host_number:  # noqa: ASYNC110
                 await asyncio.sleep(POLL_INTERVAL_S)
         self._process.stop()
 
@@ -76,17 +77,17 @@ class WorkerRoute:
         """This can be repeated, because the launcher cannot know what has arrived before a connection was lost."""
         machine = self._machine
         self._process.set_dependence(needs_launcher=route.needs_launcher)
-        known_host = self._plan.worker_hosts.get(self._worker)
+        known_host = self._record.worker_hosts.get(self._worker)
         if known_host in (None, route.host_number):
-            self._record(route)
+            self._store_route(route)
             url = await route.url_for(machine, self._worker, may_have_relay=known_host is not None)
             await machine.shell.run(late_url.sending_script(machine.worker_path(self._worker), str(url)))
         elif await survivors.redirect(machine, self._worker, route):
-            self._record(route)
+            self._store_route(route)
         else:
             self._process.stop()
         self.is_delivered = True
 
-    def _record(self, route: Route) -> None:
-        self._plan.worker_hosts[self._worker] = route.host_number
-        self._launch.store_plan()
+    def _store_route(self, route: Route) -> None:
+        self._record.worker_hosts[self._worker] = route.host_number
+        self._launch.store_record()

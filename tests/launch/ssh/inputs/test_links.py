@@ -102,7 +102,7 @@ def test_a_script_may_replace_its_linked_folder_but_not_save_through_anothers_li
 
 def test_results_come_from_behind_a_borrowed_link_and_name_the_users_paths(tmp_path, monkeypatch):
     job = Job(tmp_path, monkeypatch)
-    job.launch.plan.trees = ["/there/files"]
+    job.launch.record.trees = ["/there/files"]
     owner = SavingWorker(job, "gpu1")
     owner.save("base: /there/files/models/base", "linked/adapter.yaml", "own.yaml")
     owner.exit(0)

@@ -11,11 +11,11 @@ from typer.testing import CliRunner
 
 from anabranch.cli import app, approval
 from anabranch.errors import UsageError
-from anabranch.launch.ssh import planning
+from anabranch.launch.ssh import preparation
 from anabranch.launch.ssh.inputs import proposal, settings_text
-from anabranch.launch.ssh.plan import file_choice
-from anabranch.launch.ssh.plan.project_folders import ProjectFolders
-from anabranch.launch.ssh.plan.secret_files import WithheldSecrets
+from anabranch.launch.ssh.packaging import file_choice
+from anabranch.launch.ssh.packaging.project_folders import ProjectFolders
+from anabranch.launch.ssh.packaging.secret_files import WithheldSecrets
 from tests.support.planned_launch import planned, write
 
 PICTURES = "Bilder/größe 1"
@@ -260,7 +260,7 @@ def launch(home, monkeypatch):
         assert str(result.exception) == ("None" if "--dry-run" in options else "planned")
         return result.output, "set/1.png" in files
 
-    monkeypatch.setattr(planning, "begin", begin)
+    monkeypatch.setattr(preparation, "begin", begin)
     return run
 
 

@@ -8,7 +8,7 @@ from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.planning.planner import Planner
 from anabranch.queue.protocol.messages import Capacity, JobRecipe, RangeRequest
 from anabranch.spec import parse_spec
-from anabranch.workers.member.steps.planner import StepPlanner
+from anabranch.workers.member.steps.chooser import StepChooser
 from anabranch.workers.member.steps.step_sizes import StepSizes
 from tests.support.core.bench import Bench
 
@@ -155,7 +155,7 @@ def test_a_worker_makes_the_stride_that_the_host_counts(takes_long_strides, stri
     job = Job()
     job.train()
     status = progress.status(job.state, job.state.job)
-    planner = StepPlanner(None, StepSizes(1, BATCH, 1, BATCH), lambda: status, lambda: 1)
-    planner.takes_long_strides = takes_long_strides
-    assert planner.is_admitted
-    assert planner._next_stride(BATCH)[0] == pytest.approx(stride)
+    chooser = StepChooser(None, StepSizes(1, BATCH, 1, BATCH), lambda: status, lambda: 1)
+    chooser.takes_long_strides = takes_long_strides
+    assert chooser.is_admitted
+    assert chooser._next_stride(BATCH)[0] == pytest.approx(stride)

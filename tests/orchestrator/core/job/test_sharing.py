@@ -11,8 +11,8 @@ from anabranch.orchestrator.core.job import division, progress
 from anabranch.orchestrator.core.state import Member
 from anabranch.orchestrator.core.status.view import view
 from anabranch.queue.protocol.messages import Capacity, JobRecipe, JobStatus
+from anabranch.workers.member.steps.chooser import StepChooser
 from anabranch.workers.member.steps.data_ranges import Items
-from anabranch.workers.member.steps.planner import StepPlanner
 from anabranch.workers.member.steps.step_sizes import StepSizes
 from tests.support.core.job_fleet import Fleet
 
@@ -224,7 +224,7 @@ def test_an_evaluation_that_hangs_holds_up_the_end_only_in_old_journals(monkeypa
 @pytest.mark.parametrize(("steps", "reached"), [(100, 1.4), (409_600, 36)])
 def test_a_slow_worker_counts_the_others_work_only_as_far_as_the_run_may_have_left_it_unannounced(steps, reached):
     status = JobStatus(recipe=JobRecipe(steps=steps, batch=8), done=0.0, incarnations=[1], batches=[1], gains=[96.0])
-    share = StepPlanner(None, StepSizes(1, 8, 1, 8), lambda: status, lambda: 1)
+    share = StepChooser(None, StepSizes(1, 8, 1, 8), lambda: status, lambda: 1)
     for _ in range(3):
         share.end(Items(0, np.arange(1)), None)
     assert share.done / 8 == pytest.approx(reached, abs=0.01)
@@ -239,6 +239,6 @@ def test_whole_batches_count_by_the_noise_that_they_remove(noise, sooner, is_sai
     fleet = Fleet(100, 8)
     for name in "abcd":
         fleet.join(name, least=8, grain=8)
-        fleet.scripts[name].planner.sizes.noise = 8 * noise
+        fleet.scripts[name].chooser.sizes.noise = 8 * noise
     assert fleet.finish() == pytest.approx(sooner, rel=0.06)
     assert sum("hardly help" in said for said in fleet.events("job")) == is_said

@@ -8,7 +8,7 @@ import pytest
 from anabranch.orchestrator.core.instructions import Merge
 from anabranch.orchestrator.core.job import progress, strides
 from anabranch.orchestrator.core.job.earned_stride import LOSS_WINDOW, EarnedStride, LossWatch, Stability
-from anabranch.orchestrator.planning.facts import GradientFacts
+from anabranch.orchestrator.planning.situation import GradientProfile
 from anabranch.orchestrator.planning.stride import discount_of_turns
 from anabranch.queue.protocol.messages import JobReport, Stop
 from tests.support.core.bench import only, told
@@ -67,11 +67,11 @@ def test_steps_on_one_worker_earn_no_stride_for_those_that_join_later():
     [("linear", 1, 1), ("linear", 50, 2), ("normalized", 5, 2.2), ("normalized", 50, 3.8)],
 )
 def test_four_workers_gain_as_much_as_their_optimizer_and_noise_allow(response, noise, gain):
-    assert 4 * discount_of_turns(response, GradientFacts(noise), 4, 4, 8) == pytest.approx(gain, abs=0.06)
+    assert 4 * discount_of_turns(response, GradientProfile(noise), 4, 4, 8) == pytest.approx(gain, abs=0.06)
 
 
 def test_eight_workers_lengthen_the_stride_of_sgd_no_more_than_four():
-    assert 8 * discount_of_turns("linear", GradientFacts(50), 8, 8, 8) == 2
+    assert 8 * discount_of_turns("linear", GradientProfile(50), 8, 8, 8) == 2
 
 
 def test_sgd_earns_a_longer_stride_only_while_a_worker_shows_that_the_model_is_scale_invariant():
@@ -88,7 +88,7 @@ def test_sgd_earns_a_longer_stride_only_while_a_worker_shows_that_the_model_is_s
 
 
 def test_a_scale_invariant_model_earns_no_longer_stride_with_rare_merges():
-    invariant = GradientFacts(50, is_scale_invariant=True)
+    invariant = GradientProfile(50, is_scale_invariant=True)
     assert (
         discount_of_turns("linear", invariant, 4, 4, 8) == discount_of_turns("normalized", invariant, 4, 4, 8) > 0.9
     )

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from anabranch.queue.protocol.messages import JobRecipe, JobStatus, Lease
+from anabranch.workers.member.steps.chooser import StepChooser
 from anabranch.workers.member.steps.data_ranges import DataFeed, JobRequest
-from anabranch.workers.member.steps.planner import StepPlanner
 from anabranch.workers.member.steps.step_sizes import StepSizes
 from tests.support.core.job_fleet import Fleet
 
@@ -74,9 +74,9 @@ def test_the_rest_of_a_departed_worker_gets_a_known_shape_and_a_short_last_batch
     status = JobStatus(recipe=recipe, done=0.0, incarnations=[1], batches=[4], gains=[2.0])
     feed = DataFeed(1, "", 0, SimpleNamespace(lease=bool), lambda: None, JobRequest(recipe, sizes.capacity))
     feed.take([Lease(number=1, epoch=0, range=0, first=0, start=5, stop=24)])
-    planner = StepPlanner(feed, sizes, lambda: status, lambda: 1)
-    planner.is_ragged = lambda position: position == 16
-    steps = [planner.reserve(0) for _ in range(4)]
+    chooser = StepChooser(feed, sizes, lambda: status, lambda: 1)
+    chooser.is_ragged = lambda position: position == 16
+    steps = [chooser.reserve(0) for _ in range(4)]
     assert [(items.indices.size, items.shape) for items in steps] == [(3, 4), (4, 4), (4, 4), (8, 8)]
 
 

@@ -24,11 +24,11 @@ from anabranch._util.values import list_some
 from anabranch._version import OLDEST_PYTHON
 from anabranch.errors import UsageError
 from anabranch.launch.ssh import release
-from anabranch.launch.ssh.plan import requirements
-from anabranch.launch.ssh.plan.local_environment import PythonEnvironment
-from anabranch.launch.ssh.plan.project_folders import ProjectFolders
-from anabranch.launch.ssh.plan.requirements import Requirements, table_of, text_of
-from anabranch.launch.ssh.plan.uv_lock import UvLock
+from anabranch.launch.ssh.packaging import requirements
+from anabranch.launch.ssh.packaging.local_environment import PythonEnvironment
+from anabranch.launch.ssh.packaging.project_folders import ProjectFolders
+from anabranch.launch.ssh.packaging.requirements import Requirements, table_of, text_of
+from anabranch.launch.ssh.packaging.uv_lock import UvLock
 from anabranch.launch.ssh.remote.install import name_of
 from anabranch.launch.ssh.remote.torch_builds import build_of
 

@@ -12,11 +12,11 @@ from pathlib import Path
 
 from anabranch.hook.file_layout import is_within
 from anabranch.hook.file_stamps import is_environment, stamp
-from anabranch.launch.ssh.plan.ignore_rules import IgnoreRules
-from anabranch.launch.ssh.plan.project import Project
-from anabranch.launch.ssh.plan.project_folders import ProjectFolders
-from anabranch.launch.ssh.plan.returned import OURS
-from anabranch.launch.ssh.plan.secret_files import SecretSearch, WithheldSecrets, is_key
+from anabranch.launch.ssh.packaging.ignore_rules import IgnoreRules
+from anabranch.launch.ssh.packaging.project import Project
+from anabranch.launch.ssh.packaging.project_folders import ProjectFolders
+from anabranch.launch.ssh.packaging.returned import OURS
+from anabranch.launch.ssh.packaging.secret_files import SecretSearch, WithheldSecrets, is_key
 from anabranch.launch.ssh.remote.folder import overlaps
 
 _NEVER = {OURS, ".git", ".hg", "__pycache__", "node_modules", ".ipynb_checkpoints", ".DS_Store"}

@@ -11,8 +11,8 @@ from packaging.markers import Marker
 from packaging.utils import canonicalize_name
 
 from anabranch.errors import UsageError
-from anabranch.launch.ssh.plan.local_environment import PythonEnvironment
-from anabranch.launch.ssh.plan.requirements import table_of
+from anabranch.launch.ssh.packaging.local_environment import PythonEnvironment
+from anabranch.launch.ssh.packaging.requirements import table_of
 
 _Dependency = Mapping[str, Any]
 

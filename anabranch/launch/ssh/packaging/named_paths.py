@@ -40,7 +40,7 @@ class Inputs(BaseModel):
     bases: list[str] = []  # folders to which a tool's settings are relative
     contents: dict[str, str] = {}  # what the machines get in place of a tool's settings, which may hold a login
     mentioned: list[str] = []  # all absolute paths as they are written, also those that only the machines have
-    former_trees: list[str] = []  # `LaunchPlan.trees` of the launches that have written its checkpoint
+    former_trees: list[str] = []  # `LaunchRecord.trees` of the launches that have written its checkpoint
     accepted: list[str] = []  # the paths of --ignore, which may differ on the machines
     cut_short: list[str] = Field(default=[], exclude=True)  # files that may name more paths than were read
 

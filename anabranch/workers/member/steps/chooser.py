@@ -24,7 +24,7 @@ MAX_TRIAL_STRIDE = 2.0  # of a larger step in a trial of sizes, if the optimizer
 MAX_OWED = 8  # steps of the recipe that later strides make up for
 
 
-class StepPlanner:
+class StepChooser:
     """Chooses the items of a worker's next step, and estimates the job's progress, in the training thread only."""
 
     def __init__(

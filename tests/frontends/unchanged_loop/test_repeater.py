@@ -262,7 +262,7 @@ def fail(*_, **__):
         "repetition.recorded_calls.RecordedCall._keep",
         "repetition.recorded_calls.RecordedCall.output",
         "repetition.records.CallRecords.confirm",
-        "repetition.replay.inputs_of",
+        "repetition.repeater.inputs_of",
         "evidence.module_checks.ModuleState",
         "evidence.tracing.Tracer.on_call",
         "evidence.examination._are_indices",

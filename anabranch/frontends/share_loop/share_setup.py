@@ -14,7 +14,7 @@ from anabranch.workers.model.tensors import is_sharded
 
 
 @dataclass(frozen=True)
-class LoopPlan:
+class ShareSetup:
     """The validated arguments of `anabranch.share`, which documents most fields."""
 
     model: torch.nn.Module
@@ -57,20 +57,20 @@ def is_function(data: Any) -> bool:
     return callable(data) and not hasattr(data, "__iter__")
 
 
-def script_of(plan: LoopPlan, loader: Any, *, divisible: bool) -> Script:
+def script_of(setup: ShareSetup, loader: Any, *, divisible: bool) -> Script:
     seed = torch.initial_seed()
     return Script(
         loader,
-        plan.steps,
-        min(plan.accumulation, plan.epoch_batches or plan.accumulation),
-        divisible=divisible and not plan.draws,
+        setup.steps,
+        min(setup.accumulation, setup.epoch_batches or setup.accumulation),
+        divisible=divisible and not setup.draws,
         # The gradients of a sharded model bypass the hooks that make up for missing micro-batches.
-        whole_steps=plan.accumulation > 1 and any(map(is_sharded, plan.model.parameters())),
+        whole_steps=setup.accumulation > 1 and any(map(is_sharded, setup.model.parameters())),
         own_data=with_launch_options(own_data=False)["own_data"],
         seed=seed % 2**31,
         is_seeded=seed < 2**32,  # Unless the script sets it, torch draws one of 64 bits.
-        start=plan.start,
+        start=setup.start,
         strict=True,
-        holds={"the loop": project_code(), "the scheduler": plan.schedulers, "the average": plan.averages},
-        draws=plan.data if plan.draws else None,
+        holds={"the loop": project_code(), "the scheduler": setup.schedulers, "the average": setup.averages},
+        draws=setup.data if setup.draws else None,
     )

@@ -14,7 +14,7 @@ from pathlib import Path
 from anabranch._version import VERSION
 from anabranch.errors import UsageError
 from anabranch.launch.ssh import user_state
-from anabranch.launch.ssh.plan import variables
+from anabranch.launch.ssh.packaging import variables
 
 MAX_SEARCHED_BYTES = 1 << 20
 MIN_REMEMBERED_FILES = 20
@@ -144,9 +144,9 @@ class SecretSearch:
         """Return the secret files by their names, each with its variable, or with "" for a key."""
         digest = ""
         if len(files) >= MIN_REMEMBERED_FILES:
-            facts = [VERSION, self._secrets and self._secrets.describe(), folder, "/".join(files)]
+            searched = [VERSION, self._secrets and self._secrets.describe(), folder, "/".join(files)]
             changed_ns = array("q", [status.st_ctime_ns for status in files.values()])
-            digest = hashlib.sha256(ascii(facts).encode() + changed_ns.tobytes()).hexdigest()
+            digest = hashlib.sha256(ascii(searched).encode() + changed_ns.tobytes()).hexdigest()
         found = {} if digest and digest in self._read_earlier() else self._search(folder, files)
         if digest and not found:
             self._clean.add(digest)

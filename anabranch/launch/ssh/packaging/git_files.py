@@ -10,7 +10,7 @@ import subprocess
 from pathlib import Path
 
 from anabranch.errors import UsageError
-from anabranch.launch.ssh.plan.repository import FOLDER, GIT
+from anabranch.launch.ssh.packaging.repository import FOLDER, GIT
 
 
 def _git(root: Path, *words: str, data: bytes = b"", **variables: str) -> bytes | None:

@@ -7,8 +7,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from anabranch.queue.protocol.messages import JobRecipe, JobStatus
+from anabranch.workers.member.steps.chooser import StepChooser
 from anabranch.workers.member.steps.data_ranges import Items
-from anabranch.workers.member.steps.planner import StepPlanner
 from anabranch.workers.member.steps.step_sizes import StepSizes
 from anabranch.workers.member.updates.ledger import Ledger
 
@@ -19,8 +19,8 @@ class Worker:
     def __init__(self, *others):
         self.announce(0, *others)
         feed = SimpleNamespace(deliver=lambda items: None, ledger=Ledger(1))
-        self.planner = StepPlanner(feed, StepSizes(BATCH, BATCH, BATCH, BATCH), lambda: self.status, lambda: OURS)
-        assert self.planner.is_admitted
+        self.chooser = StepChooser(feed, StepSizes(BATCH, BATCH, BATCH, BATCH), lambda: self.status, lambda: OURS)
+        assert self.chooser.is_admitted
 
     def announce(self, steps, *others):
         live = [OURS, *others]
@@ -34,11 +34,11 @@ class Worker:
 
     def begin(self):
         """Return the step at which this one begins, as `HostClient.next_turn` does."""
-        self.planner.begin(Items(0, np.arange(BATCH)))
+        self.chooser.begin(Items(0, np.arange(BATCH)))
         return self.step
 
     def end(self, seconds=1.0):
-        self.planner.end(Items(0, np.arange(BATCH)), seconds)
+        self.chooser.end(Items(0, np.arange(BATCH)), seconds)
 
     def train(self, steps):
         for _ in range(steps):
@@ -47,7 +47,7 @@ class Worker:
 
     @property
     def step(self):
-        return self.planner.done / BATCH
+        return self.chooser.done / BATCH
 
 
 # For each step: its duration (None for skipped positions), and by how many steps an announcement during it trails.

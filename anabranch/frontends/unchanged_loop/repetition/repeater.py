@@ -1,6 +1,6 @@
 """Lets the script pass through another worker's batch almost for free, by repeating this worker's last one.
 
-While the script processes a real batch, `Replay` records the random state and the outputs of the outermost modules.
+While the script processes a real batch, `Repeater` records the random state and the outputs of the outermost modules.
 In a repetition, it restores that state and returns those outputs. The script then computes the same loss again, and
 its counters and schedules advance. Their graphs bypass the modules, so a repeated call skips its backward pass too,
 and any call that has really run gets its own.
@@ -22,7 +22,7 @@ from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass
 from anabranch.frontends.unchanged_loop.patches.eager import outside_graphs
 from anabranch.frontends.unchanged_loop.patches.module_calls import Interceptor, ModuleCalls
 from anabranch.frontends.unchanged_loop.repetition.call_results import CallResult
-from anabranch.frontends.unchanged_loop.repetition.calls import BatchCalls, RealCall, ReplayMode, ScriptCall
+from anabranch.frontends.unchanged_loop.repetition.calls import BatchCalls, CallMode, RealCall, ScriptCall
 from anabranch.frontends.unchanged_loop.repetition.draws import RandomStates
 from anabranch.frontends.unchanged_loop.repetition.recorded_calls import (
     ANCHOR,
@@ -42,15 +42,16 @@ MAX_OTHER_LOSSES = 2  # So many comparisons in a row with another loss are no ch
 
 
 class _RunningCall(NamedTuple):
-    """`real` is None unless the call belongs to a training batch."""
+    """A module call that is in progress. `real` is None unless it belongs to a training batch."""
 
     first_node: int
     real: RealCall | None = None
 
 
-class Replay:
-    """Call `watch`, `record` or `repeat` when the script begins a batch, and `end` before it asks for the next one.
+class Repeater:
+    """Answers a script's module calls in another worker's batch with the recorded outputs of this worker's last one.
 
+    Call `watch`, `record` or `repeat` when the script begins a batch, and `end` before it asks for the next one.
     A call that the record lacks just runs. So does a trained module without gradients, whose output the script
     wants for its own sake, as for an evaluation.
 
@@ -96,7 +97,7 @@ class Replay:
         """Begin a real batch, and keep the last record."""
         self.end()
         if self._examination.is_in_window:
-            self._calls.mode = ReplayMode.WATCHING
+            self._calls.mode = CallMode.WATCHING
             self._modules.search()
 
     def record(self, *, has_own_data: bool = False) -> None:
@@ -104,7 +105,7 @@ class Replay:
         calls = self._calls
         self.watch()
         with self._evidence.guarding("beginning a record"):
-            self._begin(ReplayMode.RECORDING, has_own_data=has_own_data)
+            self._begin(CallMode.RECORDING, has_own_data=has_own_data)
             may_differ = self._other_data.differs or self._other_data.is_probing
             calls.summaries.begin_record()
             calls.records.begin_record(self._draws.state(), keeps_earlier=may_differ)
@@ -125,12 +126,12 @@ class Replay:
         is_due = repetitions <= FIRST_CHECKS or repetitions % CHECK_INTERVAL == 0
         with self._evidence.guarding("beginning a repetition"):
             is_comparable = self._draws.borrow(record.random_state) and record.is_whole
-            self._begin(ReplayMode.REPEATING, has_own_data=has_own_data)
+            self._begin(CallMode.REPEATING, has_own_data=has_own_data)
             self._calls.records.remaining = list(record.calls)
             self._calls.summaries.compares_data = is_comparable
             self._is_checked = is_comparable and is_due
 
-    def _begin(self, mode: ReplayMode, *, has_own_data: bool) -> None:
+    def _begin(self, mode: CallMode, *, has_own_data: bool) -> None:
         other_data = self._other_data
         other_data.begin_batch(has_own_data=has_own_data)
         is_examined = other_data.is_probing or self._examination.is_in_window
@@ -211,7 +212,7 @@ class Replay:
             self._other_data.note_evaluation()
             return running, None
         self.has_answered_last = self.repeated_calls > 0
-        if self._calls.mode is ReplayMode.OFF:
+        if self._calls.mode is CallMode.OFF:
             return running, None
         with self._evidence.guarding(f"repeating `{type(module).__name__}`"):
             inputs = inputs_of(token, module.training, arguments)
@@ -227,9 +228,9 @@ class Replay:
     def _resume(self) -> None:
         calls = self._calls
         self._is_paused = False
-        if calls.mode is ReplayMode.RECORDING and calls.records.last is not None:
+        if calls.mode is CallMode.RECORDING and calls.records.last is not None:
             calls.records.last.is_whole = False
-        if calls.mode is not ReplayMode.OFF and self._examination.is_in_window:
+        if calls.mode is not CallMode.OFF and self._examination.is_in_window:
             self._modules.search()
         self._follow_operations()
 
@@ -245,7 +246,7 @@ class Replay:
 
     def gradients(self, compute: Callable[[], Any], outputs: list[torch.Tensor], inputs: list[torch.Tensor]) -> Any:
         """Answer `torch.autograd.grad`, as for a gradient penalty. A repeated output has no graph to follow."""
-        if self._calls.mode is ReplayMode.OFF or self._modules.is_inside:
+        if self._calls.mode is CallMode.OFF or self._modules.is_inside:
             return compute()
         described = inputs_of(torch.autograd.grad, True, (inputs, {}))
         is_real = not self.repeated_calls or not any(hasattr(leaf, ANCHOR) for leaf in leaves_of(outputs))
@@ -271,14 +272,14 @@ class Replay:
         record = calls.records.last
         calls.passes += 1
         calls.recomputations.end_forward()
-        if record is None or calls.mode not in (ReplayMode.RECORDING, ReplayMode.REPEATING):
+        if record is None or calls.mode not in (CallMode.RECORDING, CallMode.REPEATING):
             return
         with self._evidence.guarding("recording a loss"):
             calls.summaries.before_backward(backward.roots)
-            calls.records.confirm(calls.summaries.reached, is_repetition=calls.mode is ReplayMode.REPEATING)
+            calls.records.confirm(calls.summaries.reached, is_repetition=calls.mode is CallMode.REPEATING)
             if backward.loss is None or calls.passes > 1:
                 return
-            if calls.mode is ReplayMode.RECORDING:
+            if calls.mode is CallMode.RECORDING:
                 record.loss = backward.loss.clone()
             elif self._is_checked and calls.is_on_path and self.repeated_calls and record.loss is not None:
                 self._compare(float(backward.loss), float(record.loss))

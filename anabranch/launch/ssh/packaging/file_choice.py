@@ -12,14 +12,14 @@ from pathlib import Path
 from anabranch.errors import UsageError
 from anabranch.hook.file_layout import is_within
 from anabranch.hook.file_stamps import files_in, stamp
-from anabranch.launch.ssh.plan import command as commands
-from anabranch.launch.ssh.plan import returned
-from anabranch.launch.ssh.plan.ignore_rules import IgnoreRules
-from anabranch.launch.ssh.plan.named_paths import Inputs, is_crowded, topmost
-from anabranch.launch.ssh.plan.project import CODE, MAX_COPIED_FILE_BYTES, Project
-from anabranch.launch.ssh.plan.project_folders import ProjectFolders, contains_home
-from anabranch.launch.ssh.plan.secret_files import WithheldSecrets
-from anabranch.launch.ssh.plan.walk import Walk, WantedPaths
+from anabranch.launch.ssh.packaging import command as commands
+from anabranch.launch.ssh.packaging import returned
+from anabranch.launch.ssh.packaging.ignore_rules import IgnoreRules
+from anabranch.launch.ssh.packaging.named_paths import Inputs, is_crowded, topmost
+from anabranch.launch.ssh.packaging.project import CODE, MAX_COPIED_FILE_BYTES, Project
+from anabranch.launch.ssh.packaging.project_folders import ProjectFolders, contains_home
+from anabranch.launch.ssh.packaging.secret_files import WithheldSecrets
+from anabranch.launch.ssh.packaging.walk import Walk, WantedPaths
 from anabranch.launch.ssh.remote.folder import ancestry, overlaps
 
 MAX_NAMES = 20_000  # of one output folder that is not approved. The check notices a script that needs more.

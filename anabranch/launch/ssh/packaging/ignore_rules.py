@@ -13,8 +13,8 @@ from typing import NamedTuple
 from pathspec import GitIgnoreSpec
 
 from anabranch.errors import UsageError
-from anabranch.launch.ssh.plan import repository
-from anabranch.launch.ssh.plan.repository import Repository
+from anabranch.launch.ssh.packaging import repository
+from anabranch.launch.ssh.packaging.repository import Repository
 
 
 class _RuleFile(NamedTuple):

@@ -40,7 +40,7 @@ class _Record(Protocol):
         """Return whether that was possible."""
 
 
-class StateSnapshot:
+class SavedState:
     """A snapshot of a script's objects before its code runs. `change` names a difference, and `restore` undoes all.
 
     Attributes:

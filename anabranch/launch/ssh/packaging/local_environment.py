@@ -23,7 +23,7 @@ from pydantic import BaseModel
 from anabranch._util.system import IS_WINDOWS, processes
 from anabranch.errors import UsageError
 from anabranch.hook.file_stamps import is_environment
-from anabranch.launch.ssh.plan.project_folders import ProjectFolders
+from anabranch.launch.ssh.packaging.project_folders import ProjectFolders
 from anabranch.launch.ssh.remote import runners
 
 #: Describes an environment. It reads the names of the metadata folders, which takes a twentieth of parsing them.

@@ -9,12 +9,12 @@ from typer.testing import CliRunner
 
 from anabranch.cli import app
 from anabranch.errors import MachineFailed, UsageError
-from anabranch.launch.ssh import planning, release
+from anabranch.launch.ssh import preparation, release
 from anabranch.launch.ssh.connection.address import Address
 from anabranch.launch.ssh.display.screen import LineSplitter
-from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchRecord
 from anabranch.launch.ssh.machines import probe
-from anabranch.launch.ssh.plan import local_environment, variables
+from anabranch.launch.ssh.packaging import local_environment, variables
 from tests.support.local_environments import environment
 
 
@@ -40,7 +40,7 @@ def test_an_address_becomes_the_arguments_of_ssh(text, words):
 
 
 def test_every_machine_gets_its_own_name():
-    names = planning.machines_in(["a.lab.org, me@a.other.org:22", "10.0.0.5,[::1]"])
+    names = preparation.machines_in(["a.lab.org, me@a.other.org:22", "10.0.0.5,[::1]"])
     assert list(names) == ["a", "a-2", "10.0.0.5", "1"]
 
 
@@ -86,8 +86,8 @@ def begin(root, monkeypatch):
     records = []
 
     def begin(*, ends_as="", ignored=(), **more):
-        plan = LaunchPlan(**{"command": ["python", "train.py"], "machines": {"a": "a"}} | more)
-        records.append(record := planning.begin(root, plan, lambda _: None, ignored=ignored))
+        plan = LaunchRecord(**{"command": ["python", "train.py"], "machines": {"a": "a"}} | more)
+        records.append(record := preparation.begin(root, plan, lambda _: None, ignored=ignored))
         if ends_as:
             plan.state = ends_as
             record.store(plan)
@@ -112,7 +112,7 @@ def test_an_interrupted_launch_of_format_1_is_continued(root, begin):
         json.dumps({name: json.loads(files.read_text())[name] for name in ("files", "folders", "copied")})
     )
     assert begin(chooses_host=True) == (1, 1)
-    assert LaunchFolder.all_in(root)[0].plan().key == stored["key"]
+    assert LaunchFolder.all_in(root)[0].record().key == stored["key"]
 
 
 def test_a_variable_that_the_script_reads_needs_a_decision(root, begin, monkeypatch):

@@ -13,9 +13,9 @@ from pydantic import BaseModel
 from anabranch._util.values import count_text, list_some, size_text
 from anabranch.hook.file_layout import is_within
 from anabranch.hook.startup.sitecustomize import SETTINGS
-from anabranch.launch.ssh.plan import git_files, repository, variables
-from anabranch.launch.ssh.plan.named_paths import Inputs
-from anabranch.launch.ssh.plan.returned import OURS as OURS
+from anabranch.launch.ssh.packaging import git_files, repository, variables
+from anabranch.launch.ssh.packaging.named_paths import Inputs
+from anabranch.launch.ssh.packaging.returned import OURS as OURS
 from anabranch.launch.ssh.remote.folder import ancestry
 
 MAX_COPIED_FILE_BYTES = 1 << 20

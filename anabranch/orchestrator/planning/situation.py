@@ -18,8 +18,8 @@ DivisionMode = Literal["slices", "turns", "parts"]
 
 
 @dataclass(frozen=True)
-class GradientFacts:
-    """What limits a stride. `Capacity` has the workers' reports of it."""
+class GradientProfile:
+    """The measured properties of a job's gradients that limit its stride. `Capacity` has the workers' reports."""
 
     noise: float | None = None  # the ratio of noise to signal in the squared gradient of the script's step
     is_settled: bool = True  # The first measurements understate the noise.
@@ -31,8 +31,8 @@ class GradientFacts:
 
 
 @dataclass(frozen=True)
-class TrainingFacts:
-    """The script, and what the user's settings allow."""
+class TrainingProfile:
+    """What the planner knows about the script's training, and what the user's settings allow."""
 
     recipe: JobRecipe
     steps: int  # of the whole job; a cautious estimate for an unchanged loop
@@ -42,7 +42,7 @@ class TrainingFacts:
     has_paused: bool = False  # Until then, `pause_batches` is a guess.
     divided_evaluation: float = 0.0  # the share of an evaluation that the workers can divide
     can_run_ahead: bool = False  # whether a loop's workers can train on while a slower one evaluates
-    gradients: GradientFacts = field(default_factory=GradientFacts)
+    gradients: GradientProfile = field(default_factory=GradientProfile)
     fixed_inner_steps: int = 0
     min_inner_steps: int = 1
     allows_spares: bool = True
@@ -61,7 +61,7 @@ class TrainingFacts:
 
 
 @dataclass(frozen=True)
-class WorkerFacts:
+class WorkerProfile:
     batch_s: float
     least: int  # the fewest items that it can train at once,
     most: int  # the most,
@@ -81,8 +81,8 @@ class WorkerFacts:
 
 
 @dataclass(frozen=True)
-class NetworkFacts:
-    """The times are those of the whole model."""
+class NetworkProfile:
+    """The measured times for transferring and merging the whole model, as the planner sees them."""
 
     host_link_s: float = 0.0  # in which one update crosses the host's link
     merge_s: float = 0.0  # of the host's work and the round trips
@@ -93,9 +93,9 @@ class NetworkFacts:
 
 @dataclass(frozen=True)
 class Situation:
-    """`slowdowns` has the ratio of the measured time to the predicted one, by the number of training workers."""
+    """All inputs of the planner. `slowdowns` has the measured time over the predicted one, by the worker count."""
 
-    job: TrainingFacts
-    workers: Mapping[int, WorkerFacts]
-    network: NetworkFacts = field(default_factory=NetworkFacts)
+    job: TrainingProfile
+    workers: Mapping[int, WorkerProfile]
+    network: NetworkProfile = field(default_factory=NetworkProfile)
     slowdowns: Mapping[int, float] = field(default_factory=dict)

@@ -7,8 +7,8 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from anabranch.launch.ssh.plan import repository
-from anabranch.launch.ssh.plan.repository import Repository
+from anabranch.launch.ssh.packaging import repository
+from anabranch.launch.ssh.packaging.repository import Repository
 
 
 @dataclass(frozen=True)

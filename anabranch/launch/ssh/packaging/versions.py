@@ -15,8 +15,8 @@ from anabranch._util.compat import tomllib
 from anabranch._version import OLDEST_PYTHON, OLDEST_TORCH
 from anabranch.errors import UsageError
 from anabranch.frontends.trainers.supported import SUPPORTED
-from anabranch.launch.ssh.plan.local_environment import PythonEnvironment
-from anabranch.launch.ssh.plan.packages import Packages
+from anabranch.launch.ssh.packaging.local_environment import PythonEnvironment
+from anabranch.launch.ssh.packaging.packages import Packages
 
 Floors = Mapping[str, tuple[int, int]]  # the oldest usable release of each package
 

@@ -14,9 +14,8 @@ from anabranch.hook.file_stamps import stamp
 from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.ssh import release, succession
 from anabranch.launch.ssh.connection.address import LOCAL, Address
-from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchPlan
-from anabranch.launch.ssh.phrases import option
-from anabranch.launch.ssh.plan import (
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchRecord
+from anabranch.launch.ssh.packaging import (
     command,
     file_choice,
     local_environment,
@@ -28,10 +27,11 @@ from anabranch.launch.ssh.plan import (
     variables,
     versions,
 )
-from anabranch.launch.ssh.plan.local_environment import PythonEnvironment
-from anabranch.launch.ssh.plan.named_paths import Inputs
-from anabranch.launch.ssh.plan.project_folders import ProjectFolders
-from anabranch.launch.ssh.plan.secret_files import WithheldSecrets
+from anabranch.launch.ssh.packaging.local_environment import PythonEnvironment
+from anabranch.launch.ssh.packaging.named_paths import Inputs
+from anabranch.launch.ssh.packaging.project_folders import ProjectFolders
+from anabranch.launch.ssh.packaging.secret_files import WithheldSecrets
+from anabranch.launch.ssh.phrases import option
 
 
 def machines_in(texts: Iterable[str], known: Mapping[str, str] | None = None) -> dict[str, str]:
@@ -64,14 +64,14 @@ def locate(start: Path, *, is_only_this_folder: bool) -> ProjectFolders:
     if is_only_this_folder:
         return ProjectFolders(start)
     newest = LaunchFolder.all_in(start)[:1]
-    if any(launch_folder.plan().state in ("training", "collecting") for launch_folder in newest):
+    if any(launch_folder.record().state in ("training", "collecting") for launch_folder in newest):
         return ProjectFolders(start)
     return project_folders.around(start)
 
 
 def begin(
     root: Path,
-    plan: LaunchPlan,
+    record: LaunchRecord,
     notify: Callable[[str], None],
     *,
     sent: Sequence[str] = (),
@@ -80,93 +80,93 @@ def begin(
     sends_logins: bool = False,
     inputs: Inputs | None = None,
 ) -> LaunchFolder:
-    """Complete the plan, store it in a launch's folder, and return that folder, locked.
+    """Complete the record, store it in a launch's folder, and return that folder, locked.
 
     This chooses the variables, the packages and the files, and tells the user what stays behind. It contacts no
-    machine. `sent` and `ignored` are the values of --send and --ignore. Paths are relative to the plan's subfolder.
+    machine. `sent` and `ignored` are the values of --send and --ignore. Paths are relative to the record's subfolder.
     """
-    folders = ProjectFolders(root, plan.subfolder)
-    assigned, secrets = _choose_variables(folders, plan, sends_logins=sends_logins)
+    folders = ProjectFolders(root, record.subfolder)
+    assigned, secrets = _choose_variables(folders, record, sends_logins=sends_logins)
     is_remote = secrets is not None
-    local_env = local_environment.find(folders, plan.command, assigned)
-    plan.command[0] = local_environment.portable_program(plan.command[0], local_env.python)
-    installs = is_remote and not (plan.python or plan.conda)
+    local_env = local_environment.find(folders, record.command, assigned)
+    record.command[0] = local_environment.portable_program(record.command[0], local_env.python)
+    installs = is_remote and not (record.python or record.conda)
     package_options = package_options or packages.PackageOptions()
-    plan.packages = packages.choose(
-        root, local_env, package_options, notify, installs=installs, subfolder=plan.subfolder
+    record.packages = packages.choose(
+        root, local_env, package_options, notify, installs=installs, subfolder=record.subfolder
     )
     if secrets is not None:
-        _check_lists(plan.packages, secrets)
-    files = _choose_files(folders, plan, assigned, sent, secrets, inputs)
-    plan.sent_paths = [str(folders.absolute(path)) for path in sent]
-    decided = {*plan.variables, *plan.settings, *ignored}
-    plan.unsent_variables = [name for name in variables.scripts_own(os.environ) if is_remote and name not in decided]
-    plan.packages.floors = versions.floors_for(_trainers(folders, plan, files), plan.setup)
-    _check_versions(plan, local_env, installs=installs, is_asked_for=package_options.file == packages.INSTALLED)
+        _check_lists(record.packages, secrets)
+    files = _choose_files(folders, record, assigned, sent, secrets, inputs)
+    record.sent_paths = [str(folders.absolute(path)) for path in sent]
+    decided = {*record.variables, *record.settings, *ignored}
+    record.unsent_variables = [key for key in variables.scripts_own(os.environ) if is_remote and key not in decided]
+    record.packages.floors = versions.floors_for(_trainers(folders, record, files), record.setup)
+    _check_versions(record, local_env, installs=installs, is_asked_for=package_options.file == packages.INSTALLED)
     with locks.held(RunDirectory(root / project.OURS).path / "lock"):  # Two launches must not choose one place.
-        launch_folder, is_new = succession.choose_folder(root, plan, files, notify)
+        launch_folder, is_new = succession.choose_folder(root, record, files, notify)
         if is_new:
-            _fill(launch_folder, plan, files, local_env, sent, ignored)
-        plan.release = release.pack(launch_folder.archive)  # It may be newer than the interrupted launch's.
+            _fill(launch_folder, record, files, local_env, sent, ignored)
+        record.release = release.pack(launch_folder.archive)  # It may be newer than the interrupted launch's.
         launch_folder.remove("requests")
-        (launch_folder.path / "began").write_text(plan.id)
-        plan.began_ns = stamp((launch_folder.path / "began").stat())[-1]
-        launch_folder.store(plan)
+        (launch_folder.path / "began").write_text(record.id)
+        record.began_ns = stamp((launch_folder.path / "began").stat())[-1]
+        launch_folder.store(record)
     for line in files.summary():
         notify(line)
     if is_remote:
-        for line in _notes(launch_folder, plan, files):
+        for line in _notes(launch_folder, record, files):
             notify(line)
     return launch_folder
 
 
 def preview(
-    root: Path, plan: LaunchPlan, *, sent: Sequence[str], sends_logins: bool, inputs: Inputs
+    root: Path, record: LaunchRecord, *, sent: Sequence[str], sends_logins: bool, inputs: Inputs
 ) -> project.Project:
     """Choose the variables and files as `begin` does, but run and store nothing."""
-    folders = ProjectFolders(root, plan.subfolder)
-    assigned, secrets = _choose_variables(folders, plan, sends_logins=sends_logins)
-    return _choose_files(folders, plan, assigned, sent, secrets, inputs)
+    folders = ProjectFolders(root, record.subfolder)
+    assigned, secrets = _choose_variables(folders, record, sends_logins=sends_logins)
+    return _choose_files(folders, record, assigned, sent, secrets, inputs)
 
 
-def choose_only_packages(start: Path, plan: LaunchPlan, notify: Callable[[str], None]) -> None:
+def choose_only_packages(start: Path, record: LaunchRecord, notify: Callable[[str], None]) -> None:
     """Choose the packages as `begin` does by default, for a command of our own that needs no file of the project."""
     folders = project_folders.around(start)
-    local_env = local_environment.find(folders, plan.command, {})
-    installs = set(plan.machines.values()) != {LOCAL} and not plan.python
-    plan.packages = packages.choose(
+    local_env = local_environment.find(folders, record.command, {})
+    installs = set(record.machines.values()) != {LOCAL} and not record.python
+    record.packages = packages.choose(
         folders.root, local_env, packages.PackageOptions(), notify, installs=installs, subfolder=folders.subfolder
     )
-    _check_lists(plan.packages, WithheldSecrets.of_this_machine(start, {}, set()))
-    plan.packages.floors = versions.floors_for((), "")
-    _check_versions(plan, local_env, installs=installs, is_asked_for=False)
+    _check_lists(record.packages, WithheldSecrets.of_this_machine(start, {}, set()))
+    record.packages.floors = versions.floors_for((), "")
+    _check_versions(record, local_env, installs=installs, is_asked_for=False)
 
 
 def _choose_variables(
-    folders: ProjectFolders, plan: LaunchPlan, *, sends_logins: bool
+    folders: ProjectFolders, record: LaunchRecord, *, sends_logins: bool
 ) -> tuple[dict[str, str], WithheldSecrets | None]:
     """Return the variables that the command sets for itself, and the secrets that must stay here."""
-    if plan.subfolder:  # The shell may have reached it by a link, and `$PWD` then does not begin with the project.
+    if record.subfolder:  # The shell may have reached it by a link, and `$PWD` then does not begin with the project.
         names = command.names_of(folders.start)
-        plan.command = [command.mapped(word, names, str(folders.start)) for word in plan.command]
-    assigned, plan.command = command.split_variables(plan.command)
-    plan.variables |= variables.assigned(assigned)
-    if set(plan.machines.values()) == {LOCAL}:  # On this machine, the script has all of them anyway.
+        record.command = [command.mapped(word, names, str(folders.start)) for word in record.command]
+    assigned, record.command = command.split_variables(record.command)
+    record.variables |= variables.assigned(assigned)
+    if set(record.machines.values()) == {LOCAL}:  # On this machine, the script has all of them anyway.
         return assigned, None
-    _add_services(folders.start, plan, sends_logins=sends_logins)
-    return assigned, WithheldSecrets.of_this_machine(folders.start, assigned, _passed_values(plan))
+    _add_services(folders.start, record, sends_logins=sends_logins)
+    return assigned, WithheldSecrets.of_this_machine(folders.start, assigned, _passed_values(record))
 
 
 def _choose_files(
     folders: ProjectFolders,
-    plan: LaunchPlan,
+    record: LaunchRecord,
     assigned: Mapping[str, str],
     sent: Sequence[str],
     secrets: WithheldSecrets | None,
     inputs: Inputs | None,
 ) -> project.Project:
-    words = [*plan.command, *(f"--{name}={value}" for name, value in _paths(assigned))]
-    return file_choice.choose(folders.root, words, sent, subfolder=plan.subfolder, secrets=secrets, inputs=inputs)
+    words = [*record.command, *(f"--{name}={value}" for name, value in _paths(assigned))]
+    return file_choice.choose(folders.root, words, sent, subfolder=record.subfolder, secrets=secrets, inputs=inputs)
 
 
 def _paths(assigned: Mapping[str, str]) -> list[tuple[str, str]]:
@@ -174,12 +174,12 @@ def _paths(assigned: Mapping[str, str]) -> list[tuple[str, str]]:
     return [(name, value) for name, value in assigned.items() if not re.search("PATH$|HOME$|CACHE|TMP", name)]
 
 
-def _trainers(folders: ProjectFolders, plan: LaunchPlan, files: project.Project) -> set[str]:
-    if any(option.startswith("--loss=") for option in plan.options):  # The script has a loop of its own.
+def _trainers(folders: ProjectFolders, record: LaunchRecord, files: project.Project) -> set[str]:
+    if any(option.startswith("--loss=") for option in record.options):  # The script has a loop of its own.
         return set()
-    text = local_environment.wrapper_text(folders.start, plan.command)
+    text = local_environment.wrapper_text(folders.start, record.command)
     text = command.mapped(text, files.root_names, os.path.relpath(folders.root, folders.start))
-    import_folders = [folders.root / path for path in (".", *plan.packages.paths)]
+    import_folders = [folders.root / path for path in (".", *record.packages.paths)]
     unread = {*files.links, *files.placeholders}
     settings = [
         folders.root / name for name in files.files if name.endswith((".yaml", ".yml")) and name not in unread
@@ -187,19 +187,21 @@ def _trainers(folders: ProjectFolders, plan: LaunchPlan, files: project.Project)
     return used_trainers.find(text, folders.start, import_folders, settings)
 
 
-def _check_versions(plan: LaunchPlan, local_env: PythonEnvironment, *, installs: bool, is_asked_for: bool) -> None:
+def _check_versions(
+    record: LaunchRecord, local_env: PythonEnvironment, *, installs: bool, is_asked_for: bool
+) -> None:
     """A machine checks an environment that the user names. `is_asked_for` is `--packages installed`."""
-    trains_here = LOCAL in plan.machines.values()
-    if trains_here or plan.packages.follows_local:
+    trains_here = LOCAL in record.machines.values()
+    if trains_here or record.packages.follows_local:
         allows_newer_python = is_asked_for and not trains_here
-        versions.check_environment(local_env, plan.packages.floors, allows_newer_python=allows_newer_python)
-    if installs and not plan.packages.follows_local:
-        versions.check_lists(plan.packages)
+        versions.check_environment(local_env, record.packages.floors, allows_newer_python=allows_newer_python)
+    if installs and not record.packages.follows_local:
+        versions.check_lists(record.packages)
 
 
-def _passed_values(plan: LaunchPlan) -> set[str]:
-    values = {variables.value_of(name) if stored is None else stored for name, stored in plan.variables.items()}
-    return {value for value in (*values, *plan.settings.values()) if value}
+def _passed_values(record: LaunchRecord) -> set[str]:
+    values = {variables.value_of(name) if stored is None else stored for name, stored in record.variables.items()}
+    return {value for value in (*values, *record.settings.values()) if value}
 
 
 def _check_lists(chosen: packages.Packages, secrets: WithheldSecrets) -> None:
@@ -212,29 +214,29 @@ def _check_lists(chosen: packages.Packages, secrets: WithheldSecrets) -> None:
         )
 
 
-def _add_services(start: Path, plan: LaunchPlan, *, sends_logins: bool) -> None:
+def _add_services(start: Path, record: LaunchRecord, *, sends_logins: bool) -> None:
     """Pass on the settings of Hugging Face and the trackers, and their logins only on request."""
-    plan.settings = {
-        name: value for name, value in variables.service_settings(start).items() if name not in plan.variables
+    record.settings = {
+        name: value for name, value in variables.service_settings(start).items() if name not in record.variables
     }
-    logins = [name for name in variables.service_logins() if name not in plan.variables]
+    logins = [name for name in variables.service_logins() if name not in record.variables]
     if sends_logins:
-        plan.variables |= dict.fromkeys(logins)
+        record.variables |= dict.fromkeys(logins)
     else:
-        plan.withheld_logins = logins
+        record.withheld_logins = logins
 
 
-def _notes(launch_folder: LaunchFolder, plan: LaunchPlan, files: project.Project) -> list[str]:
+def _notes(launch_folder: LaunchFolder, record: LaunchRecord, files: project.Project) -> list[str]:
     """Say what the script has here but not on the machines."""
     notes = []
-    if plan.settings:
-        notes.append(f"passing on {list_some(sorted(plan.settings), 8)}")
-    if plan.withheld_logins:
-        notes.append(f"your logins stay here ({list_some(plan.withheld_logins)}). --send-logins passes them on")
-    if plan.packages.local_only:
-        notes.append(f"left out because only this machine has them: {list_some(plan.packages.local_only)}")
-    start = launch_folder.root / plan.subfolder
-    wrapper = local_environment.wrapper_text(start, plan.command)
+    if record.settings:
+        notes.append(f"passing on {list_some(sorted(record.settings), 8)}")
+    if record.withheld_logins:
+        notes.append(f"your logins stay here ({list_some(record.withheld_logins)}). --send-logins passes them on")
+    if record.packages.local_only:
+        notes.append(f"left out because only this machine has them: {list_some(record.packages.local_only)}")
+    start = launch_folder.root / record.subfolder
+    wrapper = local_environment.wrapper_text(start, record.command)
     environments = local_environment.environments_in(start, wrapper)
     outside = [folder for folder in environments if not folder.is_relative_to(launch_folder.root)]
     if outside:
@@ -245,7 +247,7 @@ def _notes(launch_folder: LaunchFolder, plan: LaunchPlan, files: project.Project
     configuration = variables.hub_folder(os.environ) / "accelerate" / "default_config.yaml"
     if re.search("accelerate[ -]launch", wrapper) and "config_file" not in wrapper and configuration.exists():
         notes.append(f"{configuration} stays here. If you need it, copy it into the project, and pass --config_file")
-    if files.outside_outputs and not plan.at_end:  # That option brings a copy of them back.
+    if files.outside_outputs and not record.at_end:  # That option brings a copy of them back.
         notes.append(
             f"what the script writes to {list_some(files.outside_outputs)} stays on the machines. Only files in "
             "the project and in approved paths come back"
@@ -255,7 +257,7 @@ def _notes(launch_folder: LaunchFolder, plan: LaunchPlan, files: project.Project
 
 def _fill(
     launch_folder: LaunchFolder,
-    plan: LaunchPlan,
+    record: LaunchRecord,
     files: project.Project,
     local_env: PythonEnvironment,
     sent: Sequence[str],
@@ -270,14 +272,14 @@ def _fill(
     try:
         launch_folder.snapshot.mkdir(parents=True)
         files.take_snapshot(launch_folder.root, launch_folder.snapshot)
-        if set(plan.machines.values()) != {LOCAL}:
+        if set(record.machines.values()) != {LOCAL}:
             texts = files.texts(launch_folder.snapshot, ".py", ".sh", ".yaml", ".yml", ".toml", ".json", "Makefile")
             files.names_its_root = any(name in text for _, text in texts for name in files.root_names)
-            decided = {*plan.variables, *plan.settings, *plan.withheld_logins, *ignored}
+            decided = {*record.variables, *record.settings, *record.withheld_logins, *ignored}
             _check_variables(files.variables_read(launch_folder.snapshot, os.environ), decided)
-            if not plan.setup:
-                packages.check_local_only(plan.packages, local_env, is_imported)
-        folders = ProjectFolders(launch_folder.root, plan.subfolder)
+            if not record.setup:
+                packages.check_local_only(record.packages, local_env, is_imported)
+        folders = ProjectFolders(launch_folder.root, record.subfolder)
         has_history = folders.root / repository.FOLDER in map(folders.absolute, sent)
         files.add_repository(launch_folder.root, launch_folder.snapshot, has_history=has_history)
         launch_folder.store(files)
