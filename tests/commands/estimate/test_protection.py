@@ -194,8 +194,8 @@ def test_an_interrupted_launch_continues_after_an_estimate(project):
     assert not newest_launch(project)
     first = planned(project)
     assert first.folder.path.name == "1"
-    first.folder.store(first.plan.model_copy(update={"state": "training"}))
+    first.folder.store(first.record.model_copy(update={"state": "training"}))
     before = contents(first.folder.path)
-    assert planned(project, options=["--estimate"]).plan.place != first.plan.place
+    assert planned(project, options=["--estimate"]).record.place != first.record.place
     assert contents(first.folder.path) == before
-    assert planned(project).plan.id == first.plan.id
+    assert planned(project).record.id == first.record.id
