@@ -382,6 +382,7 @@ STORIES = {
     name_of(one): one for one in DOCUMENTS if any(not line.startswith(tuple(NOT_RUN)) for line in lines_of(one))
 }
 del STORIES["join.md"]  # test_quick_start.py types it
+del STORIES["troubleshooting.md"]  # the same
 del STORIES["windows.md"]  # tests/wine/ types it, and join.md has the same host for other machines
 del STORIES["qlora.md"]  # test_qlora.py types it
 

@@ -1,4 +1,4 @@
-"""The two guides for beginners, typed into an environment that has Anabranch from a wheel, not from this checkout."""
+"""The guides for beginners, typed into an environment that has Anabranch from a wheel, not from this checkout."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.wait import wait_until_sync
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 
-TOOL_INSTALL, OVER_SSH, _, LOCALLY, LISTING, KEEPING, VENV, INSTALL, PATH = lines_of(
+TOOL_INSTALL, LOCALLY, _RENTED, _DELETE_DATA, OVER_SSH, _PER_GPU, LISTING, KEEPING, VENV, INSTALL, PATH = lines_of(
     ROOT / "docs/guides/quick-start.md"
 )
 
@@ -73,5 +73,25 @@ def test_pip_keeps_the_users_versions_and_an_own_host_trains_two_experiments(ter
     assert "runs/mine/jobs/1" in terminals.run(jobs)
     terminals.run(export_first)
     assert np.array_equal(terminals.weights("first-weights"), first)
+    host.send_signal(signal.SIGINT)
+    assert host.wait(LONG_S) == 0
+
+
+@pytest.mark.release
+def test_a_launched_script_can_be_debugged_as_the_troubleshooting_guide_says(terminals):
+    locally, up, launch = lines_of(ROOT / "docs/guides/troubleshooting.md")
+    script = (ROOT / "examples/train.py").read_text().replace("default=16_000", "default=512")
+    (terminals.folder / "train.py").write_text(script)
+    assert "the script has written runs/sorter/" in terminals.run(locally)
+
+    (terminals.folder / "train.py").write_text(
+        script.replace("    trainer.save", "    breakpoint()\n    trainer.save")
+    )
+    (terminals.folder / "typed.txt").write_text("p 'step', trainer.state.global_step\ncontinue\n")
+    host, log = terminals.start(up)
+    wait_until_sync(lambda: "join with:" in log.read_text(), "the host prints its join command", LONG_S)
+    said = terminals.run(f"{launch} <typed.txt")
+    assert "joined the run" in said
+    assert "(Pdb) ('step', 64)" in said
     host.send_signal(signal.SIGINT)
     assert host.wait(LONG_S) == 0

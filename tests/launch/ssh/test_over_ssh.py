@@ -7,6 +7,7 @@ import re
 import shutil
 import signal
 import sys
+from functools import partial
 
 import psutil
 import pytest
@@ -345,6 +346,20 @@ def test_the_only_machine_of_a_detached_job_is_replaced_as_the_guide_says(laptop
     laptop.type(DELETE_DATA).ends()
     assert not copies()
     laptop.no_process_is_left()
+
+
+@pytest.mark.release
+def test_the_quick_start_trains_on_a_rented_machine_and_deletes_the_project_there(laptop):
+    _install, _locally, rented, delete_data, *_ = lines_of(ROOT / "docs/guides/quick-start.md")
+    (laptop.project / "examples").mkdir()
+    (laptop.project / "train.py").rename(laptop.project / "examples/train.py")
+    laptop.pace.touch()
+    assert "the script has written" in laptop.type(rented).ends()
+    laptop.result()
+    copies = partial(laptop.machines.home("gpu1").glob, ".anabranch/projects/**/examples/train.py")
+    assert list(copies())
+    laptop.type(delete_data).ends()
+    assert not list(copies())
 
 
 ENDS_AT_AN_EQUAL_LOSS = """
