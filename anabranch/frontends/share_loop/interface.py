@@ -27,10 +27,10 @@ class Loop(ABC):
         total_steps: The job's length in optimizer steps.
     """
 
-    def __init__(self, setup: ShareSetup) -> None:
-        self._setup = setup
-        self.step = setup.start
-        self.total_steps = setup.steps
+    def __init__(self, plan: ShareSetup) -> None:  # The argument's name is released.
+        self._setup = plan
+        self.step = plan.start
+        self.total_steps = plan.steps
         self._has_begun = False
         self._iterator: Callable[[], object] = lambda: None  # returns the script's iterator of batches
         self._has_batches = False  # The current epoch or step has not been asked for them yet.
