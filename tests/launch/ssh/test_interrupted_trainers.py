@@ -11,11 +11,13 @@ import shutil
 import signal
 import subprocess
 import sys
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 import torch
 
+from anabranch.launch.ssh.launch_folder import LaunchFolder
 from tests.support.network.lost_machines import WAYS, await_copy, lose
 from tests.support.training import hub_stand_in
 
@@ -97,25 +99,33 @@ class InterruptedJob:
         reached = lambda: max(at for name in WAYS for _, at in [(0, 0), *self.steps_on(name)])  # noqa: E731
         self.launch.until(lambda: reached() >= step, f"the job reaches step {step}")
 
-    def _await_new_script(self, machine):
-        earlier = {process for process, _ in self.steps_on(machine)}
-        self.launch.until(lambda: {process for process, _ in self.steps_on(machine)} - earlier, f"{machine} trains")
+    @contextmanager
+    def _awaiting_new_scripts(self, *machines):
+        earlier = {process for machine in machines for process, _ in self.steps_on(machine)}
+        yield
+
+        def has_new_script(machine):
+            return any(process not in earlier for process, _ in self.steps_on(machine))
+
+        self.launch.until(lambda: all(map(has_new_script, machines)), f"new scripts train on {machines}")
 
     def press_ctrl_c(self):
+        # Before the launcher has seen any progress, the same command starts a new job with its own run in MLflow.
+        folder = LaunchFolder(self.laptop.project / ".anabranch/1")
+        self.launch.until(lambda: folder.record().can_continue, "the job can be continued")
         self.launch.process.send_signal(signal.SIGINT)
         self.earlier_output += self.launch.ends(130)
-        self.start()
-        for machine in self._machines.split(","):
-            self._await_new_script(machine)
+        with self._awaiting_new_scripts(*self._machines.split(",")):
+            self.start()
 
     def kill_the_script(self):
-        self.laptop.scripts("gpu1")[0].kill()
-        self._await_new_script("gpu1")
+        with self._awaiting_new_scripts("gpu1"):
+            self.laptop.scripts("gpu1")[0].kill()
 
     def add_a_machine(self):
         self._machines = "gpu1,gpu2"
-        self.laptop.anabranch("attach", "--add", "gpu2", "--trust").ends()
-        self._await_new_script("gpu2")
+        with self._awaiting_new_scripts("gpu2"):
+            self.laptop.anabranch("attach", "--add", "gpu2", "--trust").ends()
 
 
 @pytest.fixture
