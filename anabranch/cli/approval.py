@@ -163,9 +163,8 @@ def _private_inputs(launch_folder: LaunchFolder) -> dict[str, list[object]]:
         elif name in project.inputs.variables:
             subjects[f"the variable {name}={value}"] = [name, value]
     if set(record.machines.values()) == {LOCAL}:
-        subjects["any secrets within its files, for which a launch on this machine alone does not search"] = [
-            record.id
-        ]
+        unsearched = "any secrets within its files, for which a launch on this machine alone does not search"
+        subjects[unsearched] = [record.id]
     return subjects
 
 
