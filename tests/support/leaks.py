@@ -31,6 +31,12 @@ def _torch() -> Look:
     }
 
 
+def _compiler() -> Look:
+    """A stance of `force_eager` that stays would keep later tests from compiling anything."""
+    stance = getattr(sys.modules.get("torch._dynamo.eval_frame"), "_stance", None)
+    return {"the compiler's stance": "default" if stance is None else stance.stance}
+
+
 def _transformers() -> Look:
     model: Any = sys.modules.get("transformers.modeling_utils")
     if not hasattr(model, "PreTrainedModel"):
@@ -70,7 +76,7 @@ def look() -> Look:
         "sys.argv": list(sys.argv),
         "fault points": dict(faults._armed),
     }
-    parts: tuple[Callable[[], Look], ...] = (_torch, _transformers, _loggers, _signals, _cores)
+    parts: tuple[Callable[[], Look], ...] = (_torch, _compiler, _transformers, _loggers, _signals, _cores)
     return {**environment, **own, **{name: value for part in parts for name, value in part().items()}}
 
 

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import re
+import threading
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import ExitStack, contextmanager
 from importlib import import_module
-from typing import Any
 
 import torch
 
 from anabranch.errors import UsageError
 
 FSDP2_TORCH = (2, 6)  # the first release in which `fully_shard` and `DTensor` are public
+
+_lock = threading.Lock()
+_setting = ExitStack()
+_suspensions = 0  # the open contexts of `without_compilation`
 
 
 def has_torch(version: tuple[int, int]) -> bool:
@@ -27,12 +31,26 @@ def require_torch(feature: str, version: tuple[int, int]) -> None:
         raise UsageError(f"{feature} needs torch {major}.{minor} or newer, but this is torch {torch.__version__}")
 
 
-def without_compilation() -> AbstractContextManager[Any]:
-    """Return a context in which the functions and modules of `torch.compile` run as if they were not compiled."""
-    if has_torch((2, 6)):
-        stance: AbstractContextManager[Any] = torch.compiler.set_stance("force_eager")  # noqa: TID251
-        return stance
-    return _without_frame_evaluation()
+@contextmanager
+def without_compilation() -> Iterator[None]:
+    """Run the functions and modules of `torch.compile` as if they were not compiled.
+
+    The setting applies to the whole process, so the last of several overlapping threads restores it.
+    """
+    global _suspensions
+    with _lock:
+        if not _suspensions and has_torch((2, 6)):
+            _setting.enter_context(torch.compiler.set_stance("force_eager"))  # noqa: TID251
+        elif not _suspensions:
+            _setting.enter_context(_without_frame_evaluation())
+        _suspensions += 1
+    try:
+        yield
+    finally:
+        with _lock:
+            _suspensions -= 1
+            if not _suspensions:
+                _setting.close()
 
 
 @contextmanager

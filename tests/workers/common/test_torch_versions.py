@@ -1,5 +1,7 @@
 """These run with the newest torch, and in `make test-oldest` with the oldest."""
 
+from contextlib import ExitStack
+
 import pytest
 import torch
 
@@ -28,6 +30,18 @@ def test_a_compiled_function_runs_as_it_is_written_and_is_compiled_afterwards():
         assert len(compiled_calls) == expected
         double(torch.ones(1))
         assert len(compiled_calls) == expected + 1
+
+
+def test_compilation_returns_when_the_last_of_two_overlapping_contexts_ends():
+    graphs = []
+    triple = torch.compile(lambda values: values * 3, backend=lambda graph, _: graphs.append(graph) or graph)
+    first, second = ExitStack(), ExitStack()
+    first.enter_context(without_compilation())
+    second.enter_context(without_compilation())
+    for context, expected in ((first, 0), (second, 1)):
+        context.close()
+        triple(torch.ones(1))
+        assert len(graphs) == expected
 
 
 def test_weights_can_be_replaced_while_the_script_holds_a_graph():
