@@ -160,7 +160,9 @@ def _norm_and_divisor(parameters: list[torch.Tensor], norm: torch.Tensor) -> tup
         factors = [clipping.tensor.to(norm.device, norm.dtype) for clipping in clippings]
         return norm, norm / torch.stack(factors).min()
     if clippings[0].share < 1 and any(parameter.grad is not None for parameter in parameters):
-        norm = clippings[0].step_norm(parameters, norm)
+        # The examination of a loop would blame the script for combining the gradients of several steps.
+        with torch._C.DisableTorchFunction():
+            norm = clippings[0].step_norm(parameters, norm)
         return norm, norm
     factor = min(clipping.factor for clipping in clippings)
     return norm, norm if factor == 1 else norm / factor

@@ -13,6 +13,7 @@ from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 from anabranch.engines.optimizer.response import response_of
 from anabranch.engines.optimizer.scaling import Factors, Scaling
 from anabranch.engines.optimizer.step import BatchPart, OptimizerStep
+from anabranch.frontends.unchanged_loop.patches.operations import observed_by
 
 
 class Quarters:
@@ -36,6 +37,16 @@ class Quarters:
 def quarters():
     with ExitStack() as stack:
         yield Quarters(stack)
+
+
+def test_the_examination_of_a_loop_does_not_see_the_earlier_parts(quarters):
+    """It would take them for the script's own momentum, and leave the job to one worker."""
+    quarters.clipped(2)
+    operations = []
+    with observed_by(lambda function, *_: operations.append(function.__name__)):
+        quarters.clipped(2)
+    assert "stack" in operations
+    assert "dot" not in operations
 
 
 def test_a_rare_example_outweighs_three_common_ones_as_it_does_alone(quarters):
