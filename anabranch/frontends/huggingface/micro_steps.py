@@ -110,6 +110,7 @@ class MicroSteps:
         self._early: _EarlyGradient | None = None
         wrap(stack, trainer, "training_step", self._training_step)
         wrap(stack, trainer.accelerator, "clip_grad_norm_", self._clip_grad_norm)
+        wrap(stack, trainer, "floating_point_ops", self._count_operations)
 
     def reset(self, count_alone: int) -> None:
         """A step begins that has so many micro-batches when the script runs alone."""
@@ -248,6 +249,10 @@ class MicroSteps:
                 more = (items, *more[1:])
         losses = [training_step(batch, *more) for batch in self.batches[:count_begun]]
         return losses[-1]
+
+    def _count_operations(self, original: Callable[..., int], inputs: Any) -> int:
+        """The Trainer would pass over all parameters twice, only to find that padding has no tokens."""
+        return 0 if isinstance(inputs, _Padding) else original(inputs)
 
     def _clip_grad_norm(self, original: Callable[..., Any], *args: Any, **named: Any) -> Any:
         """A skipped step has no gradient, and repeats the last own norm for the log."""

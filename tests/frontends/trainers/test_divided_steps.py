@@ -118,6 +118,18 @@ async def test_a_part_of_a_trainers_step_has_the_gradient_and_loss_of_the_whole(
     assert await in_job(train, part=part) == pytest.approx(train(None))
 
 
+async def test_the_trainer_counts_the_operations_of_own_micro_batches_only(in_job, trainer_of):
+    counted = []
+
+    def train(url):
+        trainer = trainer_of(url, Line(), gradient_accumulation_steps=4)
+        trainer.floating_point_ops = lambda inputs: counted.append(len(inputs["x"])) or 0
+        trainer.train()
+
+    await in_job(train, part=4)
+    assert set(counted) == {4}
+
+
 async def test_an_overflow_does_not_delay_the_trainers_schedule(in_job, trainer_of):
     model, factors = Line(), iter([1, torch.inf, torch.inf])
     model.on_training_batch(lambda x: x * next(factors, 1))

@@ -14,7 +14,8 @@ from anabranch._version import VERSION
 from anabranch.errors import UsageError
 
 PRIVATE_NAMES = {
-    "torch": "_C _GLOBAL_DEVICE_CONTEXT _compile _dynamo _foreach_mul _foreach_mul_ _foreach_norm _foreach_zero_",
+    "torch": "_C _GLOBAL_DEVICE_CONTEXT _compile _dynamo _foreach_copy_ _foreach_mul _foreach_mul_ _foreach_norm "
+    "_foreach_zero_",
     "torch._C": """
         _are_functorch_transforms_active _autograd _current_autograd_node _current_graph_task_id
         _is_fwd_grad_enabled _len_torch_function_stack _pop_torch_function_stack _push_on_torch_function_stack

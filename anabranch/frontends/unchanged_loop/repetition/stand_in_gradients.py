@@ -73,8 +73,7 @@ class StandInGradients:
             torch._foreach_zero_(gradients)
             return
         self._update_values()
-        for gradient, (parameter, _) in zip(gradients, vacancies, strict=True):
-            gradient.copy_(self._values[id(parameter)])
+        torch._foreach_copy_(gradients, [self._values[id(parameter)] for parameter, _ in vacancies])
 
     @torch.no_grad()
     def remove(self) -> None:
