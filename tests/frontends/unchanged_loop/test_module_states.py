@@ -7,7 +7,9 @@ import pytest
 import torch
 from torch import nn
 
+from anabranch.frontends.unchanged_loop.evidence import module_checks
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Obstacle
+from anabranch.workers.model.devices import Memory
 from tests.support.training.turn_taker import BATCH, TURNS, Counted, TurnTaker
 
 
@@ -151,12 +153,21 @@ def test_one_that_a_later_call_reads_is(habit):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # The compiler looks at it.
 @pytest.mark.parametrize(("habit", "obstacle"), [(notes_a_field, None), (remembers, Obstacle.CHANGING_MODULE)])
-def test_the_same_holds_for_a_compiled_model(habit, obstacle):
-    model = torch.compile(nn.Sequential(nn.Linear(4, 4), Layer(habit), nn.Tanh()), backend="eager", fullgraph=True)
+@pytest.mark.parametrize(("usable", "compilations"), [(100, 1), (60, 2)])
+def test_a_compiled_model_is_judged_alike_and_compiled_again_only_without_room(
+    habit, obstacle, usable, compilations, monkeypatch
+):
+    torch.compiler.reset()
+    monkeypatch.setattr(module_checks, "accelerators", lambda _: ["a GPU"])
+    monkeypatch.setattr(module_checks, "memory_of", lambda _: Memory(usable, allocated=10, peak=30))
+    graphs = []
+    model = nn.Sequential(nn.Linear(4, 4), Layer(habit), nn.Tanh())
+    model = torch.compile(model, backend=lambda graph, _: graphs.append(graph) or graph, fullgraph=True)
     with ExitStack() as stack:
         worker = TurnTaker(stack, model)
         worker.run(lambda model: model(worker.data[0]).sum().backward(), TURNS)
     assert worker.evidence.obstacle is obstacle
+    assert obstacle or len(graphs) == compilations
 
 
 def test_a_warm_up_that_the_loop_sets_is_none():

@@ -23,9 +23,12 @@ from anabranch.frontends.unchanged_loop.patches.module_calls import Interceptor,
 from anabranch.frontends.unchanged_loop.patches.operations import observed_by, unobserved
 from anabranch.frontends.unchanged_loop.states import Shortcuts
 from anabranch.frontends.unchanged_loop.structures import tensors_in
+from anabranch.workers.common.torch_versions import without_compilation
+from anabranch.workers.model.devices import accelerators, memory_of
 
 MAX_CHANGES = 3  # A cache may grow in a few calls, but not in so many in a row.
 WATCHED_CALLS = 5  # in each window, of a script with changing attributes
+UNCOMPILED_GROWTH = 3  # A step without compilation is assumed to need up to so many times the temporary memory.
 _HARMLESS = (AttributeRole.NOTE, AttributeRole.TALLY)
 
 
@@ -75,6 +78,13 @@ class HookCheck:
 
 def _alive(references: list[weakref.ref[torch.Tensor]]) -> list[torch.Tensor]:
     return [tensor for reference in references if (tensor := reference()) is not None]
+
+
+def _fits_uncompiled(module: torch.nn.Module) -> bool:
+    memories = [memory_of(device) for device in accelerators(module.parameters())]
+    return all(
+        one and one.allocated + UNCOMPILED_GROWTH * (one.peak - one.allocated) < one.usable for one in memories
+    )
 
 
 @dataclass
@@ -133,6 +143,9 @@ class ModuleChecks:
             if is_due and (watched := self._watched()):
                 check.reads = StateReads(watched, inputs)
                 if not is_compiled(module):
+                    check.reads.watch_plain_values(stack)
+                elif _fits_uncompiled(module):  # Watching a compiled call would compile it again.
+                    stack.enter_context(without_compilation())
                     check.reads.watch_plain_values(stack)
                 stack.enter_context(observed_by(following(self._evidence, check.reads.follow)))
             check.stack = stack.pop_all()
