@@ -198,12 +198,15 @@ class HostClient:
         self._vitals.idle = False
         self._vitals.waiting_for_data = False
         boost = self.chooser.begin(items)
+        self.times.begin_step()
+        self._controls.timer.exchanged_s = 0.0
         self._clock.begin(is_compared=self.chooser.sizes.is_comparing)
         return items.indices.size, boost
 
     def _end_step(self) -> None:
         if self._current is not None:
-            self._clock.end(self._current.indices.size)
+            # The host measures the exchange separately, and compares the rest with the script alone.
+            self._clock.end(self._current.indices.size, self._controls.timer.exchanged_s)
             for size, seconds in self._clock.read():
                 self.chooser.sizes.record(size, seconds)
                 if self._brief_parts is not None:
@@ -288,7 +291,7 @@ class HostClient:
         self._clock.discard()
         if paused and self.placement is not None:
             self.placement.vacate()
-        self._controls.restart_clock()
+        self._controls.timer.restart_step()
         self._controls.background.call_soon(self._controls.client.progressed)
 
     def report(self, what: str, **fields: Any) -> None:

@@ -14,11 +14,16 @@ class JobTimes:
     """Measures a job worker's time in training, waiting and evaluating.
 
     All that the script does between two of this worker's steps is one pause, although the job may move on.
+
+    Attributes:
+        joining_since: When the worker began to join, until its first step. That time counts as elapsed.
     """
 
     def __init__(
         self, position: Callable[[], int], epoch_steps: int, clock: Callable[[], float] = clocks.monotonic
     ) -> None:
+        self.joining_since: float | None = None
+        self._joining_s = 0.0
         self._position = position
         self._epoch_steps = epoch_steps
         self._real_clock = clock
@@ -64,6 +69,11 @@ class JobTimes:
             self._note_pause()
             self._account.note_saving(seconds)
 
+    def begin_step(self) -> None:
+        if self.joining_since is not None:
+            self._joining_s = self._real_clock() - self.joining_since
+            self.joining_since = None
+
     def mark_step(self) -> None:
         """The script may evaluate or save within the current step, which only its duration will show."""
         self._marked_since = self._clock()
@@ -85,7 +95,11 @@ class JobTimes:
     def begin_again(self) -> None:
         """A new host must not take the time of its move for slow training."""
         self._has_stepped = False
+        self._joining_s = 0.0
         self._account = TimeAccount(0, self._clock, epoch_batches=self._epoch_steps)
 
     def report(self) -> LoopTimes:
-        return self._account.times(self._position() if self._has_stepped else 0)
+        if not self._has_stepped:
+            return self._account.times(0)
+        times = self._account.times(self._position())
+        return times.model_copy(update={"elapsed_s": times.elapsed_s + self._joining_s})

@@ -10,7 +10,7 @@ import socket
 import threading
 import time
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 from weakref import WeakKeyDictionary
@@ -19,6 +19,7 @@ import torch
 
 from anabranch._util import compat
 from anabranch._util.loops import run_async
+from anabranch._util.system import clocks
 from anabranch.engines.departure import UNFINISHED
 from anabranch.engines.history import NO_HOST, JobHistory, own_folder
 from anabranch.errors import AnabranchError, CommandRefused, MemberRefused, ServerUnreachable, UsageError
@@ -70,9 +71,11 @@ class JobChoice:
         sealer: Holds that outline in the form in which it may leave this machine.
         has_compared: Whether the host has compared that outline with the job's.
         stream: The script's stream, if its first batches were read for the outline.
+        began_at: When the script began to join, without its wait for the end of another job.
     """
 
     is_forced: bool
+    began_at: float = field(default_factory=clocks.monotonic)
     outline: Outline | None = None
     sealer: Sealer | None = None
     has_compared: bool = False
@@ -111,8 +114,10 @@ def join_job(
     try:
         if is_rank_0():
             choice.outline = outline_of(script, model, optimizers_of(optimizer), _first_batches(script, choice))
+            outline_s = clocks.monotonic() - choice.began_at
             # Such a script must make all steps itself, so a job that has ended or has no workers is of no use to it.
             answer = _ask(url, options.get("name"), choice, again=script.is_unchanged_loop)
+            choice.began_at = clocks.monotonic() - outline_s
     except AnabranchError as error:  # The other ranks must hear of it.
         answer = error
     answer = answer if ranks is None else ranks.broadcast_object(answer)

@@ -39,7 +39,7 @@ class StepClock:
         )
         self._began: list[Any] | None = None
         self._is_compared = False
-        self._unread: deque[tuple[int, list[Any], list[Any]]] = deque()
+        self._unread: deque[tuple[int, list[Any], list[Any], float]] = deque()
 
     def begin(self, *, is_compared: bool) -> None:
         """A device without events is waited for if the step `is_compared` with one of another size. Otherwise the
@@ -50,19 +50,20 @@ class StepClock:
     def discard(self) -> None:
         self._began = None
 
-    def end(self, size: int) -> bool:
-        """Return whether the step was timed."""
+    def end(self, size: int, excluded_s: float = 0.0) -> bool:
+        """Return whether the step was timed. It has spent `excluded_s` on other work than the script's."""
         began = self._began
         self._began = None
         if began is not None:
-            self._unread.append((size, began, self._mark()))
+            self._unread.append((size, began, self._mark(), excluded_s))
         return began is not None
 
     def read(self) -> Iterator[tuple[int, float]]:
         """Yield the size and the seconds of each step that the device has finished since the last call."""
         while self._unread and all(event.query() for event in self._unread[0][2]):
-            size, began, ended = self._unread.popleft()
-            yield size, max(first.elapsed_time(last) for first, last in zip(began, ended, strict=True)) / 1000
+            size, began, ended, excluded_s = self._unread.popleft()
+            seconds = max(first.elapsed_time(last) for first, last in zip(began, ended, strict=True)) / 1000
+            yield size, seconds - excluded_s if excluded_s < seconds else seconds
 
     def _mark(self) -> list[Any]:
         if self._modules and self.has_events:

@@ -59,7 +59,8 @@ def predict(gpus: Sequence[PlacedGpu]) -> FleetForecast:
     assert plan is not None
     alone = situation.workers[fastest]
     alone_s = alone.batch_s + alone.evaluation_s / max(1, situation.job.pause_batches)
-    return FleetForecast(alone_s / plan.batch_s, frozenset(plan.candidate.shares), _largest_loss(situation, plan))
+    batch_s = plan.batch_s + (alone_s - plan.batch_s) / situation.job.steps  # The first step is not divided.
+    return FleetForecast(alone_s / batch_s, frozenset(plan.candidate.shares), _largest_loss(situation, plan))
 
 
 def _situation(gpus: Sequence[PlacedGpu]) -> Situation:

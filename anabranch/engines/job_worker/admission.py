@@ -212,6 +212,7 @@ class Admission:
         plain = may_average and _schema(controls) >= PLAIN_SCHEMA
         recipe = self._own_recipe.model_copy(update={"averaged": is_averaged, "response": summary, "plain": plain})
         client = HostClient(controls, recipe, sizes, source.size, source.fingerprint(), own_data=own_data)
+        client.times.joining_since = self.choice.began_at
         self.client = client
         client.chooser.boosts = (
             settings.job.rate_boost

@@ -264,7 +264,7 @@ class RunLink:
 
     def set_evaluating(self, *, is_evaluating: bool) -> None:
         self._client.vitals.evaluating = is_evaluating
-        self._controls.restart_clock()
+        self._controls.timer.restart_step()
         self._controls.membership.report_soon()
 
     def set_loading(self, *, is_loading: bool) -> None:

@@ -179,8 +179,11 @@ class Measurements:
             extra_wait_s=self.corrections.extra_wait_s or 0.0,
         )
 
-    def speedup(self, state: State, job: JobState) -> float | None:
-        """Compare the job's time so far with that of its batches and evaluations on the fastest worker."""
+    def speedup(self, state: State, job: JobState, end_s: float) -> float | None:
+        """Compare the job's time so far with that of its batches and evaluations on the fastest worker.
+
+        `end_s` is each batch's share of the final merge. No worker times its first step, which is not divided.
+        """
         reports = {number: times for number in self.speeds if (times := times_of(state.members[number]))}
         training = [times for number, times in reports.items() if number in job.batches and times.elapsed_s]
         if not training:
@@ -190,7 +193,8 @@ class Measurements:
         script_s = oldest.script_s + oldest.saved_s
         if reports[fastest].pauses and oldest.evaluation_s:
             script_s *= reports[fastest].evaluation_s / oldest.evaluation_s
-        return (oldest.batches * self.speeds[fastest].batch_s + script_s) / oldest.elapsed_s
+        batch_s = self.speeds[fastest].batch_s
+        return ((1 + oldest.batches) * batch_s + script_s) / (batch_s + oldest.elapsed_s + oldest.batches * end_s)
 
 
 def gradients(job: JobState, fleet: Mapping[int, Capacity], *, is_settled: bool = True) -> GradientProfile:

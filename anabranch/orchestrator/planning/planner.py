@@ -126,7 +126,7 @@ class _JobPlanner:
             own_weights=bool(spares) and (self._has_retired or bool(links.slow_spares(state, job))),
             drifts=now - self._safe_at > (WINDOW_S if situation.job.allows_spares else 0.0),
             seconds=forecast.seconds,
-            measured_speedup=self._measurements.speedup(state, job),
+            measured_speedup=self._measurements.speedup(state, job, forecast.seconds["end"]),
         )
 
     def _interval(self, forecast: PlanForecast, now: float) -> int:

@@ -13,6 +13,7 @@ from anabranch.workers.member.client import Client
 from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.session.background import Background
 from anabranch.workers.session.membership import Membership
+from anabranch.workers.session.step_timer import StepTimer
 
 
 class WeightWatch(Protocol):
@@ -32,7 +33,7 @@ class Controls(NamedTuple):
     move: Callable[[RunUrl, bool], None]  # joins another run, given whether this worker supplies its model
     stopped: Callable[[], str | None]  # as `Participation.stopped`
     await_data: Callable[[bool], bool]  # runs a step boundary, given whether the worker is idle; False: stop waiting
-    restart_clock: Callable[[], None]  # keeps the time since the last step out of the training time
+    timer: StepTimer
     count_passed_step: Callable[[], None]  # counts that time as training, although it has changed no weight
     holding_weights: Callable[[], AbstractContextManager[None]]  # as `StepBoundary.held`
     load_final: Callable[[float, Claim | None], None]  # loads the global or a published model within a time limit

@@ -322,7 +322,9 @@ class Session(Participation):
         vitals.learning_rate = _learning_rate(self.optimizer)
         self._timer.trained_s = trained_s
 
+        boundary_at = clocks.monotonic()
         self._boundary.run(trained_s)
+        self._timer.exchanged_s = clocks.monotonic() - boundary_at
         self._rests.rest(trained_s, first=self._steps == 1)
         self._timer.count_step(vitals)
         membership.report_soon()
@@ -381,7 +383,7 @@ class Session(Participation):
             move=self._move,
             stopped=lambda: self.stopped,
             await_data=self._await_data,
-            restart_clock=self._timer.restart_step,
+            timer=self._timer,
             count_passed_step=lambda: self._timer.count_passed_step(self._client.vitals),
             holding_weights=self._boundary.held,
             load_final=self._boundary.load_final,

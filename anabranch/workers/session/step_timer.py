@@ -19,6 +19,7 @@ class StepTimer:
     began_at: float = 0.0
     step_began_at: float = 0.0
     trained_s: float = 0.0  # the training time of the last step, which predicts the next
+    exchanged_s: float = 0.0  # the time in which its boundary sent and adopted updates
 
     @property
     def has_begun(self) -> bool:

@@ -154,7 +154,8 @@ def test_a_trainers_spares_rest_until_the_job_ends_and_its_speedup_is_measured()
     bench = trainers(2.5, pause_batches=200, evaluation_s=3.0, saved_s=10.0)
     assert bench.state.slicing.deferred == {3, 4}
     job = view(bench.state, bench.now)["job"]
-    assert (job["speedup"], job["is_measured"]) == (pytest.approx((160 + 15) / 100), True)
+    assert job["is_measured"]
+    assert 0.99 < job["speedup"] / ((160 + 15) / 100) < 0.999, "the first step and the final merge lower it a little"
     [recall] = told(Recall, bench.say("w0", JobReport(incarnation=1, what="stop")))
     assert recall.incarnations == [3, 4]
 
