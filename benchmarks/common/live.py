@@ -24,9 +24,14 @@ def start(
     arguments: Sequence[str], log: Path | None = None, python: str | Path = sys.executable, prefix: Sequence[str] = ()
 ) -> subprocess.Popen[bytes]:
     """`python -m` these; it ends with this process."""
+    return start_command([*prefix, str(python), "-m", *arguments], log)
+
+
+def start_command(command: Sequence[str], log: Path | None = None) -> subprocess.Popen[bytes]:
+    """Start a command that ends with this process."""
     with (log or Path("/dev/null")).open("wb") as file:
         return subprocess.Popen(
-            watchdog_command([*prefix, str(python), "-m", *arguments]),
+            watchdog_command(list(command)),
             stdin=subprocess.PIPE,
             stdout=file,
             stderr=subprocess.STDOUT,

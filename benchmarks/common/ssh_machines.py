@@ -100,9 +100,15 @@ def set_up_laptop(net: Network) -> None:
     (folder / "bin").mkdir()
     (folder / "bin/ssh").write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {folder}/ssh "$@"\n')
     (folder / "bin/ssh").chmod(0o755)
+    make_environment(folder)
+
+
+def make_environment(folder: Path) -> Path:
+    """Create `env`, which has this environment's packages without Anabranch. Return its own folder of packages."""
     _run(sys.executable, "-m", "venv", "--without-pip", folder / "env")
     [packages] = folder.glob("env/lib/*/site-packages")
     (packages / "benchmark.pth").write_text(sysconfig.get_path("purelib"))
+    return packages
 
 
 def boot(net: Network, name: str, *, hidden: Path | None = None) -> subprocess.Popen[bytes]:

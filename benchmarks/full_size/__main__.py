@@ -25,7 +25,7 @@ from pathlib import Path
 from benchmarks.common.checkout import ROOT, warm_up
 from benchmarks.common.tables import rewrite
 from benchmarks.full_size import baselines, fleet, launched, report, results
-from benchmarks.full_size.cases import LAPTOP_MBIT, SEEDS, Case, Folders, stretch_of, whole_plan
+from benchmarks.full_size.cases import COMPRESSIONS, LAPTOP_MBIT, SEEDS, Case, Folders, stretch_of, whole_plan
 from benchmarks.full_size.script.jobs import JOBS
 
 RESULTS = ROOT / "docs/results/full_size.jsonl"
@@ -53,7 +53,7 @@ def _parser() -> argparse.ArgumentParser:
     add("jobs", nargs="*", metavar="JOB", help=", ".join(JOBS))
     add("--results", type=Path, default=RESULTS, help="the file to which the rows are appended")
     add("--logs", type=Path, help="a folder that gets one for each run (default: a temporary one)")
-    add("--data", type=Path, help="the folder with the BANKING77 files")
+    add("--data", type=Path, help="the folder with GSM8K, or with BANKING77 for the jobs of BERT")
     add("--fashion-mnist", type=Path, default=FASHION_MNIST, help="the folder of Debian's dataset-fashion-mnist")
     add("--again", action="store_true", help="also measure what the file has already")
     add = parser.add_argument_group("single rows").add_argument
@@ -92,7 +92,8 @@ def _chosen_cases(options: argparse.Namespace, job: str) -> Iterator[Case]:
     for seed, mbit, speeds in itertools.product(seeds, options.mbit, fleets):
         if options.command == "launch":
             stretch = options.stretch or stretch_of(job, mbit, len(speeds))
-        yield Case(options.command, job, epochs, seed, mbit, speeds, stretch, **extras)
+        for compression in COMPRESSIONS if options.command == "ddp" else [""]:
+            yield Case(options.command, job, epochs, seed, mbit, speeds, stretch, compression=compression, **extras)
 
 
 def _cases(parser: argparse.ArgumentParser, options: argparse.Namespace) -> list[Case]:
@@ -109,6 +110,8 @@ def _problem(case: Case, options: argparse.Namespace) -> str:
     job = case.definition
     if job.model == "small-bert" and not (options.data and (options.data / "banking77_train.csv").is_file()):
         return "--data must be a folder with BANKING77 (docs/design/quality.md)"
+    if job.model == "smollm2" and not (options.data and (options.data / "gsm8k_train.jsonl").is_file()):
+        return "--data must be a folder with GSM8K (docs/design/quality.md)"
     if job.model == "small-resnet" and not (options.fashion_mnist / "train-images-idx3-ubyte.gz").is_file():
         return f"{options.fashion_mnist} lacks Fashion-MNIST: install dataset-fashion-mnist, or give --fashion-mnist"
     if case.method == "unpadded" and not job.learns:

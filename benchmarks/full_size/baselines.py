@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import resource
 import shutil
 import subprocess
@@ -19,7 +20,7 @@ from benchmarks.full_size.results import Row
 from benchmarks.full_size.script.reports import GO, Reader
 
 PATIENCE_S = 3600.0
-FIRST_STEPS = 2  # DDP builds its buckets in them.
+FIRST_STEPS = 3  # DDP builds its buckets in them, and PowerSGD begins.
 LEAST_TIMED_STEPS = 2  # of DDP,
 LEAST_TIMED_S = 20.0  # whose other steps are extrapolated
 SET_UP_LINK = "10gbit"  # DDP's broadcast of the initial model is not timed.
@@ -34,8 +35,10 @@ def _as_rank(machine: Host, rank: int, hosts: Sequence[Host]) -> list[str]:
 def _start(
     case: Case, folders: Folders, folder: Path, name: str, prefix: Sequence[str] = ()
 ) -> subprocess.Popen[bytes]:
-    within = [*prefix, "env", "-C", str(folder / "project"), f"MACHINE_NAME={name}"]
-    return live.start(project.command(case, folders, folder / "reports"), folders.logs / f"{name}.log", prefix=within)
+    variables = [f"MACHINE_NAME={name}", f"PATH={folder}/env/bin:{os.environ['PATH']}", "HF_HUB_OFFLINE=1"]
+    within = [*prefix, "env", "-C", str(folder / "project"), *variables]
+    command = project.command(case, folders, folder / "reports")
+    return live.start_command([*within, *command], folders.logs / f"{name}.log")
 
 
 def _children_cpu_s() -> float:
@@ -45,8 +48,7 @@ def _children_cpu_s() -> float:
 
 def alone(case: Case, folders: Folders, folder: Path) -> Row:
     reports = folder / "reports"
-    project.write(folder / "project")
-    [name] = project.write_speeds(reports, case)
+    [name] = project.write(folder, case, folders)
     (reports / GO).touch()
     typed_at = time.monotonic()
     cpu_before_s = _children_cpu_s()
@@ -79,8 +81,7 @@ def ddp(case: Case, folders: Folders, folder: Path) -> Row:
 
 def _ddp_step_ends(case: Case, folders: Folders, folder: Path) -> list[float]:
     reports = folder / "reports"
-    project.write(folder / "project")
-    names = project.write_speeds(reports, case)
+    names = project.write(folder, case, folders)
     readers = [Reader(reports, name) for name in names]
 
     def timed_ends() -> list[float]:

@@ -14,6 +14,7 @@ Method = Literal["launch", "alone", "unpadded", "ddp"]
 
 SEEDS = (1, 2, 3, 4, 5)
 LAPTOP_MBIT = 20
+COMPRESSIONS = ("bf16", "powersgd")
 
 
 @dataclass(frozen=True)
@@ -31,6 +32,7 @@ class Case:
     options: tuple[str, ...] = ()  # of `anabranch launch`
     settings: tuple[str, ...] = ()  # as KEY=VALUE
     kill_in_epoch: int = 0  # A worker is killed during the pause at the end of this epoch.
+    compression: str = ""  # of DDP's gradients; one of `COMPRESSIONS`
 
     @property
     def definition(self) -> Job:
@@ -39,6 +41,11 @@ class Case:
     @property
     def workers(self) -> int:
         return len(self.speeds)
+
+    @property
+    def padding(self) -> float:
+        """The factor on the job's seconds per batch, up to which a script sleeps."""
+        return 0.0 if self.method == "unpadded" or not self.definition.is_padded else self.stretch
 
     @property
     def variation(self) -> str:
@@ -60,12 +67,12 @@ class Case:
 
 
 class Folders(NamedTuple):
-    banking77: Path | None
+    data: Path | None  # with BANKING77 and GSM8K
     fashion_mnist: Path
     logs: Path
 
     def data_for(self, job: Job) -> Path | None:
-        return {"small-bert": self.banking77, "small-resnet": self.fashion_mnist}.get(job.model)
+        return {"small-bert": self.data, "smollm2": self.data, "small-resnet": self.fashion_mnist}.get(job.model)
 
 
 _TWO = (1.0,) * 2
@@ -98,6 +105,9 @@ EXAMPLES = {
 
 #: These launches would otherwise keep two Xeon cores too busy. They are given by job, Mbit/s and number of workers.
 STRETCHES = {
+    ("trl-sft", 100, 3): 1.25,
+    ("trl-sft", 100, 4): 2.5,
+    ("trl-sft", 100, 8): 5.0,
     ("sdxl-lora", 100, 2): 2.0,
     ("sdxl-lora", 100, 4): 4.0,
     ("sdxl-lora", 20, 4): 1.75,

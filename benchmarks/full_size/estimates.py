@@ -7,6 +7,7 @@ of the stored jobs, on links that are scaled as the launch's were.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import os
 import sys
@@ -39,12 +40,16 @@ def key_of(job: str, speed: float) -> str:
 
 def measure(job: str, speed: float, data: Path | None) -> Row:
     case = Case("launch", job, JOBS[job].epochs, speeds=(speed,))
-    with tempfile.TemporaryDirectory() as folder:
-        reports = Path(folder, "reports")
-        [os.environ["MACHINE_NAME"]] = project.write_speeds(reports, case)
-        (reports / GO).touch()
-        script = project.command(case, Folders(data, FASHION_MNIST, Path(folder)), reports)
-        profile = run_async(BriefMeasurement(["--", sys.executable, "-m", *script], print).run())
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        folders = Folders(data and data.absolute(), FASHION_MNIST, folder)
+        [machine_name] = project.write(folder, case, folders)
+        (folder / "reports" / GO).touch()
+        program, *arguments = project.command(case, folders, folder / "reports")
+        command = ["--", str(folder / "env/bin" / program), *arguments]
+        os.environ.update(MACHINE_NAME=machine_name, OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1", PYTHONPATH=str(ROOT))
+        with contextlib.chdir(folder / "project"):
+            profile = run_async(BriefMeasurement(command, print).run())
     if isinstance(profile, int):
         raise SystemExit(profile)
     return {"processor": machine.processor(), "profile": profile.model_dump(mode="json")}
@@ -76,7 +81,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("jobs", nargs="*", help=f"to measure anew, of {', '.join(JOBS)}")
     parser.add_argument("--speeds", type=float, nargs="+", default=[1.0])
-    parser.add_argument("--data", type=Path, help="the folder with BANKING77")
+    parser.add_argument("--data", type=Path, help="the folder with GSM8K and BANKING77")
     parser.add_argument("--results", type=Path, default=LAUNCHES, help="the measured launches")
     options = parser.parse_args()
     stored = json.loads(PROFILES.read_text()) if PROFILES.exists() else {}

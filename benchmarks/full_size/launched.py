@@ -51,8 +51,7 @@ class Launch:
 
     def measure(self) -> Row:
         """A launch that fails still has a row, with an `error` instead of its `seconds`."""
-        project.write(self._project)
-        project.write_speeds(self._reports, self._case)
+        project.write(self._folder, self._case, self._folders)
         typed_at = time.monotonic()
         launcher = self._start()
         try:
@@ -78,7 +77,7 @@ class Launch:
         variables = [f"PYTHONPATH={ROOT}", f"HOME={self._folder}", *map(_variable, self._case.settings)]
         prefix = [*network.on_laptop, *variables, "env", "-C", str(self._project)]
         options = ["--on", ",".join(network.machines), "--python", str(network.python), *self._case.options]
-        script = ["python", "-m", *project.command(self._case, self._folders, self._reports)]
+        script = project.command(self._case, self._folders, self._reports)
         command = ["anabranch", "launch", *options, "--", *script]
         return live.start(command, self._folders.logs / "launcher.log", prefix=prefix)
 

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import shutil
+import sys
 from pathlib import Path
 
 from benchmarks.common.checkout import ROOT
+from benchmarks.common.ssh_machines import make_environment
+from benchmarks.full_size import trl_job
 from benchmarks.full_size.cases import Case, Folders
 from benchmarks.full_size.results import Row
 from benchmarks.full_size.script import outputs
@@ -13,15 +16,27 @@ from benchmarks.full_size.script import outputs
 _PACKAGE = "benchmarks.full_size.script"
 
 
-def write(project: Path) -> None:
+def copy_scripts(folder: Path) -> None:
     package = _PACKAGE.replace(".", "/")
-    shutil.copytree(ROOT / package, project / package, ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copytree(ROOT / package, folder / package, ignore=shutil.ignore_patterns("__pycache__"))
     # A regular package on the path would win over a folder without this file.
-    (project / package).with_name("__init__.py").touch()
+    (folder / package).with_name("__init__.py").touch()
 
 
-def write_speeds(reports: Path, case: Case) -> list[str]:
-    """Return the names of the machines."""
+def write(folder: Path, case: Case, folders: Folders) -> list[str]:
+    """Fill the folders `project`, `env` and `reports` within this one. Return the names of the machines."""
+    packages = make_environment(folder)
+    reports = folder / "reports"
+    if case.definition.script == "trl":
+        trl_job.write_data(folder / "project", case, folders.data)
+        copy_scripts(packages)
+        arguments = (case.job, case.padding, str(reports), case.compression)
+        (packages / "pace.pth").write_text(f"import {_PACKAGE}.paced_trl as paced; paced.install{arguments!r}")
+        _, _, program = Path(sys.executable).with_name("trl").read_text().partition("\n")
+        (folder / "env/bin/trl").write_text(f"#!{folder}/env/bin/python\n{program}")
+        (folder / "env/bin/trl").chmod(0o755)
+    else:
+        copy_scripts(folder / "project")
     names = [f"m{number}" for number in range(1, case.workers + 1)]
     reports.mkdir()
     for name, speed in zip(names, case.speeds, strict=True):
@@ -30,22 +45,26 @@ def write_speeds(reports: Path, case: Case) -> list[str]:
 
 
 def command(case: Case, folders: Folders, reports: Path) -> list[str]:
-    """Return what follows `python -m`."""
+    """Return what the user types. The ranks of DDP run the script that `trl sft` would start for each."""
+    if case.definition.script == "trl":
+        program = ["python", "-m", "trl.scripts.sft"] if case.method == "ddp" else ["trl", "sft"]
+        return [*program, *trl_job.options(case)]
     script = "ddp" if case.method == "ddp" else case.definition.script
-    stretch = 0.0 if case.method == "unpadded" else case.stretch
     words = [f"{_PACKAGE}.{script}", f"--job={case.job}", f"--epochs={case.epochs}", f"--seed={case.seed}"]
-    words += [f"--stretch={stretch}", f"--reports={reports}"]
+    words += [f"--stretch={case.padding}", f"--reports={reports}", f"--compression={case.compression}"]
     if data := folders.data_for(case.definition):
         words.append(f"--data={data}")
-    return words
+    return ["python", "-m", *words]
 
 
 def score(project: Path, case: Case, folders: Folders) -> Row:
-    """Evaluate the saved model on the whole test set."""
+    """Evaluate the saved model on held-out data."""
     job = case.definition
     if not job.learns:
         return {}
-    import torch  # It takes seconds to load, and only a scale model needs it.
+    if job.script == "trl":
+        return _score_adapter(project, case, folders)
+    import torch  # It takes seconds to load, and only a job that learns needs it.
 
     from benchmarks.full_size.script import recipe
 
@@ -57,3 +76,12 @@ def score(project: Path, case: Case, folders: Folders) -> Row:
         logits = model(inputs)
     loss = recipe.loss_for(job, logits, labels).item()
     return {"loss": round(loss, 4), "accuracy": recipe.accuracy_of(logits, labels)}
+
+
+def _score_adapter(project: Path, case: Case, folders: Folders) -> Row:
+    """The predictions are too large for the results, so they stay with the logs."""
+    import torch
+
+    result = trl_job.judge(project, case, folders.data)
+    torch.save(result.predictions, folders.logs / trl_job.PREDICTIONS)
+    return {"loss": round(result.figures["held-out loss"], 4), "figures": result.figures}

@@ -51,6 +51,7 @@ class _Observer:
 
     def __init__(self) -> None:
         self.hung: set[str] = set()
+        self.speedup: float | None = None  # the last that the host has reported
         self.digests: set[bytes] = set()  # of all versions
 
     def __call__(self, core: Core, what: object, now: float) -> None:
@@ -60,6 +61,7 @@ class _Observer:
         self.digests.update(fragment.digest for fragment in state.fragments)
         if state.job is None or state.job.stage != "training":
             return
+        self.speedup = state.plan.measured_speedup or self.speedup
         longest_s = eligibility.longest_step_s(state, now)
         for number, member in state.members.items():
             stall = state.slicing.stalls.get(number)
@@ -85,6 +87,7 @@ def health(kept: Path, readers: Mapping[str, Reader]) -> Row:
     replayed = replay_decisions(segments(kept / journal.FOLDER), watch=observer)
     digests = {digest.hex() for digest in observer.digests}
     return {
+        "reported": observer.speedup,
         "hung": sorted(observer.hung),
         "push_mode": sorted({event["name"] for event in events if event["kind"] == "distant"}),
         "whole_downloads": {name: _whole_downloads(reader, digests) for name, reader in readers.items()},

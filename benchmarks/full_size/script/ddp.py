@@ -1,4 +1,4 @@
-"""The training steps of `loop.py` under DDP, with gradients in bfloat16. It trains until the benchmark ends it."""
+"""The training steps of `loop.py` under DDP, with compressed gradients. It trains until the benchmark ends it."""
 
 from __future__ import annotations
 
@@ -7,10 +7,22 @@ from contextlib import nullcontext
 
 import torch
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
+from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
+from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
 from benchmarks.full_size.script import recipe, reports
 from benchmarks.full_size.script.jobs import JOBS
+
+POWER_SGD_RANK = 4
+
+
+def compress(model: DistributedDataParallel, compression: str) -> None:
+    if compression == "powersgd":
+        model.register_comm_hook(PowerSGDState(None, POWER_SGD_RANK, start_powerSGD_iter=2), powerSGD_hook)
+    else:
+        # DDP refuses the function's own name without NCCL, although Gloo can add bfloat16.
+        model.register_comm_hook(None, lambda group, bucket: bf16_compress_hook(group, bucket))
 
 
 def main() -> None:
@@ -18,9 +30,8 @@ def main() -> None:
     job = JOBS[options.job]
     torch.distributed.init_process_group("gloo")
     batch, accumulation = job.part_of_a_step(torch.distributed.get_world_size())
-    model = torch.nn.parallel.DistributedDataParallel(recipe.model_for(job, options.stretch, options.reports))
-    # DDP refuses the function's own name without NCCL, although Gloo can add bfloat16.
-    model.register_comm_hook(None, lambda group, bucket: bf16_compress_hook(group, bucket))
+    model = DistributedDataParallel(recipe.model_for(job, options.stretch, options.reports))
+    compress(model, options.compression)
     training, _ = recipe.data_for(job, options.data)
     loader = DataLoader(training, batch, sampler=DistributedSampler(training), drop_last=True)
     optimizer = recipe.optimizer_for(job, model)

@@ -23,10 +23,11 @@ class Job:
     scale: float = 1.0  # The real model is so many times larger, and its link so many times faster.
     script: str = "loop"
     seeds_of: str = ""  # another job with the same recipe, whose seeds alone apply
+    is_padded: bool = True  # Otherwise `batch_s` is only an estimate of a core's time.
 
     @property
     def learns(self) -> bool:
-        return self.scale > 1
+        return self.scale > 1 or self.script == "trl"
 
     @property
     def evaluation_s(self) -> float:
@@ -53,8 +54,11 @@ class Job:
 
 
 _BERT = Job("BERT-base's scale model", "small-bert", 32, 0.13, 313, 49, scale=47.0)
+_TRL = Job("SmolLM2's LoRA", "smollm2", 1, 1.75, 1200, 144, accumulation=8, script="trl")
 
 JOBS = {
+    "trl-sft": _TRL,
+    "trl-sft-cpu": replace(_TRL, label="SmolLM2's LoRA without sleeps", is_padded=False, seeds_of="trl-sft"),
     "sdxl-lora": Job("SDXL LoRA", "sdxl-lora", 1, 1.0, 100),
     "qlora": Job("QLoRA of an 8B model", "qlora", 2, 1.75, 320, accumulation=8),
     "resnet": Job("ResNet-50's scale model", "small-resnet", 64, 0.15, 200, 50, scale=28.0),

@@ -43,6 +43,7 @@ def start() -> argparse.Namespace:
     parser.add_argument("--stretch", type=float, required=True, help="the factor for all padded times")
     parser.add_argument("--reports", type=Path, required=True, help="the folder of reports.py")
     parser.add_argument("--data", type=Path)
+    parser.add_argument("--compression", help="of DDP's gradients")
     options = parser.parse_args()
     _keep_freed_memory()
     torch.set_num_threads(1)

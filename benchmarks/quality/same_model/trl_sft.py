@@ -55,25 +55,40 @@ def predict(model: Any, tokenizer: Any, rows: list[dict[str, str]]) -> tuple[flo
     return float(torch.cat(losses).mean()), chances
 
 
-@torch.no_grad()
-def judge(adapter: Path, sets: dict[str, list[dict[str, str]]]) -> comparison.Result:
+def unrelated_texts() -> list[dict[str, str]]:
+    return [{"prompt": "\n", "completion": text[:200]} for text in prose()[::8][:16]]
+
+
+def load(adapter: Path) -> tuple[Any, Any]:
+    """Return the model with this adapter, and its tokenizer."""
     from peft import PeftModel
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     tokenizer = AutoTokenizer.from_pretrained(MODEL, padding_side="left")
     tokenizer.pad_token = tokenizer.eos_token
     base = AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
-    model = PeftModel.from_pretrained(base, adapter).merge_and_unload().eval()
+    return PeftModel.from_pretrained(base, adapter).merge_and_unload().eval(), tokenizer
+
+
+@torch.no_grad()
+def losses_and_chances(model: Any, tokenizer: Any, sets: dict[str, list[dict[str, str]]]) -> comparison.Result:
     outputs = {name: predict(model, tokenizer, rows[:SCORED]) for name, rows in sets.items()}
     figures = {f"{name} loss": loss for name, (loss, _) in outputs.items()}
-    chances = outputs["held-out"][1]
+    return comparison.Result(figures, torch.cat(outputs["held-out"][1]).sqrt())
+
+
+@torch.no_grad()
+def judge(adapter: Path, sets: dict[str, list[dict[str, str]]]) -> comparison.Result:
+    model, tokenizer = load(adapter)
+    figures, predictions = losses_and_chances(model, tokenizer, sets)
+    _, chances = predict(model, tokenizer, sets["held-out"][:SCORED])
     short = tokenizer("Answer").input_ids[0]
     figures["short answers"] = float(torch.stack([row[0, short] for row in chances]).mean())
     prompts = tokenizer([row["prompt"] for row in sets["held-out"]], padding=True, return_tensors="pt")
     torch.manual_seed(0)
     generated = model.generate(**prompts, do_sample=True, max_new_tokens=LONGEST)[:, prompts.input_ids.shape[1] :]
     figures["answer length"] = float((generated != tokenizer.eos_token_id).sum() / len(generated))
-    return comparison.Result(figures, torch.cat(chances).sqrt())
+    return comparison.Result(figures, predictions)
 
 
 def train(project: Path, seed: int, launcher: list[str], sets: dict[str, list[dict[str, str]]]) -> comparison.Result:
@@ -94,7 +109,7 @@ def main() -> int:
     sets = {
         "training": answers(options.data / "gsm8k_train.jsonl", ROWS),
         "held-out": answers(options.data / "gsm8k_test.jsonl", SCORED),
-        "unrelated": [{"prompt": "\n", "completion": text[:200]} for text in prose()[::8][:16]],
+        "unrelated": unrelated_texts(),
     }
     alone = []
     for seed in runs.SEEDS_ALONE:

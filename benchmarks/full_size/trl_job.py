@@ -1,0 +1,83 @@
+"""The real `trl sft`: its command, its data from GSM8K, and the figures of the adapter that it trains."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from benchmarks.full_size.cases import Case
+from benchmarks.full_size.results import Row
+
+if TYPE_CHECKING:
+    from benchmarks.quality.same_model.comparison import Result
+
+MODEL = "HuggingFaceTB/SmolLM2-135M"
+ADAPTER = "adapter"
+PREDICTIONS = "predictions.pt"
+PAUSES = 3  # Each has an evaluation and a save.
+_OPTIONS = (
+    f"--model_name_or_path {MODEL} --dataset_name problems --output_dir {ADAPTER} --use_peft --lora_r 64 "
+    "--lora_target_modules all-linear --learning_rate 2e-4 --eval_strategy steps --save_total_limit 1 "
+    "--use_cpu --bf16 false --dtype float32 --gradient_checkpointing false"
+)
+
+
+def options(case: Case) -> list[str]:
+    job = case.definition
+    batch, accumulation = job.part_of_a_step(case.workers if case.method == "ddp" else 1)
+    interval = case.epochs * job.batches // job.accumulation // PAUSES
+    words = [*_OPTIONS.split(), f"--seed={case.seed}", f"--num_train_epochs={case.epochs}"]
+    words += [f"--per_device_train_batch_size={batch}", f"--per_device_eval_batch_size={batch}"]
+    words += [f"--gradient_accumulation_steps={accumulation}", f"--eval_steps={interval}", f"--save_steps={interval}"]
+    if case.method == "ddp":
+        words += ["--ddp_backend=gloo", "--ddp_find_unused_parameters=false", "--ddp_broadcast_buffers=false"]
+    if case.compression == "powersgd":
+        words.append("--ddp_bucket_cap_mb=1000")  # With Gloo, the hook's steps of several buckets get out of order.
+    return words
+
+
+def _shortest_problems(path: Path, count: int) -> list[dict[str, str]]:
+    """Short ones spare the cores. They keep the file's order."""
+    problems = [json.loads(line) for line in path.read_text(encoding="utf-8-sig").splitlines()]
+    rows = [{"prompt": problem["question"] + "\n", "completion": problem["answer"]} for problem in problems]
+    by_length = sorted(range(len(rows)), key=lambda index: sum(map(len, rows[index].values())))
+    return [rows[index] for index in sorted(by_length[:count])]
+
+
+def _splits(case: Case, data: Path) -> dict[str, list[dict[str, str]]]:
+    job = case.definition
+    return {
+        "train": _shortest_problems(data / "gsm8k_train.jsonl", job.batches * job.batch),
+        "test": _shortest_problems(data / "gsm8k_test.jsonl", job.held_out_batches * job.batch // PAUSES),
+    }
+
+
+def write_data(project: Path, case: Case, data: Path) -> None:
+    (project / "problems").mkdir(parents=True)
+    for name, rows in _splits(case, data).items():
+        (project / f"problems/{name}.jsonl").write_text("\n".join(map(json.dumps, rows)))
+
+
+def judge(project: Path, case: Case, data: Path) -> Result:
+    from benchmarks.quality.same_model import trl_sft  # It loads torch.
+
+    splits = _splits(case, data)
+    sets = {"training": splits["train"], "held-out": splits["test"], "unrelated": trl_sft.unrelated_texts()}
+    return trl_sft.losses_and_chances(*trl_sft.load(project / ADAPTER), sets)
+
+
+def compare(launch: Row, alone: Sequence[Row], logs: Path) -> Row:
+    """Return the figures of a launch, their tolerances and the names of those that miss them."""
+    import torch
+
+    from benchmarks.quality.same_model import comparison
+
+    launched, *seeds = (
+        comparison.Result(row["figures"], torch.load(logs / row["logs"] / PREDICTIONS, weights_only=True))
+        for row in (launch, *alone)
+    )
+    figures = comparison.figures_of(launched, seeds)
+    tolerances = comparison.tolerances_of(seeds)
+    return {"figures": figures, "tolerances": tolerances, "misses": comparison.misses(figures, tolerances)}
