@@ -16,7 +16,6 @@ from prometheus_client.metrics import MetricWrapperBase
 
 from anabranch import errors
 from anabranch.cli import app
-from anabranch.orchestrator.core.rounds.stages import TRANSITIONS
 from anabranch.orchestrator.reporting import metrics
 from anabranch.workers.member import metrics as worker_metrics
 from benchmarks.common.tables import rewrite
@@ -42,6 +41,14 @@ API = {
     "Tasks": ["workers.tasks.base.Task", "workers.tasks.base.TokenBatch", "workers.tasks.options.read_options"],
     "Utilities": ["workers.data_order.reseed", "workers.spot.watch"],
 }
+#: These are described in full. The others get their summaries, since `help` and `--help` have the rest.
+MAIN_API = {"share", "Loop", "connect", "is_sender", "join"}
+MAIN_COMMANDS = ("", "launch", "attach", "status", "export", "gpu-check", "up")
+#: Only Anabranch itself has a use for these members and errors.
+INTERNAL = {
+    "begin_step", "count_step", "begin_batch", "packed", "wants_loss", "warmth",
+    "MessageError", "PayloadError", "LeadershipLost", "ReplyTooLong",
+}  # fmt: skip
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -73,28 +80,48 @@ def signature(name: str, function: Any) -> str:
     return f"```python\n{name}{text}\n```"
 
 
+def summary(docstring: str) -> str:
+    """Return the first paragraph as one line."""
+    return " ".join(inspect.cleandoc(docstring).partition("\n\n")[0].split())
+
+
+def members(found: Any) -> Iterator[tuple[str, Any]]:
+    for key in vars(found) if inspect.isclass(found) else ():
+        if key.startswith("_") or key in INTERNAL or any(hasattr(base, key) for base in found.__bases__):
+            continue
+        member = getattr(found, key)
+        if (inspect.isroutine(member) or isinstance(member, property)) and member.__doc__:
+            yield key, member
+
+
+def short_form(key: str, member: Any) -> str:
+    if callable(member):
+        key += f"({', '.join(name for name in inspect.signature(member).parameters if name != 'self')})"
+    return f"- `{key}`: {summary(member.__doc__)}"
+
+
 def describe(path: str) -> Iterator[str]:
     found, name = resolve_name(f"anabranch.{path}"), path.rpartition(".")[2]
     yield f"### anabranch.{path}"
     if not inspect.isabstract(found) and not getattr(found, "_is_protocol", False):
         yield signature(name, found)
-    yield markdown(found.__doc__)
-    for key in vars(found) if inspect.isclass(found) else ():
-        if key.startswith("_") or any(hasattr(base, key) for base in found.__bases__):
-            continue
-        member = getattr(found, key)
-        if (inspect.isroutine(member) or isinstance(member, property)) and member.__doc__:
-            yield f"#### {name}.{key}"
-            if callable(member):
-                yield signature(key, member)
-            yield markdown(member.__doc__)
+    text = markdown(found.__doc__)
+    if name not in MAIN_API:
+        yield text.partition("\n\n**")[0]
+        yield "\n".join(short_form(key, member) for key, member in members(found))
+        return
+    yield text
+    for key, member in members(found):
+        yield f"#### {name}.{key}"
+        if callable(member):
+            yield signature(key, member)
+        yield markdown(member.__doc__)
 
 
 def exceptions(kind: type = errors.AnabranchError, depth: int = 0) -> Iterator[str]:
-    summary = " ".join(str(kind.__doc__).partition("Args:")[0].split())
-    yield f"{'  ' * depth}- `{kind.__name__}`: {summary}"
+    yield f"{'  ' * depth}- `{kind.__name__}`: {summary(str(kind.__doc__))}"
     for child in kind.__subclasses__():
-        if child.__module__ == errors.__name__:
+        if child.__module__ == errors.__name__ and child.__name__ not in INTERNAL:
             yield from exceptions(child, depth + 1)
 
 
@@ -106,14 +133,24 @@ def api() -> Iterator[str]:
     yield "## Exceptions\n\nAll are in `anabranch.errors`.\n\n" + "\n".join(exceptions())
 
 
-def commands(command: Any, name: str = "anabranch") -> Iterator[str]:
-    context = typer.Context(command)
-    yield f"## {name}\n\n{inspect.cleandoc(command.help)}"
-    if records := [record for parameter in command.params if (record := parameter.get_help_record(context))]:
-        yield table(["argument", "description"], ([f"`{flag}`", " ".join(text.split())] for flag, text in records))
+def all_commands(command: Any, name: str = "anabranch") -> Iterator[tuple[str, Any]]:
+    yield name, command
     for word, child in sorted(getattr(command, "commands", {}).items()):
         if not child.hidden:
-            yield from commands(child, f"{name} {word}")
+            yield from all_commands(child, f"{name} {word}")
+
+
+def commands() -> Iterator[str]:
+    found = dict(all_commands(typer.main.get_command(app)))
+    for word in MAIN_COMMANDS:
+        name = f"anabranch {word}".strip()
+        command = found.pop(name)
+        context = typer.Context(command)
+        records = filter(None, (parameter.get_help_record(context) for parameter in command.params))
+        yield f"## {name}\n\n{inspect.cleandoc(command.help)}"
+        yield "\n".join(f"- `{flag}`: {' '.join(text.split())}" for flag, text in records)
+    yield "## Further commands\n\n`anabranch COMMAND --help` describes their options."
+    yield "\n".join(f"- `{name.removeprefix('anabranch ')}`: {summary(one.help)}" for name, one in found.items())
 
 
 def metric_table(families: Iterable[tuple[Metric, Sequence[str]]]) -> str:
@@ -140,16 +177,14 @@ def synchronizer_metrics() -> Iterator[tuple[Metric, Sequence[str]]]:
 
 def sections() -> Iterator[tuple[str, str, str]]:
     """Yield the page, block name and text of each generated section."""
-    yield "reference/api.md", "api", "\n\n".join(api())
-    yield "reference/commands.md", "commands", "\n\n".join(commands(typer.main.get_command(app)))
+    yield "reference/api.md", "api", "\n\n".join(filter(None, api()))
+    yield "reference/commands.md", "commands", "\n\n".join(commands())
     yield "reference/metrics.md", "synchronizer metrics", metric_table(synchronizer_metrics())
     yield (
         "reference/metrics.md",
         "worker metrics",
         metric_table((m, ()) for m in worker_metrics._Worker(dict).collect()),
     )
-    stages = ([old, new, when] for old, targets in TRANSITIONS.items() for new, when in targets.items())
-    yield "design/promises.md", "stages", table(["from", "to", "when"], stages)
 
 
 if __name__ == "__main__":

@@ -21,8 +21,7 @@ from benchmarks.planning.scenarios import Scenario, draw
 from benchmarks.planning.world import Orders, World
 
 NOTES = Path(__file__).with_name("README.md")
-PAGE = Path(__file__).parents[2] / "docs/design/speed.md"
-RESULTS = PAGE.parents[1] / "results/planning.json"
+RESULTS = Path(__file__).parents[2] / "docs/results/planning.json"
 SEEDS = range(2000, 2200)  # The planner was developed on lower ones.
 NEIGHBORS = {"worker": Scenario.without_last_worker, "link": Scenario.with_faster_link}
 
@@ -72,7 +71,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     _say(tables.summary(comparisons))
     if not options.seeds:
         RESULTS.write_text("[\n" + ",\n".join(json.dumps(one._asdict()) for one in comparisons) + "\n]\n")
-        rewrite(PAGE, tables.summary(comparisons), "planning")
+        rewrite(NOTES, tables.summary(comparisons), "planning")
         rewrite(NOTES, tables.exceptions(comparisons), "exceptions")
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from benchmarks.planning import network, runs, tables
-from benchmarks.planning.__main__ import NOTES, PAGE, RESULTS, main
+from benchmarks.planning.__main__ import NOTES, RESULTS, main
 from benchmarks.planning.scenarios import Machine, Scenario, draw
 from benchmarks.planning.world import Orders, World
 
@@ -53,5 +53,5 @@ def test_a_trace_ends_with_the_best_fixed_plan(capsys):
 
 def test_the_docs_show_the_recorded_seeds():
     comparisons = [runs.Comparison(**one) for one in json.loads(RESULTS.read_text())]
-    assert tables.summary(comparisons) in PAGE.read_text()
+    assert tables.summary(comparisons) in NOTES.read_text()
     assert tables.exceptions(comparisons) in NOTES.read_text()

@@ -20,7 +20,7 @@ from anabranch.workers.tasks.gpt import GPTConfig
 from anabranch.workers.tasks.hf import HFConfig
 
 ROOT = Path(__file__).parents[2]
-DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/*/*.md")])
+DOCUMENTS = sorted([*ROOT.glob("*.md"), ROOT / "tests/README.md", *ROOT.glob("docs/*/*.md")])
 NOTES = sorted(path for folder in ("benchmarks", "deploy", "examples") for path in (ROOT / folder).rglob("*.md"))
 
 

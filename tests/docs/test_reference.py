@@ -1,5 +1,7 @@
 """The generated reference is complete and current."""
 
+import re
+
 import anabranch
 from scripts import reference
 
@@ -13,5 +15,5 @@ def test_every_export_and_session_member_is_documented():
     page = (reference.DOCS / "reference/api.md").read_text()
     for name in set(anabranch.__all__) - {"__version__"}:
         assert f"### anabranch.{name}\n" in page
-    for name in (name for name in vars(anabranch.Participation) if not name.startswith("_")):
-        assert f"#### Participation.{name}\n" in page or f"- `{name}`:" in page, name
+    for name in {name for name in vars(anabranch.Participation) if not name.startswith("_")} - reference.INTERNAL:
+        assert re.search(rf"`(session\.)?{name}\b", page), name

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-DOCUMENT = Path(__file__).parents[2] / "docs/reference/security.md"
+DOCUMENT = Path(__file__).with_name("README.md")
 
 
 def test_each_row_of_the_documented_table_names_tests_that_are_there():

@@ -1,4 +1,4 @@
-"""Measure unchanged loops alone and on two, four and eight workers, and write their table in docs/design/quality.md.
+"""Measure unchanged loops alone and on two, four and eight workers, and write their table in benchmarks/quality/README.md.
 
 python -m benchmarks.quality.loops
 python -m benchmarks.quality.loops --only sgd prodigy
@@ -19,8 +19,8 @@ from benchmarks.common.tables import markdown, rewrite
 from benchmarks.quality.loops import scripts
 from benchmarks.quality.loops.fleet import Outcome, alone, in_turn
 
-PAGE = Path(__file__).parents[3] / "docs/design/quality.md"
-RESULTS = PAGE.parents[1] / "results" / "loops.json"
+PAGE = Path(__file__).parents[1] / "README.md"
+RESULTS = Path(__file__).parents[3] / "docs/results/loops.json"
 SEEDS = range(700, 705)
 WORKERS = (2, 4, 8)
 JOBS = {

@@ -20,7 +20,7 @@ from benchmarks.quality.loops.__main__ import PAGE
 from benchmarks.quality.loops.fleet import alone
 from benchmarks.quality.loops.planned import PlannedOutcome, as_planned
 
-RESULTS = PAGE.parents[1] / "results" / "long_runs.json"
+RESULTS = PAGE.parents[2] / "docs/results/long_runs.json"
 STEPS = 4000
 SEEDS = (800,)
 INTERVALS = (8, 32, 128)

@@ -1,4 +1,4 @@
-"""The stages of a round, and their transitions. docs/design/promises.md has the same table."""
+"""The stages of a round, and their transitions."""
 
 from __future__ import annotations
 

@@ -1,9 +1,8 @@
-"""The stages of a round: the table is what happens, all of it happens, and docs/design/promises.md shows it."""
+"""The stages of a round: the table is what happens, and all of it happens."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 from typing import get_args
 
 import pytest
@@ -16,8 +15,6 @@ from tests.support.core.bench import Bench, make_spec, one, told, told_one
 from tests.support.core.scenarios import START, below_its_quorum_when_the_window_ends, past_its_deadline, random_plan
 from tests.support.core.world import World
 
-PROMISES = Path(__file__).parents[4] / "docs/design/promises.md"
-HEADING = "## Stages of a round"
 Move = tuple[Stage, Stage]
 
 IN_TABLE: set[Move] = {(old, new) for old, following in TRANSITIONS.items() for new in following}
@@ -141,15 +138,3 @@ def test_a_round_that_came_to_its_end_is_open_no_more(moves: list[Move]) -> None
     assert told(msg.Merged, bench.merge(one(do.Merge, bench.contribute("a"))))
     assert moves[-1] == ("merging", "merged")
     assert not bench.state.rounds
-
-
-def test_the_document_shows_the_same_table() -> None:
-    text = PROMISES.read_text(encoding="utf-8")
-    assert HEADING in text, f"no heading {HEADING!r}"
-    section = text.split(HEADING, 1)[1].split("\n#", 1)[0]
-    rows = [
-        [cell.strip() for cell in line.strip("| ").split("|")] for line in section.splitlines() if line[:1] == "|"
-    ]
-    assert rows[0] == ["from", "to", "when"]
-    assert all(set(cell) <= set("-: ") for cell in rows[1])
-    assert rows[2:] == [[old, new, when] for old, following in TRANSITIONS.items() for new, when in following.items()]
