@@ -61,7 +61,7 @@ def speak_plainly() -> None:
     for handler in logging.getLogger().handlers:
         if handler.name == "text":
             handler.addFilter(is_news)
-            handler.setFormatter(_PlainLines("%(asctime)s", _TIME))
+            handler.setFormatter(_PlainLogFormatter("%(asctime)s", _TIME))
 
 
 def log_fatal(text: str) -> None:
@@ -78,7 +78,7 @@ def about(**fields: str) -> None:
     _about.update(fields)
 
 
-class _PlainLines(logging.Formatter):
+class _PlainLogFormatter(logging.Formatter):
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
         text = getattr(record, "plain", record.message)
         advice = getattr(record, "advice", "")

@@ -17,14 +17,14 @@ from anabranch._util.system import clocks
 MAX_UNREAD_STEPS = 256  # steps by which the host may be ahead of the device before later ones go untimed
 
 
-class _HostEvent:
+class _CpuTimingEvent:
     def __init__(self) -> None:
         self._at = clocks.monotonic()
 
     def query(self) -> bool:
         return True
 
-    def elapsed_time(self, end: _HostEvent) -> float:
+    def elapsed_time(self, end: _CpuTimingEvent) -> float:
         return 1000 * (end._at - self._at)
 
 
@@ -71,7 +71,7 @@ class StepClock:
         if self._is_compared:
             for device in self._modules:
                 torch.zeros((), device=device).item()
-        return [_HostEvent()]
+        return [_CpuTimingEvent()]
 
 
 def _recorded(module: Any, device: torch.device) -> Any:

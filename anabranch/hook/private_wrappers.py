@@ -32,7 +32,7 @@ def _real_folder(folder: str) -> str:
     return os.path.realpath(folder)
 
 
-class _State(threading.local):
+class _ThreadBypassFlag(threading.local):
     is_unwrapped = False
 
 
@@ -77,7 +77,7 @@ class PrivateWrappers:
 
     def __init__(self, files: PrivateFiles) -> None:
         self._files = files
-        self._state = _State()
+        self._state = _ThreadBypassFlag()
 
     def watch(self) -> None:
         """Wrap the standard library's functions. The first worker only notes what it creates."""

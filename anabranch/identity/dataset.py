@@ -73,7 +73,7 @@ def _directions() -> NDArray[np.float64]:
     return np.random.RandomState(0).standard_normal((_WIDTH, _PROJECTIONS))
 
 
-class _Sketch:
+class _FloatDataSketch:
     def __init__(self) -> None:
         self._parts: list[Any] = []
         self._size = 0
@@ -104,7 +104,7 @@ class Content:
 
     def __init__(self, values: Iterable[Any] = ()) -> None:
         self._hash = blake3()
-        self._floats = defaultdict[str, _Sketch](_Sketch)
+        self._floats = defaultdict[str, _FloatDataSketch](_FloatDataSketch)
         self.is_readable = True
         for value in values:
             self.add(value)

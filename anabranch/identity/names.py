@@ -19,6 +19,8 @@ _DAY_S = 86_400
 
 
 class SourceNames(NamedTuple):
+    """The literals and variable names in the project's source code."""
+
     literals: set[str]
     assigned: set[str]  # variables and attributes
     clocks: set[str]  # those that are assigned a reading of a monotonic clock

@@ -236,13 +236,13 @@ def median(lengths: Sequence[float], weights: Sequence[float]) -> float:
     return 0.0
 
 
-class _Block(NamedTuple):
+class _TensorRange(NamedTuple):
     tensor: int  # position in the fragment
     start: int
     stop: int
 
 
-_BlockWork = Callable[[_Block], tuple[float, ...]]
+_BlockWork = Callable[[_TensorRange], tuple[float, ...]]
 
 
 @dataclass(frozen=True)
@@ -299,7 +299,7 @@ class _Merge:
         self.counters = [at for at, tensor in combined if tensor.kind == "counter"]
         self.means = [at for at, tensor in combined if tensor.kind != "counter"]
         self.blocks = [
-            [_Block(position, low, high) for low, high in spans(start, stop)]
+            [_TensorRange(position, low, high) for low, high in spans(start, stop)]
             for position, (_, start, stop) in enumerate(fragment.segments)
         ]
 
@@ -322,11 +322,11 @@ class _Merge:
             self.finish(start, self.out[start:stop])
         return self.out
 
-    def _end(self, block: _Block) -> None:
+    def _end(self, block: _TensorRange) -> None:
         if self.rules[block.tensor] not in SPECTRAL:
             self.finish(block.start, self.out[block.start : block.stop])
 
-    def _copy(self, block: _Block) -> None:
+    def _copy(self, block: _TensorRange) -> None:
         np.copyto(self.out[block.start : block.stop], self.deltas[0][block.start : block.stop])
         self._end(block)
 
@@ -409,7 +409,7 @@ class _Merge:
         """Work that puts a block's Σ c d into `out` in float32. It returns the sum of squares, or 0 of an average."""
         coefficients = [tuple(np.float32(c) for c in one.coefficients) if one.safe else () for one in weightings]
 
-        def combine(block: _Block) -> tuple[float, ...]:
+        def combine(block: _TensorRange) -> tuple[float, ...]:
             position, low, high = block
             out = self.out[low:high]
             out.fill(-0.0)  # the neutral element: 0.0 would change the sign of a zero term
@@ -427,7 +427,7 @@ class _Merge:
         return combine
 
     def _scale(self, factors: dict[int, np.float32]) -> None:
-        def scale(block: _Block) -> None:
+        def scale(block: _TensorRange) -> None:
             out = self.out[block.start : block.stop]
             with np.errstate(under="ignore"):
                 np.multiply(out, factors[block.tensor], out=out)
@@ -474,7 +474,7 @@ class _Merge:
                     update *= mask
                 self.finish(block.start, update)
 
-    def _changed(self, block: _Block) -> NDArray[np.bool_] | None:
+    def _changed(self, block: _TensorRange) -> NDArray[np.bool_] | None:
         """Mark the elements that a spectral rule may change, or return None for all."""
         if not self.masked:
             return None
@@ -512,7 +512,7 @@ class _Merge:
                 coefficients = tuple(c * (radius / norm) for c in weighting.coefficients)
         run_blocks(self.map_blocks, lambda b: self._store_wide(b, coefficients), self.blocks[position])
 
-    def _combine_wide(self, block: _Block, coefficients: tuple[float, ...]) -> Float64:
+    def _combine_wide(self, block: _TensorRange, coefficients: tuple[float, ...]) -> Float64:
         size = block.stop - block.start
         total = scratch(np.float64, size, "total")
         term = scratch(np.float64, size, "term")
@@ -524,7 +524,7 @@ class _Merge:
                 np.add(total, term, out=total)
         return total
 
-    def _store_wide(self, block: _Block, coefficients: tuple[float, ...]) -> None:
+    def _store_wide(self, block: _TensorRange, coefficients: tuple[float, ...]) -> None:
         total = self._combine_wide(block, coefficients)
         with np.errstate(all="ignore"):
             np.clip(total, -F32_MAX, F32_MAX, out=total)

@@ -75,7 +75,7 @@ def decode_groups(kernels: ModuleType, scales: plain.Halves, codes: plain.Codes,
     return flat
 
 
-class _Implementation(NamedTuple):
+class _CodecFunctions(NamedTuple):
     bytes_of: Callable[[int], int]  # encoded size for an element count
     encode: Callable[[Float32], memoryview]
     decode: Callable[[memoryview, int, int], Float32]  # so many elements, with room for so many more
@@ -192,14 +192,14 @@ def _decode_fp16(raw: memoryview, size: int, room: int) -> Float32:
     return flat
 
 
-_CODECS: dict[Codec, _Implementation] = {
-    "fp32": _Implementation(partial(mul, 4), _encode_fp32, _decode_fp32),
-    "bf16": _Implementation(partial(mul, 2), _encode_bf16, _decode_bf16),
-    "fp16": _Implementation(partial(mul, 2), _encode_fp16, _decode_fp16),
-    "int8": _Implementation(
+_CODECS: dict[Codec, _CodecFunctions] = {
+    "fp32": _CodecFunctions(partial(mul, 4), _encode_fp32, _decode_fp32),
+    "bf16": _CodecFunctions(partial(mul, 2), _encode_bf16, _decode_bf16),
+    "fp16": _CodecFunctions(partial(mul, 2), _encode_fp16, _decode_fp16),
+    "int8": _CodecFunctions(
         partial(linear_bytes, bits=8), partial(encode_linear, bits=8), partial(decode_linear, bits=8)
     ),
-    "int4": _Implementation(
+    "int4": _CodecFunctions(
         partial(linear_bytes, bits=4), partial(encode_linear, bits=4), partial(decode_linear, bits=4)
     ),
 }
@@ -213,7 +213,7 @@ def codec_named(name: str) -> Codec:
     raise UnusablePayload(f"codec {name!r} is unknown to this release")
 
 
-def _find(codec: Codec) -> _Implementation:
+def _find(codec: Codec) -> _CodecFunctions:
     try:
         return _CODECS[codec]
     except KeyError:

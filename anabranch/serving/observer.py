@@ -104,13 +104,13 @@ async def watch(source: Source, every_s: float, on_load: Callable[[Load], None])
 def _look_of(source: Source, http: aiohttp.ClientSession) -> Look:
     where = source.where
     if isinstance(where, str):
-        return _Scraper(http, where, names_of(source.metrics), source.objective_s)
+        return _InferenceMetricsScraper(http, where, names_of(source.metrics), source.objective_s)
     if isinstance(where, Path):
         return _of_number(partial(_File(where).read, time.monotonic))
     return _of_number(where)
 
 
-class _Scraper:
+class _InferenceMetricsScraper:
     def __init__(self, http: aiohttp.ClientSession, url: str, names: Names, objective_s: float) -> None:
         self._http = http
         self._url = url

@@ -33,7 +33,7 @@ class Speed:
     slots: int = 64  # requests at a time; the others wait
 
 
-class _Running(NamedTuple):
+class _RunningRequest(NamedTuple):
     until: float  # iterations
     request: InferenceRequest
 
@@ -51,8 +51,8 @@ class Server:
         self._share = share
         self._coming = deque(requests)
         self._waiting: deque[InferenceRequest] = deque()
-        self._reading: list[_Running] = []  # heap: prompts
-        self._running: list[_Running] = []  # heap: everything in the batch
+        self._reading: list[_RunningRequest] = []  # heap: prompts
+        self._running: list[_RunningRequest] = []  # heap: everything in the batch
         self._iterations = 0.0
         self._now = 0.0
         self._shared_until = 0.0
@@ -111,5 +111,5 @@ class Server:
         while self._waiting and len(self._running) < self._speed.slots:
             request = self._waiting.popleft()
             read = self._iterations + max(1.0, request.prompt / self._speed.chunk)
-            heapq.heappush(self._reading, _Running(read, request))
-            heapq.heappush(self._running, _Running(read + request.output, request))
+            heapq.heappush(self._reading, _RunningRequest(read, request))
+            heapq.heappush(self._running, _RunningRequest(read + request.output, request))

@@ -31,7 +31,7 @@ _kernel.OpenProcess.restype = HANDLE
 _kernel.GetCurrentProcess.restype = HANDLE
 
 
-class _ExtendedLimits(ctypes.Structure):
+class _JobObjectLimitsStruct(ctypes.Structure):
     _fields_ = (
         ("time_limits", c_uint64 * 2),
         ("flags", DWORD),
@@ -44,15 +44,15 @@ class _ExtendedLimits(ctypes.Structure):
     )
 
 
-class _ProcessIds(ctypes.Structure):
+class _JobObjectProcessIdsStruct(ctypes.Structure):
     _fields_ = (("assigned", DWORD), ("listed", DWORD), ("pids", c_size_t * _MAX_ITEMS))
 
 
-class _Overlapped(ctypes.Structure):
+class _OverlappedIoStruct(ctypes.Structure):
     _fields_ = (("internal", c_size_t * 2), ("offset", c_uint64), ("event", HANDLE))
 
 
-class _MemoryStatus(ctypes.Structure):
+class _SystemMemoryStruct(ctypes.Structure):
     _fields_ = (("length", DWORD), ("load", DWORD), ("installed", c_uint64), ("others", c_uint64 * 6))
 
 
@@ -67,7 +67,7 @@ class JobObject:
 
     def __init__(self) -> None:
         self._handle = HANDLE(_checked(_kernel.CreateJobObjectW(None, None)))
-        limits = _ExtendedLimits(flags=_KILL_ON_JOB_CLOSE)
+        limits = _JobObjectLimitsStruct(flags=_KILL_ON_JOB_CLOSE)
         _checked(_kernel.SetInformationJobObject(self._handle, _EXTENDED_LIMITS, byref(limits), sizeof(limits)))
 
     def start(self, start: Callable[..., subprocess.Popen[bytes]]) -> subprocess.Popen[bytes]:
@@ -84,7 +84,7 @@ class JobObject:
         return process
 
     def pids(self) -> list[int]:
-        found = _ProcessIds()
+        found = _JobObjectProcessIdsStruct()
         _checked(_kernel.QueryInformationJobObject(self._handle, _PROCESS_ID_LIST, byref(found), sizeof(found), None))
         return list(found.pids[: found.listed])
 
@@ -139,13 +139,13 @@ def lock(descriptor: int, *, waits: bool) -> None:
     """Like `flock`. Nobody else can read or write locked bytes, so this locks one far beyond the file's end."""
     flags = _LOCK_EXCLUSIVELY if waits else _LOCK_EXCLUSIVELY | _LOCK_AT_ONCE
     handle = HANDLE(msvcrt.get_osfhandle(descriptor))
-    is_locked = _kernel.LockFileEx(handle, flags, 0, 1, 0, byref(_Overlapped(offset=2**62)))
+    is_locked = _kernel.LockFileEx(handle, flags, 0, 1, 0, byref(_OverlappedIoStruct(offset=2**62)))
     if not is_locked and ctypes.get_last_error() == _ERROR_LOCK_VIOLATION:
         raise BlockingIOError
     _checked(is_locked)
 
 
 def installed_bytes() -> int:
-    status = _MemoryStatus(length=sizeof(_MemoryStatus))
+    status = _SystemMemoryStruct(length=sizeof(_SystemMemoryStruct))
     _checked(_kernel.GlobalMemoryStatusEx(byref(status)))
     return int(status.installed)

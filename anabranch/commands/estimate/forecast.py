@@ -22,6 +22,8 @@ RARE_MERGES = "rare merges"
 
 @dataclass(frozen=True)
 class PlacedGpu:
+    """A measured GPU with the speed of its link, as an input of an estimate."""
+
     profile: ScriptProfile
     bytes_per_s: float = math.inf  # to the host, unless that runs on its machine
 

@@ -27,7 +27,7 @@ def copy(folder: Path, tree: Path) -> Path:
         for entry in _entries(above):
             with suppress(FileExistsError):  # It leads to the folder itself.
                 (its_copy / entry.name).symlink_to(entry.path)
-    _Copier(tree).fill(folder, target, is_top=True)
+    _LinkingFolderCopier(tree).fill(folder, target, is_top=True)
     return target
 
 
@@ -38,7 +38,7 @@ def _entries(folder: Path) -> list[os.DirEntry[str]]:
     return []
 
 
-class _Copier:
+class _LinkingFolderCopier:
     def __init__(self, tree: Path) -> None:
         self._tree = tree
         self._bytes_left = MAX_BYTES

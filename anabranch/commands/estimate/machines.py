@@ -36,27 +36,29 @@ _MEASURED = (WorkerState.FINISHED, WorkerState.UNFINISHED)
 _NO_LINK = Link(math.inf, math.inf, 0.0)
 
 
-class _NoHosting(Hosting):
+class _DummyHosting(Hosting):
     async def route(self, machine: Machine) -> Route:
         """No worker reads this URL."""
         return Route(RunUrl.parse("redis://127.0.0.1:0/0?run=unused"), needs_launcher=False)
 
 
-class _BriefOutput(WorkerOutput):
+class _EstimateWorkerOutput(WorkerOutput):
     def ended(self, worker: RemoteWorker) -> None:
         if worker.state not in _MEASURED:
             super().ended(worker)
 
 
 class MachineSurvey:
+    """Runs `launch --estimate --on`: measures the script on each machine, and then their links."""
+
     def __init__(self, launch: LaunchContext) -> None:
         self._launch = launch
         self._record = launch.record
         self._machines = {name: Machine(launch, name, address) for name, address in launch.record.machines.items()}
         self._states = MachineStates()
-        hosting = _NoHosting(launch)
+        hosting = _DummyHosting(launch)
         job = JobWatcher(launch, hosting)
-        self._pool = WorkerPool(launch, self._machines, hosting, job, _BriefOutput(launch), self._states)
+        self._pool = WorkerPool(launch, self._machines, hosting, job, _EstimateWorkerOutput(launch), self._states)
 
     async def run(self) -> list[MeasuredMachine]:
         """Return nothing after a signal. Raises `UsageError` if no machine could be measured."""

@@ -22,6 +22,8 @@ class ScriptNotes(BaseModel):
 
 
 class ScriptProfile(BaseModel):
+    """The speed, sizes and obstacles that the trial run of `launch --estimate` has measured on one GPU."""
+
     job: TrainingProfile
     worker: WorkerProfile
     network: NetworkProfile

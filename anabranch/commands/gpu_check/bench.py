@@ -37,6 +37,8 @@ class Bench:
 
 @dataclass(frozen=True)
 class Outcome:
+    """The figures and the faults that one check of `anabranch gpu-check` has found."""
+
     figures: Figures = field(default_factory=dict)
     faults: Sequence[str] = ()
     rows: Sequence[tuple[str, str]] = ()  # labels and texts to show instead of the figures

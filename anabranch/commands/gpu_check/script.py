@@ -41,6 +41,8 @@ Observer = Callable[[int], None]  # It gets the size of each batch that is train
 
 
 class Model(torch.nn.Module):
+    """The small language model that `anabranch gpu-check` trains."""
+
     def __init__(self, width: int, layers: int) -> None:
         super().__init__()
         self.embedding = torch.nn.Embedding(VOCABULARY, width)

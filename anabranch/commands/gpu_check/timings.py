@@ -45,6 +45,8 @@ GROUP_ERRORS = {"int8": 0.51 / 127, "int4": 0.51 / 7}  # relative to the largest
 
 @dataclass(frozen=True)
 class Timer:
+    """Times a function on a device, including the work that it has queued there."""
+
     device: torch.device
     repeats: int
 

@@ -22,7 +22,7 @@ MEASURING_INTERVAL = 16  # parts between two measurements of the correlation, on
 
 
 @dataclass(frozen=True)
-class _Part:
+class _BatchPartLength:
     batch: int  # the number of the script's batch to which it belongs
     items: int
     length: float  # tokens per item
@@ -36,7 +36,7 @@ class TokenWeights:
     """Weighs a worker's part of a batch by its tokens, with its recent parts as an estimate of the whole batch."""
 
     def __init__(self) -> None:
-        self._parts: deque[_Part] = deque(maxlen=REMEMBERED_PARTS)  # newest first
+        self._parts: deque[_BatchPartLength] = deque(maxlen=REMEMBERED_PARTS)  # newest first
         self._count = 0
         self._correlation = 0.0
 
@@ -51,7 +51,7 @@ class TokenWeights:
         """
         if items >= whole:
             return 1.0
-        own = _Part(position // whole, items, tokens / items)
+        own = _BatchPartLength(position // whole, items, tokens / items)
         other_length = self._other_length(own, whole - items)
         self._parts.appendleft(own)
         self._count += 1
@@ -61,7 +61,7 @@ class TokenWeights:
             return 1.0
         return own.length * whole / (tokens + other_length * (whole - items))
 
-    def _other_length(self, own: _Part, missing: int) -> float:
+    def _other_length(self, own: _BatchPartLength, missing: int) -> float:
         """Estimate the tokens per item in the rest of the batch."""
         items = 0
         tokens = 0.0

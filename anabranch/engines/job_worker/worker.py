@@ -36,7 +36,7 @@ from anabranch.workers.session.participation import Participation
 T = TypeVar("T")
 
 
-class _Stage(Enum):
+class _StepReservationStage(Enum):
     UNRESERVED = auto()  # The worker may be within a step, but it has no items for the next one yet.
     RESERVED = auto()  # `take` can begin the next step.
     NO_MORE_STEPS = auto()  # The job is complete, or this worker must leave it.
@@ -88,7 +88,7 @@ class JobWorker:
         rank_zero = RankZero(session, admission)
         self._rank_zero = rank_zero
 
-        self._stage = _Stage.UNRESERVED
+        self._stage = _StepReservationStage.UNRESERVED
         self._turn = Turn([], size=0, done=0.0, held=[])  # of the reserved step, or else of the current one
         self._peeked: list[Any] = []
         self._measures_step = True
@@ -99,7 +99,7 @@ class JobWorker:
 
         is_complete = False
         if rank_zero.run(lambda: rank_zero.client is None):
-            self._stage = _Stage.NO_MORE_STEPS
+            self._stage = _StepReservationStage.NO_MORE_STEPS
             is_complete = rank_zero.with_controls(_load_from_a_stopped_run)
         self._progress = JobProgress(script, admission, rank_zero, is_complete=is_complete)
         self.result = JobResult(session._model, script.steps, rank_zero)
@@ -152,7 +152,7 @@ class JobWorker:
 
     @property
     def has_steps_left(self) -> bool:
-        return self._stage is not _Stage.NO_MORE_STEPS
+        return self._stage is not _StepReservationStage.NO_MORE_STEPS
 
     @property
     def complete(self) -> bool:
@@ -188,9 +188,9 @@ class JobWorker:
         Returns:
             Whether `take` can begin a step. After False, the job is `complete`, or the worker `must_leave`.
         """
-        if self._stage is _Stage.RESERVED and self._session.stopped is not None:
-            self._stage = _Stage.UNRESERVED
-        while self._stage is _Stage.UNRESERVED:
+        if self._stage is _StepReservationStage.RESERVED and self._session.stopped is not None:
+            self._stage = _StepReservationStage.UNRESERVED
+        while self._stage is _StepReservationStage.UNRESERVED:
             self._loader.suspects.new_batch_size = 0
             self._turn = self._rank_zero.with_client(self._next_turn)
             self._loader.expect(self._turn)
@@ -199,10 +199,10 @@ class JobWorker:
                 self._end_steps()
                 break
             self._progress.update(self._turn.done)
-            self._stage = _Stage.RESERVED
+            self._stage = _StepReservationStage.RESERVED
             if self._source.is_empty():
                 self._drop_reserved_step()
-        return self._stage is _Stage.RESERVED
+        return self._stage is _StepReservationStage.RESERVED
 
     def _next_turn(self, client: HostClient) -> Turn:
         if self._admission.rates is not None:
@@ -214,11 +214,11 @@ class JobWorker:
 
     def _drop_reserved_step(self) -> None:
         self._source.drop()
-        self._stage = _Stage.UNRESERVED
+        self._stage = _StepReservationStage.UNRESERVED
         self.discard_step_time()
 
     def _reserve_with_fresh_progress(self) -> bool:
-        if self._stage is _Stage.RESERVED:
+        if self._stage is _StepReservationStage.RESERVED:
             self._progress.refresh_if_stale()
         return self.reserve()
 
@@ -272,7 +272,7 @@ class JobWorker:
     def skip(self, step: int, stop: int) -> None:
         """Train no items of the steps from `step` to `stop`, because the script skips the rest of an epoch."""
         self._source.skip(range(self._progress.first_item(step), self._progress.first_item(stop)))
-        if self._stage is _Stage.RESERVED and not self._peeked and self._source.is_empty():
+        if self._stage is _StepReservationStage.RESERVED and not self._peeked and self._source.is_empty():
             self._drop_reserved_step()
 
     def sample_batch(self) -> Any:
@@ -295,8 +295,8 @@ class JobWorker:
             return [[]]
         self._memory_guard.end_step()
         self.repeats = min(self._admission.steps_per_generation, self.total_steps - step) - 1
-        if self._stage is _Stage.RESERVED:
-            self._stage = _Stage.UNRESERVED
+        if self._stage is _StepReservationStage.RESERVED:
+            self._stage = _StepReservationStage.UNRESERVED
         self.has_trained = True
         if self.tracked is not None:
             self.tracked.begin_step()
@@ -425,7 +425,7 @@ class JobWorker:
 
     def _end_steps(self) -> None:
         self._stay_with_host()
-        self._stage = _Stage.NO_MORE_STEPS
+        self._stage = _StepReservationStage.NO_MORE_STEPS
         self.repeats = 0
         self.optimizer_step.set_part(WHOLE)
         self._loader.close()

@@ -35,6 +35,8 @@ PLAIN_SCHEMA = 17  # the first with `JobRecipe.plain`
 
 @dataclass(frozen=True)
 class OptimizerResponse:
+    """How an optimizer's step depends on the size of its gradient, as a trial has shown."""
+
     normalization: float = 0.0  # 0 if the step grows with the gradient, as SGD's; 1 if it does not, as Adam's
     decays_with_rate: bool = False  # whether weight decay bypasses that normalization, as in AdamW
     memory: float = 0.0  # the decay per step of its average of squared gradients

@@ -30,7 +30,7 @@ class StrideDamping:
 
     def __init__(self) -> None:
         self._persistence: dict[int, float] = {}  # by the parameter's id
-        self._window: _Window | None = None
+        self._window: _GradientSampleWindow | None = None
         self._pending: tuple[list[int], Callable[[], torch.Tensor]] | None = None
         self._damped: list[torch.Tensor] = []
         self._before: list[torch.Tensor] = []
@@ -79,14 +79,14 @@ class StrideDamping:
         keys = list(map(id, parameters))
         samples = [_sample(parameter) for parameter in parameters]
         if self._window is None or self._window.keys != keys:
-            self._window = _Window(keys, samples)
+            self._window = _GradientSampleWindow(keys, samples)
         self._window.add(samples)
         if self._window.steps == WINDOW_STEPS:
             self._pending = keys, deferred_download(self._window.persistence())
             self._window = None
 
 
-class _Window:
+class _GradientSampleWindow:
     def __init__(self, keys: list[int], samples: list[torch.Tensor]) -> None:
         self.keys = keys
         self.steps = 0

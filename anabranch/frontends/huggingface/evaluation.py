@@ -32,7 +32,7 @@ _ARGUMENT = {"on_log": "logs", "on_evaluate": "metrics"}  # of the events that c
 POLL_S = 0.05
 
 
-class _Delegated(NamedTuple):
+class _DelegatedEvaluation(NamedTuple):
     key: str
     evaluator: int
     step: int
@@ -70,7 +70,7 @@ class Evaluations:
         if name and not name.startswith("eval_"):
             name = f"eval_{name}"
         self._metric = name
-        self._delegated: list[_Delegated] = []
+        self._delegated: list[_DelegatedEvaluation] = []
         self._has_plain_methods = has_plain_methods(trainer)
         wrap(stack, trainer, "evaluate", self._evaluate)
         if worker.evaluation.divider is not None:
@@ -144,7 +144,7 @@ class Evaluations:
             return False
         state = self._trainer.state
         self._trainer.control.should_evaluate = False
-        self._delegated.append(_Delegated(key, evaluator, state.global_step, state.epoch))
+        self._delegated.append(_DelegatedEvaluation(key, evaluator, state.global_step, state.epoch))
         return True
 
     def _agree_on_results(self, key: str, own: Events) -> Any:

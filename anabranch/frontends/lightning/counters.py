@@ -13,6 +13,8 @@ _SCHEDULED = {"lr", "momentum", "betas"}
 
 @dataclass(frozen=True)
 class SavedCounters:
+    """A copy of Lightning's progress counters and scheduled rates, from which they can be restored."""
+
     counters: list[dict[str, Any]]
     scheduled: list[dict[str, Any]]  # the scheduled values of each parameter group
 

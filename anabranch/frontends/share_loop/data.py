@@ -34,7 +34,7 @@ class LoopData:
         self._draws = None
         if setup.draws:
             _check_draws(data)
-            self._draws = _Draws(data, DRAWN_STEPS * setup.accumulation * rank_and_size()[1])
+            self._draws = _FunctionDataset(data, DRAWN_STEPS * setup.accumulation * rank_and_size()[1])
             data = DataLoader(self._draws, batch_size=None, collate_fn=lambda batch: batch)
         elif not isinstance(data, DataLoader) and isinstance(getattr(data, "loader", None), DataLoader):
             self._wrapper = data  # such as timm's PrefetchLoader
@@ -72,7 +72,7 @@ class LoopData:
         return wrapped
 
 
-class _Draws(Dataset[Any]):
+class _FunctionDataset(Dataset[Any]):
     def __init__(self, function: Callable[[], Any], length: int) -> None:
         self.function = function
         self._length = length

@@ -40,7 +40,7 @@ _WHOLE_STEP_REASONS = {
 }
 
 
-class _Measurement(NamedTuple):
+class _StepGradientMeasurement(NamedTuple):
     norm: float
     cleared_gradients: bool
     set_rates: bool
@@ -55,7 +55,7 @@ class NormalizationProbe:
     def __init__(self, worker: JobWorker) -> None:
         self._worker = worker
         self._answer: str | None = None
-        self._measurements: dict[int, _Measurement] = {}  # by the number of micro-batches
+        self._measurements: dict[int, _StepGradientMeasurement] = {}  # by the number of micro-batches
         self._planted: tuple[torch.Tensor, torch.Tensor] | None = None  # a parameter, and the gradient that it got
         self._chances = 0
         self._unclear_steps = 0
@@ -112,7 +112,7 @@ class NormalizationProbe:
         parameter, planted_gradient = self._planted
         is_cleared = parameter.grad is not planted_gradient
         self._measurements.setdefault(
-            step.micro_batches, _Measurement(sum(map(float, norms)), is_cleared, has_set_rates)
+            step.micro_batches, _StepGradientMeasurement(sum(map(float, norms)), is_cleared, has_set_rates)
         )
 
     def _conclude(self) -> str | None:

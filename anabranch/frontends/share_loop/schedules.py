@@ -36,7 +36,7 @@ PER_STEP = "schedulers that count steps"
 
 
 @dataclass
-class _Scheduler:
+class _TrackedRateScheduler:
     plain: Any
     calls_per_step: int  # calls per step: Accelerate makes one for each rank
     is_prepared: bool
@@ -46,7 +46,7 @@ class _Scheduler:
     made: int = 0  # calls for all steps since `start`
 
     @classmethod
-    def of(cls, scheduler: Any, start: int) -> _Scheduler:
+    def of(cls, scheduler: Any, start: int) -> _TrackedRateScheduler:
         if not callable(getattr(scheduler, "step", None)):
             raise UsageError(f"scheduler: {type(scheduler).__name__} has no method step, so omit the argument")
         if not hasattr(scheduler, "step_with_optimizer"):
@@ -82,7 +82,7 @@ class Schedules:
         settings: SettingsGuard,
         stack: ExitStack,
     ) -> None:
-        self._given = [_Scheduler.of(scheduler, setup.start) for scheduler in setup.schedulers]
+        self._given = [_TrackedRateScheduler.of(scheduler, setup.start) for scheduler in setup.schedulers]
         self._schedulers = list(self._given)  # followed by those that were found
         self._worker = worker
         self._decisions = decisions
@@ -105,7 +105,7 @@ class Schedules:
                 is_prepared = "step_with_optimizer" in getattr(found.get(path[:-1]), "__dict__", ())
                 if inner(vars(value).get("optimizer", value)) in ours and (is_prepared or id(value) not in others):
                     others[id(value)] = found[path[:-1]] if is_prepared else value
-        self._schedulers = self._given + [_Scheduler.of(scheduler, start) for scheduler in others.values()]
+        self._schedulers = self._given + [_TrackedRateScheduler.of(scheduler, start) for scheduler in others.values()]
         self._patch()
 
     def end_epoch(self) -> None:
@@ -160,7 +160,7 @@ class Schedules:
             recorded.append([number, args, named])
         return self._call(scheduler, args, named)
 
-    def _call(self, scheduler: _Scheduler, args: Sequence[Any], named: dict[str, Any]) -> Any:
+    def _call(self, scheduler: _TrackedRateScheduler, args: Sequence[Any], named: dict[str, Any]) -> Any:
         self._is_calling = True
         try:
             with warnings.catch_warnings():  # A late joiner catches up before its optimizer's first step.

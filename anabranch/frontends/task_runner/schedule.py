@@ -24,6 +24,8 @@ _SAMPLED = 2048  # items from which the tokens per epoch are estimated
 
 
 class Schedule:
+    """A task's learning-rate schedule, which follows changes of the run's settings."""
+
     def __init__(self, task: Task, spec: RunSpec, options: MemberOptions) -> None:
         """`task` was built from `spec` and `options`."""
         self._task = task

@@ -39,6 +39,8 @@ class Shortcuts(Enum):
 
 
 class LoopEvent(Enum):
+    """The events that move a batch, a step or a job of an unchanged loop to its next state."""
+
     TAKE = auto()
     LEAVE = auto()
     BACKWARD = auto()

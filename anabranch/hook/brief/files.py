@@ -29,6 +29,8 @@ def diverted(run: BriefRun) -> PrivateFiles:
 
 
 class DivertingWrappers(PrivateWrappers):
+    """Wraps Python's file functions during an estimate, so that writes go to a temporary folder."""
+
     def __init__(self, run: BriefRun) -> None:
         super().__init__(diverted(run))
         self._project = f"{run.project}/"

@@ -28,7 +28,7 @@ _OTHERS = ("use_artifact", "link_artifact", "alert", "mark_preempting", "status"
 _runs: list[WandbRun] = []
 
 
-class _Row(NamedTuple):
+class _WandbLogRow(NamedTuple):
     values: dict[str, Any]
     step: int
     commits: bool
@@ -67,7 +67,7 @@ class WandbRun(TrackerRun):
         self._has_chosen_id = has_chosen_id
         self._is_closing = False
         self._first_step = 0  # that the run lacked when this worker took over
-        self._rows: deque[_Row] = deque(maxlen=MAX_HELD_CALLS)
+        self._rows: deque[_WandbLogRow] = deque(maxlen=MAX_HELD_CALLS)
         self._summary: dict[str, Any] = {}
         self._declarations: dict[str, Callable[[], object]] = {}
 
@@ -153,7 +153,7 @@ class WandbRun(TrackerRun):
         if self.is_writing:
             return not 0 < self._first_step - at <= MAX_LAG_STEPS
         values = _scalars(data)
-        self._rows.append(_Row(values, at, commits))
+        self._rows.append(_WandbLogRow(values, at, commits))
         self._summary.update(values)
         return False
 

@@ -40,7 +40,7 @@ _RETRY_S = 0.2
 
 
 @dataclass(frozen=True)
-class _Received:
+class _ReceivedAnnouncement:
     machines: list[MachineState]
     script_files: list[ScriptFile]
     at: float
@@ -52,7 +52,7 @@ class Announcements:
     def __init__(self, redis: Redis, keys: Keys) -> None:
         self._redis = redis
         self._keys = keys
-        self._received: dict[str, _Received] = {}
+        self._received: dict[str, _ReceivedAnnouncement] = {}
         self.launch_folder = ""  # of the launch that has started this host, if one has
         self.heading: dict[str, Any] | None = None  # of that launch
         self.script_curves = ScriptCurves()
@@ -84,7 +84,7 @@ class Announcements:
             if self._received.pop(visit_id, None) and self.heading and name_in(visit_id) == Announcement.OWNER:
                 await self._redis.unlink(self._keys.host_launch)
             return
-        self._received[visit_id] = _Received(announcement.machines, announcement.script_files, time.monotonic())
+        self._received[visit_id] = _ReceivedAnnouncement(announcement.machines, announcement.script_files, time.monotonic())
         if announcement.launch_folder and name_in(visit_id) == Announcement.OWNER:
             await self._note_own_launch(announcement)
 

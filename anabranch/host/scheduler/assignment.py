@@ -65,7 +65,7 @@ class Decision:
     forced: bool = False  # The script joins despite a decisive difference.
 
 
-class _Match(NamedTuple):
+class _JobMatch(NamedTuple):
     job: JobRecord
     differing: list[ScriptDifference]
 
@@ -114,7 +114,7 @@ def decide(
         return Decision("refuse", says=f"an operator dropped {name}; `anabranch admit {name}` readmits it")
     if request.job:
         return _decide_named_job(request, jobs, situation, comparisons)
-    matches = [_Match(job, comparisons.with_job(job)) for job in jobs if job.outlines]
+    matches = [_JobMatch(job, comparisons.with_job(job)) for job in jobs if job.outlines]
     similar = [match for match in matches if not decisive(match.differing)]
     related = _related_jobs(request, jobs, situation)
     obstacles = {match.job.number: _obstacle(request, match, jobs, situation, related) for match in similar}
@@ -137,7 +137,7 @@ def decide(
     return _start_next_job(current.number, why, situation)
 
 
-def _rank(match: _Match, related: set[int]) -> tuple[int, ...]:
+def _rank(match: _JobMatch, related: set[int]) -> tuple[int, ...]:
     """Order the jobs that a script could get, the best first.
 
     A launch that repeats one training takes the fleet's jobs in order. Any other gets the newest.
@@ -163,7 +163,7 @@ def _state_of(job: JobRecord, jobs: Sequence[JobRecord], situation: HostSituatio
 
 
 def _obstacle(
-    request: AssignmentRequest, match: _Match, jobs: Sequence[JobRecord], situation: HostSituation, related: set[int]
+    request: AssignmentRequest, match: _JobMatch, jobs: Sequence[JobRecord], situation: HostSituation, related: set[int]
 ) -> str:
     """Say why a script does not get a job from which it has no decisive difference, or return ""."""
     job, differing = match
@@ -223,10 +223,10 @@ def _decide_named_job(
         else:
             problem = "that job has ended without a result"
         return Decision("refuse", says=f"--job {request.job}: {problem}. `anabranch jobs` on the host lists them")
-    return _give_job(_Match(chosen, comparisons.with_job(chosen)), jobs[-1], situation)
+    return _give_job(_JobMatch(chosen, comparisons.with_job(chosen)), jobs[-1], situation)
 
 
-def _give_job(match: _Match, current: JobRecord, situation: HostSituation) -> Decision:
+def _give_job(match: _JobMatch, current: JobRecord, situation: HostSituation) -> Decision:
     """Let a script join the job that it matches, receive its result, or continue it."""
     job = match.job
     number = job.number

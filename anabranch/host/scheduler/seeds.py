@@ -16,7 +16,7 @@ MAX_JOBS_IN_NOTICE = 1000
 
 
 @dataclass
-class _Use:
+class _SeedUse:
     job: int  # the latest one that a script with this draw has got
     launches: set[str] = field(default_factory=set)  # of that job
 
@@ -25,7 +25,7 @@ class Draws:
     """Remembers which job has used each random seed (*draw*), so that later launches get a new one."""
 
     def __init__(self) -> None:
-        self._uses: dict[int, _Use] = {}  # by draw
+        self._uses: dict[int, _SeedUse] = {}  # by draw
 
     def note_join(self, draw: int, job: int, launch: str) -> None:
         """Record that a script has got a job.
@@ -36,9 +36,9 @@ class Draws:
         if use.job == job and launch:
             use.launches.add(launch)
 
-    def _use(self, draw: int, job: int) -> _Use:
+    def _use(self, draw: int, job: int) -> _SeedUse:
         if draw not in self._uses or self._uses[draw].job < job:
-            self._uses[draw] = _Use(job)
+            self._uses[draw] = _SeedUse(job)
         return self._uses[draw]
 
     def notice(self, jobs: Sequence[JobRecord], present: Collection[str], salt: str, *, has_workers: bool) -> Notice:

@@ -70,7 +70,7 @@ def _draw(name: str, given: dict[str, Any], quantiles: torch.Tensor) -> Any:
     return -quantiles.log() / given["lambd"]
 
 
-class _WithoutDropout(TorchFunctionMode):
+class _DropoutDisablingMode(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func in _DROPOUT:
             return args[0]
@@ -91,7 +91,7 @@ def training_without_dropout(model: torch.nn.Module) -> Iterator[None]:
         module.training = not is_norm and not type(module).__module__.startswith(_KNOWN)
     model.training = True  # A trainer's own loss asks this one.
     try:
-        with _WithoutDropout():
+        with _DropoutDisablingMode():
             yield
     finally:
         for module, training in modes:

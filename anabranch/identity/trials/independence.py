@@ -78,7 +78,7 @@ class FailsOnOneExample(MustStayWhole):
 
 
 @dataclass(frozen=True)
-class _Measured:
+class _MeasuredLoss:
     examples: int
     tokens: int
     loss: float
@@ -126,7 +126,7 @@ class LossComparison:
         if self._is_mean(whole, [part for part in parts if part.tokens or math.isfinite(part.loss)]):
             self.confirmed_loss = max(self.confirmed_loss, abs(whole.loss))
 
-    def _is_mean(self, whole: _Measured, parts: list[_Measured]) -> bool:
+    def _is_mean(self, whole: _MeasuredLoss, parts: list[_MeasuredLoss]) -> bool:
         """Return False if the losses are evidence of nothing."""
         by_example = sum(part.loss * part.examples for part in parts) / whole.examples
         by_token = sum(part.loss * part.tokens for part in parts) / max(1, sum(part.tokens for part in parts))
@@ -162,7 +162,7 @@ class LossComparison:
             return TOLERANCE
         return ROUGH_TOLERANCE
 
-    def _measure(self, batch: Examples, part: slice, seed: int) -> _Measured:
+    def _measure(self, batch: Examples, part: slice, seed: int) -> _MeasuredLoss:
         trial = self._trial
         count = part.stop - part.start
         weights = _ClassWeights()
@@ -190,7 +190,7 @@ class LossComparison:
                     resolution = torch.finfo(loss.dtype).eps
                 else:
                     resolution = 0.0
-                measured = _Measured(count, count if tokens is None else tokens, float(loss), resolution)
+                measured = _MeasuredLoss(count, count if tokens is None else tokens, float(loss), resolution)
                 self.has_noise |= _draws(self._captured) != draws
         except HasOutput:
             raise MustStayWhole("trying its loss would write to a file or a tracker") from None

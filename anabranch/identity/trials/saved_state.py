@@ -30,7 +30,7 @@ _MISSING = object()
 _FLAGS = frozenset({"_state_is_copy"})  # Reading a member of a `MetricCollection` sets it.
 
 
-class _Record(Protocol):
+class _RestorableValue(Protocol):
     found: MutableObject
 
     def change(self) -> str:
@@ -50,7 +50,7 @@ class SavedState:
     def __init__(self, roots: Mapping[str, Any], without: Iterable[object] = ()) -> None:
         """The objects in `without` are not entered."""
         reachable = Reachable(roots, without)
-        self._records: list[_Record] = []
+        self._records: list[_RestorableValue] = []
         self._clocks = _read_clocks()
         self.obstacle = ""
         if not reachable.is_complete:
@@ -68,9 +68,9 @@ class SavedState:
                 tensors.append(found)
             elif isinstance(value, np.ndarray):
                 if value.flags.writeable:
-                    self._records.append(_Array(found))
+                    self._records.append(_SavedArray(found))
             elif isinstance(value, list | deque | set | bytearray | array):
-                self._records.append(_Items(found, self._is_same))
+                self._records.append(_SavedCollection(found, self._is_same))
             elif isinstance(value, io.IOBase):
                 self._records.append(_File(found))
             else:
@@ -80,7 +80,7 @@ class SavedState:
             size = _plain_bytes(found.value)
             is_copied = 0 < size <= room or _unversioned_bytes(found.value) > 0
             room -= size
-            self._records.append(_Tensor(found, is_copied=is_copied))
+            self._records.append(_SavedTensor(found, is_copied=is_copied))
 
     def change(self) -> str:
         """Name something that has changed, or return ""."""
@@ -166,7 +166,7 @@ class _Table:
         return not self.change()
 
 
-class _Items:
+class _SavedCollection:
     def __init__(self, found: MutableObject, is_same: Callable[[Any, Any], bool]) -> None:
         self.found = found
         self._is_same = is_same
@@ -191,7 +191,7 @@ class _Items:
         return True
 
 
-class _Array:
+class _SavedArray:
     def __init__(self, found: MutableObject) -> None:
         self.found = found
         self._before = np.array(found.value, copy=True)
@@ -233,7 +233,7 @@ class _File:
         return False
 
 
-class _Tensor:
+class _SavedTensor:
     def __init__(self, found: MutableObject, *, is_copied: bool) -> None:
         self.found = found
         self._version = _version(found.value)

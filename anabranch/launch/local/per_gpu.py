@@ -60,7 +60,7 @@ def variables_for(gpu: str) -> dict[str, str]:
 
 
 @dataclass
-class _Worker:
+class _GpuWorkerProcess:
     gpu: str
     folder: Path
     process: subprocess.Popen[bytes]
@@ -101,7 +101,7 @@ def launch(
             options += [f"--name={name}.gpu{index}", f"--group={folder.name}", f"--starting={len(free)}"]
             variables = {URL_VARIABLE: url, **variables_for(gpu)}
             started = _started([sys.executable, *launcher, *options, "--", *command], variables, own_folder, index)
-            workers.append(_Worker(gpu, own_folder, stack.enter_context(started)))
+            workers.append(_GpuWorkerProcess(gpu, own_folder, stack.enter_context(started)))
         have_failed = _await_ends(workers, notify)
     return _settle(workers, notify, keeps_logs=have_failed)
 
@@ -123,7 +123,7 @@ def _started(
         yield stack.enter_context(processes.owned(start))
 
 
-def _await_ends(workers: list[_Worker], notify: Notify) -> bool:
+def _await_ends(workers: list[_GpuWorkerProcess], notify: Notify) -> bool:
     """Return whether a further worker has failed."""
     first = workers[0]
     running = list(workers)
@@ -153,7 +153,7 @@ def _await_ends(workers: list[_Worker], notify: Notify) -> bool:
     return have_failed
 
 
-def _is_awaited(worker: _Worker, first: _Worker) -> bool:
+def _is_awaited(worker: _GpuWorkerProcess, first: _GpuWorkerProcess) -> bool:
     """A worker with the final model may be writing it to a shared place, where a kill would leave half of it."""
     return marks.TRAINED in worker.marks or (marks.JOINED in first.marks and not first.has_all_files)
 
@@ -163,7 +163,7 @@ def _last_line(log: Path) -> str:
     return "".join(filter(str.isprintable, lines[-1])) if lines else "it has printed nothing"
 
 
-def _settle(workers: list[_Worker], notify: Notify, *, keeps_logs: bool) -> int:
+def _settle(workers: list[_GpuWorkerProcess], notify: Notify, *, keeps_logs: bool) -> int:
     """Leave one worker's files in the user's places, and return the exit status."""
     first, *others = workers
     folder = first.folder.parent

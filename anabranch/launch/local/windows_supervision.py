@@ -36,10 +36,10 @@ def supervise(start: Callable[..., subprocess.Popen[bytes]], started: Path, must
     """Run a program to its end, and return its exit status, which is negative for a signal."""
     received = signals.queued(signals.ENDING)
     with closing(windows.JobObject()) as job, ExitStack() as stack:
-        return _Supervisor(job, started, received, must_end, stack).run(job.start(start))
+        return _WindowsProcessSupervisor(job, started, received, must_end, stack).run(job.start(start))
 
 
-class _Supervisor:
+class _WindowsProcessSupervisor:
     def __init__(
         self, job: windows.JobObject, started: Path, received: deque[int], must_end: MustEnd, stack: ExitStack
     ) -> None:

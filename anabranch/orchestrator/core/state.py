@@ -536,6 +536,8 @@ class EvaluationRequest:
 
 @dataclass
 class TextSample:
+    """A prompt and the text that the global model has generated for it."""
+
     tokens: int
     prompt: str
     text: str

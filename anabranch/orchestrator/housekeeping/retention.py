@@ -16,7 +16,7 @@ SPARE_BYTES = 16 * 2**20  # Deleting less is not worth the writes.
 MARGIN = 32  # transfer times granted to an evaluator; a whole version is four times the size of a difference
 
 
-class _Blob(NamedTuple):
+class _StoredVersionPayload(NamedTuple):
     claim: Claim
     fragment: int
     version: int
@@ -27,11 +27,11 @@ class Retention:
     """Finds the old model versions that no worker can still be downloading, for `BatchWriter` to delete."""
 
     def __init__(self) -> None:
-        self._blobs: dict[str, _Blob] = {}
+        self._blobs: dict[str, _StoredVersionPayload] = {}
 
     def add(self, claim: Claim, fragment: int, version: int, now: float) -> None:
         """Track a blob that only members without this version need."""
-        self._blobs[claim.id] = _Blob(claim, fragment, version, now)
+        self._blobs[claim.id] = _StoredVersionPayload(claim, fragment, version, now)
 
     def take_unneeded(self, state: State, now: float, being_read: Container[str]) -> list[Claim]:
         """Return the blobs to delete, and forget them. Checkpoints need those that are `being_read`."""
@@ -46,7 +46,7 @@ class Retention:
         ]
 
 
-def _needs(member: Member, blob: _Blob, state: State, now: float) -> bool:
+def _needs(member: Member, blob: _StoredVersionPayload, state: State, now: float) -> bool:
     if not member.live or member.adopted[blob.fragment] >= blob.version:
         return False
     if member.incarnation in (state.slicing.deferred or ()) and not member.downloading:

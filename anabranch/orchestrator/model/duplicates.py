@@ -29,7 +29,7 @@ NEGLIGIBLE_NORM = 1e-3  # relative norm below which a residual is rounding error
 
 
 @dataclass
-class _Sender:
+class _WorkerUpdateHistory:
     last_merge: int = 0
     history: deque[Float32] = field(default_factory=lambda: deque(maxlen=HISTORY))
     similarity: dict[str, float] = field(default_factory=dict)  # by the other worker's name
@@ -39,7 +39,7 @@ class Duplicates:
     """Detects workers that train on the same batches, by the similarity of their updates in common merges."""
 
     def __init__(self) -> None:
-        self._senders: dict[str, _Sender] = {}
+        self._senders: dict[str, _WorkerUpdateHistory] = {}
         self._merges = 0
 
     def twin(self, name: str) -> str | None:
@@ -58,7 +58,7 @@ class Duplicates:
         for name, sample in samples:
             if sample is None or (name not in self._senders and len(self._senders) >= MAX_WORKERS_TRACKED):
                 continue
-            sender = self._senders.setdefault(name, _Sender())
+            sender = self._senders.setdefault(name, _WorkerUpdateHistory())
             kept = sample[:: max(1, sample.size // ELEMENTS)].copy()
             if len(sender.history) == HISTORY:
                 residuals[name] = _orthonormal([*sender.history, kept])[-1]

@@ -25,6 +25,8 @@ class CandidatePlan:
 
 @dataclass(frozen=True)
 class PlanForecast:
+    """The predicted time and drift of one candidate plan for a job."""
+
     candidate: CandidatePlan
     inner_steps: int
     discount: float

@@ -150,6 +150,8 @@ class Index:
 
 @dataclass
 class Remerged(ReplayResult):
+    """The result of recomputing a run's archived merges."""
+
     segments: int = 0
     merges: int = 0
     contributions: int = 0

@@ -29,6 +29,8 @@ _TEXT_FIELDS = frozenset({"reason", "failure", "gone", "leave", "refused_for", "
 
 @dataclass
 class Replayed(ReplayResult):
+    """The result of replaying a run's journal of decisions."""
+
     segments: int = 0
     terms: int = 0
     events: int = 0

@@ -30,7 +30,7 @@ Finding = dict[str, str]  # as in status snapshots
 
 
 @dataclass
-class _Seen:
+class _ActiveAlert:
     finding: Finding
     since: float
     last: float
@@ -42,7 +42,7 @@ class Alerts:
     """Decides which webhook alerts to send: one when a kind of problem appears, and one when it is resolved."""
 
     run: str
-    _seen: dict[str, _Seen] = field(default_factory=dict, init=False)  # by kind
+    _seen: dict[str, _ActiveAlert] = field(default_factory=dict, init=False)  # by kind
 
     @property
     def notified(self) -> list[Finding]:
@@ -53,7 +53,7 @@ class Alerts:
         """Return the alerts due at the monotonic time `now`."""
         for finding in findings:
             if finding["tone"] != "quiet":
-                seen = self._seen.setdefault(finding["kind"], _Seen(finding, now, now))
+                seen = self._seen.setdefault(finding["kind"], _ActiveAlert(finding, now, now))
                 seen.finding = finding
                 seen.last = now
         due = []

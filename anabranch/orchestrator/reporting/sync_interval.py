@@ -13,7 +13,7 @@ SAMPLES = 5
 _AWAY = ("gone", "left", "stuck", "heartbeat overdue", "set aside", "deferred")
 
 
-class _Sample(NamedTuple):
+class _MergeAndStepCounts(NamedTuple):
     merges: int
     steps: dict[int, int]  # by incarnation
 
@@ -23,7 +23,7 @@ class SyncInterval:
 
     def __init__(self) -> None:
         self.steps: float | None = None  # between two merges of a fragment; None if unknown
-        self._samples = deque[_Sample]()
+        self._samples = deque[_MergeAndStepCounts]()
 
     def take(self, shown: Mapping[str, Any]) -> None:
         samples = self._samples
@@ -40,7 +40,7 @@ class SyncInterval:
             return
         if samples and merges == samples[-1].merges:
             return
-        samples.append(_Sample(merges, steps))
+        samples.append(_MergeAndStepCounts(merges, steps))
         fragments = shown["settings"]["fragments"]
         quorum = shown["settings"]["quorum"]
         while len(samples) > SAMPLES and merges - samples[1].merges >= CYCLES * fragments:

@@ -302,7 +302,7 @@ def following(kind: type[Any], slot: Slot, greet: Callable[[Any], Awaitable[None
 def following_plainly(kind: type[Any], slot: Slot) -> type[Any]:
     """The same for blocking connections, which leave the search to the others."""
 
-    class FollowingBlocking(kind):  # type: ignore[misc]
+    class BlockingClusterConnection(kind):  # type: ignore[misc]
         def connect(self) -> None:
             if slot.nodes and socket_of(self) is None:
                 node = slot.node
@@ -311,4 +311,4 @@ def following_plainly(kind: type[Any], slot: Slot) -> type[Any]:
                 self.host, self.port = node
             super().connect()
 
-    return FollowingBlocking
+    return BlockingClusterConnection

@@ -201,7 +201,7 @@ class RunClient(Redis):
 
     def __init__(
         self,
-        pool: _Pool,
+        pool: _RedisConnectionPool,
         url: RunUrl,
         wires: Wires,
         slot: Slot | None,
@@ -305,7 +305,7 @@ def plainly(url: RunUrl) -> Iterator[None]:
         raise ServerUnreachable(f"{url.redacted}: {out_of_reach(error)}") from None
 
 
-class _Pool(BlockingConnectionPool):
+class _RedisConnectionPool(BlockingConnectionPool):
     async def disconnect(self, inuse_connections: bool = True) -> None:
         """Close them all even if we are cancelled meanwhile: redis-py closes each in a task of its own, and one that
         is cancelled before it has begun leaves its connection open."""
@@ -339,7 +339,7 @@ def connect(
         url = url.at(node)
     greet = _greet if instance is None else instance.greet
     guard = _Guard(url)
-    pool = _Pool.from_url(
+    pool = _RedisConnectionPool.from_url(
         url.server,
         client_name=name,
         max_connections=connections,

@@ -68,7 +68,7 @@ async def _redis_timeout(delay_s: float | None) -> AsyncIterator[compat.Timeout]
 def with_checked_writes(kind: type[Any]) -> type[Any]:
     """Derive an asyncio connection class for which a closed socket is an outage. uvloop raises `RuntimeError`."""
 
-    class Checked(kind):  # type: ignore[misc]
+    class CheckedWriteConnection(kind):  # type: ignore[misc]
         async def send_packed_command(self, *arguments: Any, **options: Any) -> None:
             try:
                 await super().send_packed_command(*arguments, **options)
@@ -77,7 +77,7 @@ def with_checked_writes(kind: type[Any]) -> type[Any]:
                     raise
                 raise RedisConnectionError("Connection closed by server.") from error
 
-    return Checked
+    return CheckedWriteConnection
 
 
 def _tls_context(connection: Any, *, is_pinned: bool) -> ssl.SSLContext:
@@ -94,42 +94,42 @@ def _tls_context(connection: Any, *, is_pinned: bool) -> ssl.SSLContext:
 def with_shared_tls(kind: type[Any], *, is_pinned: bool) -> type[Any]:
     """Derive an asyncio connection class with a shared TLS context. Its owner checks a pinned certificate."""
 
-    class SharedTls(kind):  # type: ignore[misc]
+    class SharedTlsConnection(kind):  # type: ignore[misc]
         def _connection_arguments(self) -> Any:
             self.ssl_context.context = _tls_context(self, is_pinned=is_pinned)
             return super()._connection_arguments()
 
-    return SharedTls
+    return SharedTlsConnection
 
 
 def with_shared_tls_blocking(kind: type[Any], *, is_pinned: bool) -> type[Any]:
 
-    class SharedTlsBlocking(kind):  # type: ignore[misc]
+    class BlockingSharedTlsConnection(kind):  # type: ignore[misc]
         def _wrap_socket_with_ssl(self, sock: Any) -> Any:
             return _tls_context(self, is_pinned=is_pinned).wrap_socket(sock, server_hostname=self.host)
 
-    return SharedTlsBlocking
+    return BlockingSharedTlsConnection
 
 
 def tunneled(kind: type[Any], open_tunnel: Callable[[], Future[Address]]) -> type[Any]:
     """Derive an asyncio connection class that opens a new tunnel whenever it connects."""
 
-    class Tunneled(kind):  # type: ignore[misc]
+    class TunneledConnection(kind):  # type: ignore[misc]
         async def _connect(self) -> None:
             with _redirected(self, await asyncio.wrap_future(open_tunnel())):
                 await super()._connect()
 
-    return Tunneled
+    return TunneledConnection
 
 
 def tunneled_blocking(kind: type[Any], open_tunnel: Callable[[], Future[Address]]) -> type[Any]:
 
-    class TunneledBlocking(kind):  # type: ignore[misc]
+    class BlockingTunneledConnection(kind):  # type: ignore[misc]
         def _connect(self) -> Any:
             with _redirected(self, open_tunnel().result()):
                 return super()._connect()
 
-    return TunneledBlocking
+    return BlockingTunneledConnection
 
 
 @contextmanager
@@ -168,7 +168,7 @@ class _Metered:
 def limited_parser(most_bytes: int) -> type[Any]:
     """redis-py's parser, which closes the connection instead of taking a longer reply."""
 
-    class Limited(DefaultParser):  # type: ignore[misc, valid-type]
+    class SizeLimitedReplyParser(DefaultParser):  # type: ignore[misc, valid-type]
         def on_connect(self, connection: Any) -> None:
             super().on_connect(connection)
             self._stream: Any = _Metered(self._stream, most_bytes)
@@ -178,4 +178,4 @@ def limited_parser(most_bytes: int) -> type[Any]:
             self._stream.begin()  # not before: a reply may come in parts, with a timeout between them
             return reply
 
-    return Limited
+    return SizeLimitedReplyParser

@@ -26,7 +26,7 @@ RELEASE_S = 2.0  # A save waits so long for the machine's stores to give up thei
 _REQUEST = "anabranch-needs-room"  # This folder exists while a save waits.
 
 
-class _Slot(NamedTuple):
+class _FileRegion(NamedTuple):
     offset: int
     size: int
 
@@ -67,7 +67,7 @@ class SnapshotStore:
     """
 
     def __init__(self) -> None:
-        self._slots: dict[int, _Slot] = {}
+        self._slots: dict[int, _FileRegion] = {}
         self._length = 0
         self._unwritten = 0
         self._is_closed = False
@@ -99,7 +99,7 @@ class SnapshotStore:
                 self._length += size
             else:
                 offset = self._slots.pop(replaced).offset
-            self._slots[position] = _Slot(offset, size)
+            self._slots[position] = _FileRegion(offset, size)
             self._unwritten += 1
             self._disk.submit(self._write, offset, parts)
 

@@ -9,6 +9,8 @@ Takes = Literal["nothing", "member", "setting"]
 
 
 class ActionInfo(NamedTuple):
+    """The kind of argument and the help text of an operator's command."""
+
     takes: Takes
     help: str
 

@@ -59,7 +59,7 @@ Positive = Annotated[Count, Field(ge=1)]
 Samples = dict[Text, tuple[list[int], str]]  # the shape and base64 float32 values of some tensors
 
 
-class _Model(BaseModel):
+class _HostMessageBase(BaseModel):
     model_config = ConfigDict(frozen=True, ser_json_inf_nan="constants")
 
     def model_dump_json(self, **options: Any) -> str:
@@ -67,7 +67,7 @@ class _Model(BaseModel):
         return json.dumps(self.model_dump(mode="json", **options), ensure_ascii=False, separators=(",", ":"))
 
 
-class Notice(_Model):
+class Notice(_HostMessageBase):
     """The host's notice that it serves this run, with its first unfinished job and the random seeds in use."""
 
     first_job: Count  # the first job that is not finished
@@ -82,7 +82,7 @@ class Notice(_Model):
 Role = Literal["value", "word", "path", "machine"]
 
 
-class Input(_Model):
+class Input(_HostMessageBase):
     """One input of a script, for comparing scripts: an argument, a variable or an entry of a settings file."""
 
     name: Text
@@ -94,7 +94,7 @@ class Input(_Model):
     content: Text = ""  # a digest of parts of the file that the value names
 
 
-class Outline(_Model):
+class Outline(_HostMessageBase):
     """A fingerprint of what a script would train, for matching it with a job. It is sealed before it is sent."""
 
     revision: Count = 0
@@ -139,7 +139,7 @@ class Outline(_Model):
     arguments: Text = ""  # a digest of the command line, which may be secret
 
 
-class AssignmentRequest(_Model):
+class AssignmentRequest(_HostMessageBase):
     outline: Outline
     member: Text  # the name under which the script joins
     first_job: Count | None = None  # from the notice that the launcher has read when it started
@@ -151,7 +151,7 @@ class AssignmentRequest(_Model):
     allows_differences: bool = False
 
 
-class Visit(_Model):
+class Visit(_HostMessageBase):
     """The message by which a launcher or a script shows the host that it is present."""
 
     launch: Text = ""  # identifies the launcher, if there is one
@@ -165,7 +165,7 @@ MachineStage = Literal[
 ]
 
 
-class MachineState(_Model):
+class MachineState(_HostMessageBase):
     """What the launcher of `launch --on` is doing with one machine."""
 
     name: ShortenedText
@@ -180,12 +180,14 @@ class MachineState(_Model):
         return self.model_dump() | {"words": separator.join(filter(None, [self.state, self.detail]))}
 
 
-class LaunchHeading(_Model):
+class LaunchHeading(_HostMessageBase):
+    """The names of a launch's project and host machine, for the top of the status page."""
+
     project: ShortenedText = ""  # the name of its folder
     host_on: ShortenedText = ""  # the host's machine, unless that is the launching one
 
 
-class ScriptCurve(_Model):
+class ScriptCurve(_HostMessageBase):
     """A scalar that the script has written for TensorBoard."""
 
     tag: ShortenedText
@@ -193,12 +195,12 @@ class ScriptCurve(_Model):
     points: list[tuple[int, FiniteFloat]] = Field(max_length=CURVE_POINTS)  # steps and values
 
 
-class ScriptCurves(_Model):
+class ScriptCurves(_HostMessageBase):
     shown: list[ScriptCurve] = Field(default=[], max_length=CURVES_ANNOUNCED)
     omitted: Count = 0
 
 
-class ScriptFile(_Model):
+class ScriptFile(_HostMessageBase):
     """A file that the script of a `launch --on` has saved."""
 
     name: ShortenedText
@@ -207,7 +209,7 @@ class ScriptFile(_Model):
     has_arrived: bool  # on the user's machine
 
 
-class Announcement(_Model):
+class Announcement(_HostMessageBase):
     """A launcher's report to the host on its machines, files and curves, for the status page."""
 
     OWNER: ClassVar[str] = "_launcher"  # names the key of a launcher without an invitation; no member has this name
@@ -221,7 +223,7 @@ class Announcement(_Model):
     script_curves: ScriptCurves | None = None  # They are large, so most announcements leave them as they are.
 
 
-class Answer(_Model):
+class Answer(_HostMessageBase):
     """The host's reply to a script that asks for its job: join, wait or be refused."""
 
     verdict: Literal["join", "wait", "refuse"]

@@ -65,11 +65,11 @@ MAX_LOGGED = 16  # custom metrics per member
 DATASET_SIZE = "dataset_size"  # the custom metric that `merge.weighting = "dataset"` reads
 
 
-class _Body(BaseModel):
+class _StrictMessageBase(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
 
 
-class _Extended(_Body):
+class _Extended(_StrictMessageBase):
     """Base class that omits `Later` fields at their defaults, as `Field(exclude_if=...)` does from pydantic 2.12."""
 
     @model_serializer(mode="wrap")
@@ -82,11 +82,11 @@ class _Extended(_Body):
 
 
 @cache
-def _later_fields(body: type[_Body]) -> list[str]:
+def _later_fields(body: type[_StrictMessageBase]) -> list[str]:
     return [name for name, field in body.model_fields.items() if _LATER in field.metadata]
 
 
-class Message(_Body):
+class Message(_StrictMessageBase):
     """Base class of the messages between workers, operators and the synchronizer: the bodies of envelopes."""
 
     type: ClassVar[str]  # the envelope's type tag; defaults to the class name in snake case
@@ -99,7 +99,7 @@ class Message(_Body):
             cls.type = re.sub(r"(?<!^)(?=[A-Z])", "_", cls.__name__).lower()
 
 
-class Claim(_Body):
+class Claim(_StrictMessageBase):
     """A blob reference: the location and hashes of a payload's chunks."""
 
     owner: Name
@@ -111,7 +111,7 @@ class Claim(_Body):
     digest: Digest  # BLAKE3 over the concatenated chunk hashes
 
 
-class Figures(_Body):
+class Figures(_StrictMessageBase):
     """A worker's cumulative counts of processed, discarded and pending tokens for one fragment."""
 
     processed: Figure
@@ -119,7 +119,7 @@ class Figures(_Body):
     pending: Figure
 
 
-class Load(_Body):
+class Load(_StrictMessageBase):
     """The inference load of a worker's machine."""
 
     pressure: Annotated[float, Field(ge=0, le=1)] | None  # None: not known
@@ -128,7 +128,7 @@ class Load(_Body):
     latency_s: Seconds = 0.0  # summed over all requests
 
 
-class Lease(_Body):
+class Lease(_StrictMessageBase):
     """A range of the dataset that is assigned to one worker. Positions count items in the range's own order."""
 
     number: Count  # increases with each lease
@@ -139,7 +139,7 @@ class Lease(_Body):
     stop: Count  # items in the range
 
 
-class RangeProgress(_Body):
+class RangeProgress(_StrictMessageBase):
     """A worker's progress through a leased range."""
 
     number: Count
@@ -581,6 +581,8 @@ class Verdicts(Message):
 
 
 class Abandoned(Message):
+    """Tells the workers that a round has ended without a merge."""
+
     round: Count
     fragment: Count
     base: Count

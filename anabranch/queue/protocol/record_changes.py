@@ -21,7 +21,7 @@ _LITTLE = 2  # write the full record unless the diff is this many times smaller
 
 
 @dataclass(frozen=True)
-class _Whole:
+class _LastFullRecord:
     value: Any
     data: bytes
     at: float
@@ -32,7 +32,7 @@ class RecordChanges:
 
     def __init__(self, pack_record: Callable[[Any], bytes]) -> None:
         self._pack = pack_record
-        self._whole: dict[str, _Whole] = {}
+        self._whole: dict[str, _LastFullRecord] = {}
 
     def fields(self, name: str, value: Any, now: float, *, whole: bool) -> dict[str, bytes]:
         """The fields to store so that `latest` finds this value. `whole`: store it as a whole."""
@@ -41,7 +41,7 @@ class RecordChanges:
             new = self._pack([_digest(stored.data), difference(stored.value, value)])
             if len(new) * _LITTLE < len(stored.data):
                 return {name: stored.data, NEW_PREFIX + name: new}  # the writer skips unchanged fields
-        stored = _Whole(value, self._pack(value), now)
+        stored = _LastFullRecord(value, self._pack(value), now)
         self._whole[name] = stored
         return {name: stored.data}
 

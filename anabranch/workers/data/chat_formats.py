@@ -35,6 +35,8 @@ EXPECTED = (
 
 @dataclass
 class Example:
+    """One training conversation, as the messages that a chat template expects."""
+
     messages: list[Message] = field(default_factory=list)
     prompt: int = 0  # leading messages that are never trained on
     plain: bool = False  # the text is already formatted, so no template applies

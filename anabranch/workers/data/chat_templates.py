@@ -30,6 +30,8 @@ _CALLS = "'tool_calls' of assistant messages"
 
 
 class Rendered(NamedTuple):
+    """A conversation as text, with the ranges of its answers."""
+
     text: str
     answers: list[tuple[int, int]]  # character ranges, including each answer's terminator
     plain: bool = False  # no template was applied, so the text has no BOS yet

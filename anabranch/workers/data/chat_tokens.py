@@ -49,6 +49,8 @@ class ChatSource:
 
 
 class Tokenized(NamedTuple):
+    """The tokens of a file's conversations, with marks for those that are trained."""
+
     ids: NDArray[np.int32]  # [tokens], all sequences end to end
     trained: NDArray[np.bool_]  # [tokens]
     lengths: NDArray[np.int64]  # [sequences]

@@ -25,6 +25,8 @@ _SAMPLED = 200  # lines in which the delimiter and the header are detected
 
 
 class Row(NamedTuple):
+    """One record of a data file, with its place for error messages."""
+
     where: str  # the file, and the line or row number
     record: dict[str, Any]
     read: int  # bytes of the file consumed so far

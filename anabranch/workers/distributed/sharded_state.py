@@ -23,7 +23,7 @@ from anabranch.workers.model.optimizer_state import OptimizerState, State, State
 T = TypeVar("T")
 
 
-class _Asked(IntEnum):
+class _OptimizerStateCommand(IntEnum):
     GIVE = 0
     TAKE = 1
     DROP = 2
@@ -46,7 +46,7 @@ class ShardedState:
 
     def parts(self) -> Parts:
         self.release()
-        with self._store.asking(_Asked.GIVE):
+        with self._store.asking(_OptimizerStateCommand.GIVE):
             copied = self._together(self._own.shares)
             self._copied = copied
         return (self._whole(copied) for _ in range(len(copied)))
@@ -77,13 +77,13 @@ class ShardedState:
 
     def take(self, part: StateFragment) -> int | None:
         state = unpacked(part.data)
-        with self._store.asking(_Asked.TAKE):
+        with self._store.asking(_OptimizerStateCommand.TAKE):
             for rank in range(1, self._ranks.size):
                 self._ranks.send((self._cut(state, rank), part.first, part.last), rank)
             return self._put(self._cut(state, 0), first=part.first, last=part.last)
 
     def drop(self) -> None:
-        with self._store.asking(_Asked.DROP):
+        with self._store.asking(_OptimizerStateCommand.DROP):
             self._own.drop()
 
     def _cut(self, part: State, rank: int) -> State:
@@ -138,13 +138,13 @@ class ShardedState:
 
     def _do(self, what: int) -> None:
         with suppress(StateUnusable):  # rank 0 logs the reason
-            match _Asked(what):
-                case _Asked.GIVE:
+            match _OptimizerStateCommand(what):
+                case _OptimizerStateCommand.GIVE:
                     self._begin_to_give(self._together(self._own.shares))
-                case _Asked.TAKE:
+                case _OptimizerStateCommand.TAKE:
                     share, first, last = self._ranks.receive(0)
                     self._put(share, first=first, last=last)
-                case _Asked.DROP:
+                case _OptimizerStateCommand.DROP:
                     self._own.drop()
 
     def _begin_to_give(self, copied: deque[StateShards]) -> None:

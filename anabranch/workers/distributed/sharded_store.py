@@ -40,7 +40,7 @@ from anabranch.workers.model.torch_store import TorchStore
 _Vector = Float32 | memoryview  # a whole fragment, in float32 or packed
 
 
-class _Order(IntEnum):
+class _RankCommand(IntEnum):
     DONE = 0
     PREPARE = 1  # create the store of the local shard
     DELTA = 2
@@ -57,7 +57,7 @@ class _Order(IntEnum):
     REBASE_PACKED = 13
 
 
-_PACKED = (_Order.QUANTIZE, _Order.LOAD_PACKED, _Order.REBASE_PACKED)
+_PACKED = (_RankCommand.QUANTIZE, _RankCommand.LOAD_PACKED, _RankCommand.REBASE_PACKED)
 
 
 class _Details(NamedTuple):
@@ -184,7 +184,7 @@ class ShardedStore(PackedParameters):
                 with self._turn.listening():
                     yield
             finally:
-                self._order(_Order.DONE)
+                self._order(_RankCommand.DONE)
         else:
             self._follow()
             yield
@@ -194,25 +194,25 @@ class ShardedStore(PackedParameters):
     def over(self, own: TorchStore, layout: Layout) -> ShardedStore:
         """Initialize all ranks. `own` holds rank 0's shard."""
         with self._turn:
-            self._order(_Order.PREPARE)
+            self._order(_RankCommand.PREPARE)
             self._ranks.broadcast_object((layout, isinstance(own, PackedStore)))
             self._begin(own, layout)
         return self
 
     def delta(self, fragment: int) -> Float32:
-        return self._gather(_Order.DELTA, fragment)
+        return self._gather(_RankCommand.DELTA, fragment)
 
     def snapshot(self, fragment: int) -> ComingDelta:
         with self._turn:
-            self._order(_Order.SNAPSHOT, fragment)
-            mine: Float32 = self._do(_Order.DELTA, fragment, [], 0.0)
+            self._order(_RankCommand.SNAPSHOT, fragment)
+            mine: Float32 = self._do(_RankCommand.DELTA, fragment, [], 0.0)
         whole = self._gather_later(fragment, lambda: mine, "fp32")
         return ComingDelta(self.layout.fragments[fragment].size, lambda: whole().view(np.float32))
 
     def quantize(self, fragment: int, sent: Sequence[EncodedDelta] = ()) -> EncodedDelta:
         with self._turn:
-            self._order(_Order.QUANTIZE, fragment)
-            mine: EncodedDelta = self._do_packed(_Order.QUANTIZE, fragment, [], self._details(sent))
+            self._order(_RankCommand.QUANTIZE, fragment)
+            mine: EncodedDelta = self._do_packed(_RankCommand.QUANTIZE, fragment, [], self._details(sent))
             whole = self._gather_later(fragment, mine.data, "int4")
             shape = self.layout.fragments[fragment]
             update = EncodedDelta("int4", ComingBytes(shape.size, lambda: whole().data), shape.exact)
@@ -234,41 +234,41 @@ class ShardedStore(PackedParameters):
         self._prefetch(fragment, [version.data, *version.differences], packed=True)
 
     def load_packed(self, fragment: int, version: PackedVersion) -> None:
-        self._scatter_packed(_Order.LOAD_PACKED, fragment, version, [])
+        self._scatter_packed(_RankCommand.LOAD_PACKED, fragment, version, [])
 
     def rebase_packed(self, fragment: int, version: PackedVersion, applied: Sequence[EncodedDelta]) -> bool:
-        return self._scatter_packed(_Order.REBASE_PACKED, fragment, version, applied)
+        return self._scatter_packed(_RankCommand.REBASE_PACKED, fragment, version, applied)
 
     def initial(self, fragment: int) -> Float32:
-        return self._gather(_Order.INITIAL, fragment)
+        return self._gather(_RankCommand.INITIAL, fragment)
 
     def load(self, fragment: int, theta: Float32) -> None:
-        self._scatter(_Order.LOAD, fragment, [theta])
+        self._scatter(_RankCommand.LOAD, fragment, [theta])
 
     def blend(self, fragment: int, theta: Float32, alpha: float) -> bool:
-        return self._scatter(_Order.BLEND, fragment, [theta], alpha)
+        return self._scatter(_RankCommand.BLEND, fragment, [theta], alpha)
 
     def rebase(self, fragment: int, theta: Float32, applied: Float32 | None) -> bool:
-        return self._scatter(_Order.REBASE, fragment, [theta] if applied is None else [theta, applied])
+        return self._scatter(_RankCommand.REBASE, fragment, [theta] if applied is None else [theta, applied])
 
     def recover(self, fragment: int) -> bool:
-        return self._scatter(_Order.RECOVER, fragment, [])
+        return self._scatter(_RankCommand.RECOVER, fragment, [])
 
     def forget(self, hold: list[bool]) -> list[bool]:
         """Make the other ranks reset non-finite optimizer state too, and combine the flags."""
         with self._turn:
-            self._order(_Order.FORGET)
+            self._order(_RankCommand.FORGET)
             return self.agree(hold)
 
     @contextmanager
     def asking(self, what: int) -> Iterator[None]:
         """Make the other ranks run their `asked` handler during this block."""
         with self._turn:
-            self._order(_Order.ASK, what)
+            self._order(_RankCommand.ASK, what)
             yield
 
     def _order(
-        self, what: _Order, fragment: int = 0, vectors: int = 0, alpha: float = 0.0, sent: _Prefetch = _Prefetch.NOW
+        self, what: _RankCommand, fragment: int = 0, vectors: int = 0, alpha: float = 0.0, sent: _Prefetch = _Prefetch.NOW
     ) -> None:
         order = torch.tensor([what, fragment, vectors, sent, alpha], dtype=torch.float64)
         self._ranks.together(lambda: dist.broadcast(order, self._ranks.first, group=self._ranks.group))
@@ -276,7 +276,7 @@ class ShardedStore(PackedParameters):
     def _details(self, updates: Sequence[EncodedDelta], *digests: bytes) -> _Details:
         return _Details([self._numbers[update] for update in updates], list(self._numbers.values()), *digests)
 
-    def _gather(self, what: _Order, fragment: int) -> Float32:
+    def _gather(self, what: _RankCommand, fragment: int) -> Float32:
         def share(rank: int) -> Bytes:
             if rank == 0:
                 return _bytes(self._do(what, fragment, [], 0.0))
@@ -308,19 +308,19 @@ class ShardedStore(PackedParameters):
                         np.concatenate(self._cut(vectors, rank, fragment, packed)), rank, self.beside, _VERSION
                     )
 
-    def _scatter(self, what: _Order, fragment: int, vectors: list[Float32], alpha: float = 0.0) -> bool:
+    def _scatter(self, what: _RankCommand, fragment: int, vectors: list[Float32], alpha: float = 0.0) -> bool:
         """Run a command with sharded vectors. Returns whether it succeeded, which is the same on all ranks."""
         with self._turn:
             return bool(self._do(what, fragment, self._distribute(what, fragment, vectors, alpha), alpha))
 
     def _scatter_packed(
-        self, what: _Order, fragment: int, version: PackedVersion, applied: Sequence[EncodedDelta]
+        self, what: _RankCommand, fragment: int, version: PackedVersion, applied: Sequence[EncodedDelta]
     ) -> bool:
         with self._turn:
             mine = self._distribute(what, fragment, [version.data, *version.differences])
             return bool(self._do_packed(what, fragment, mine, self._details(applied, version.digest, version.since)))
 
-    def _distribute(self, what: _Order, fragment: int, vectors: Sequence[_Vector], alpha: float = 0.0) -> list[Bytes]:
+    def _distribute(self, what: _RankCommand, fragment: int, vectors: Sequence[_Vector], alpha: float = 0.0) -> list[Bytes]:
         """Send a command and the other ranks' shares of its vectors. Returns rank 0's shares."""
         sent = self._sent(fragment, vectors)
         self._order(what, fragment, len(vectors), alpha, sent)
@@ -382,39 +382,39 @@ class ShardedStore(PackedParameters):
         self._ranks.together(lambda: dist.all_reduce(torch.from_numpy(total), group=self._ranks.group))
         return total[rows]
 
-    def _do_packed(self, what: _Order, fragment: int, shares: list[Bytes], details: _Details | None = None) -> Any:
+    def _do_packed(self, what: _RankCommand, fragment: int, shares: list[Bytes], details: _Details | None = None) -> Any:
         """Rank 0 supplies the `details`."""
         store = self._own
         numbers, needed, digest, since = self._ranks.broadcast_object(details)
         assert isinstance(store, PackedStore)
         self._updates = {number: self._updates[number] for number in needed}
         updates = [self._updates[number] for number in numbers]
-        if what == _Order.QUANTIZE:
+        if what == _RankCommand.QUANTIZE:
             self._quantized += 1
             update = store.quantize(fragment, updates)
             self._updates[self._quantized] = update
             return update
         version = PackedVersion(shares[0].data, digest, since, tuple(share.data for share in shares[1:]))
-        if what == _Order.LOAD_PACKED:
+        if what == _RankCommand.LOAD_PACKED:
             return store.load_packed(fragment, version)
         return store.rebase_packed(fragment, version, updates)
 
-    def _do(self, what: _Order, fragment: int, shares: list[Bytes], alpha: float) -> Any:
+    def _do(self, what: _RankCommand, fragment: int, shares: list[Bytes], alpha: float) -> Any:
         store = self._own
         vectors = [share.view(np.float32) for share in shares]
         assert store is not None
         match what:
-            case _Order.DELTA:
+            case _RankCommand.DELTA:
                 return store.delta(fragment)
-            case _Order.INITIAL:
+            case _RankCommand.INITIAL:
                 return store.initial(fragment)
-            case _Order.LOAD:
+            case _RankCommand.LOAD:
                 return store.load(fragment, vectors[0])
-            case _Order.BLEND:
+            case _RankCommand.BLEND:
                 return store.blend(fragment, vectors[0], alpha)
-            case _Order.REBASE:
+            case _RankCommand.REBASE:
                 return store.rebase(fragment, vectors[0], vectors[1] if len(vectors) > 1 else None)
-            case _Order.RECOVER:
+            case _RankCommand.RECOVER:
                 return store.recover(fragment)
 
     def _follow(self) -> None:
@@ -424,29 +424,29 @@ class ShardedStore(PackedParameters):
         while True:
             self._ranks.together(lambda: dist.broadcast(order, self._ranks.first, group=self._ranks.group))
             number, fragment, count, sent = map(int, order[:4].tolist())
-            match what := _Order(number):
-                case _Order.DONE:
+            match what := _RankCommand(number):
+                case _RankCommand.DONE:
                     return
-                case _Order.PREPARE:
+                case _RankCommand.PREPARE:
                     layout, packed = self._ranks.broadcast_object(None)
                     layout = _without_buffers(layout)
                     self._begin(self._make_store(layout, packed), layout)
                     self._make_room()
-                case _Order.FORGET:
+                case _RankCommand.FORGET:
                     self._forget()
-                case _Order.ASK:
+                case _RankCommand.ASK:
                     self.asked(fragment)
-                case _Order.SNAPSHOT if gives:
-                    self._give_later(self._do(_Order.DELTA, fragment, [], 0.0))
-                case _Order.DELTA | _Order.INITIAL if gives:
+                case _RankCommand.SNAPSHOT if gives:
+                    self._give_later(self._do(_RankCommand.DELTA, fragment, [], 0.0))
+                case _RankCommand.DELTA | _RankCommand.INITIAL if gives:
                     self._send(_bytes(self._do(what, fragment, [], 0.0)), 0)
-                case _Order.QUANTIZE:
+                case _RankCommand.QUANTIZE:
                     update = self._do_packed(what, fragment, [])  # A replica needs it too, for error feedback.
                     if gives:
                         self._give_later(update.data())
-                case _Order.LOAD_PACKED | _Order.REBASE_PACKED:
+                case _RankCommand.LOAD_PACKED | _RankCommand.REBASE_PACKED:
                     self._do_packed(what, fragment, self._take(fragment, _forms(count, packed=True), sent))
-                case _Order.LOAD | _Order.BLEND | _Order.REBASE | _Order.RECOVER:
+                case _RankCommand.LOAD | _RankCommand.BLEND | _RankCommand.REBASE | _RankCommand.RECOVER:
                     self._do(what, fragment, self._take(fragment, _forms(count, packed=False), sent), float(order[4]))
 
     def _make_room(self) -> None:

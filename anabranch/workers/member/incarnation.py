@@ -39,7 +39,7 @@ log = logging.getLogger("anabranch.worker")
 BLOCK_MS = 1000  # the longest wait of one read of the broadcast
 
 
-class _Stage(Enum):
+class _MembershipStage(Enum):
     PARTICIPATING = auto()  # If the run drops this incarnation, it ends, and the client registers again.
     LEAVING = auto()  # It only sends its last work. It is no longer deferred, and would not register again.
 
@@ -83,7 +83,7 @@ class Incarnation:
         self._broadcast = admission.broadcast
         self._layout = layout
         self._tasks = tasks
-        self._stage = _Stage.PARTICIPATING
+        self._stage = _MembershipStage.PARTICIPATING
         self._timeline = ""  # of the versions that this incarnation follows
         self._state_reader = StateReader(connection, admission, len(layout.fragments))
 
@@ -245,7 +245,7 @@ class Incarnation:
                 await self._catch_up()
             case messages.Refused() if message.nonce == self.nonce:
                 raise await refusal(self._connection, self._layout, message)
-            case messages.Closed() if self.number in message.incarnations and self._stage is _Stage.PARTICIPATING:
+            case messages.Closed() if self.number in message.incarnations and self._stage is _MembershipStage.PARTICIPATING:
                 raise IncarnationEnded(message.reason)
             case messages.Pause() | messages.Resume():
                 lasting.paused = isinstance(message, messages.Pause)
@@ -255,7 +255,7 @@ class Incarnation:
     def _on_call(self, call: messages.Call) -> None:
         self.learner.receive(call)
         self.learner.is_awaited = self._trains_a_script and self.settings.rounds_follow_links
-        self._fetcher.defer(self.number in call.deferred and self._stage is _Stage.PARTICIPATING)
+        self._fetcher.defer(self.number in call.deferred and self._stage is _MembershipStage.PARTICIPATING)
         self._set_push_mode(self.number in call.distant)
         if self.number not in call.called or self.outbox.is_closed:
             return
@@ -305,7 +305,7 @@ class Incarnation:
         reason = self._initialization.lost_head_start(view) or self.learner.lost_to(view, self._timeline)
         if reason is not None:
             self._lasting.update_from(view.head)
-            if self._stage is _Stage.LEAVING:
+            if self._stage is _MembershipStage.LEAVING:
                 return
             raise IncarnationEnded(reason, must_tell_run=view.own is not None)
         self.learner.switch_timeline(view.head.timeline)
@@ -375,7 +375,7 @@ class Incarnation:
 
     async def fetch_deferred(self, within_s: float) -> None:
         """Fetch the newest versions, since the last contributions must be based on them."""
-        self._stage = _Stage.LEAVING
+        self._stage = _MembershipStage.LEAVING
         self._fetcher.defer(False)
         await self._fetcher.done(within_s)
 
@@ -385,7 +385,7 @@ class Incarnation:
         No answer may follow the leave message, which counts unsent work as discarded. The run may also have deleted
         this member's inbox by then, so that the answer would stay on the server.
         """
-        self._stage = _Stage.LEAVING
+        self._stage = _MembershipStage.LEAVING
         self.outbox.close()
         for task in self._background:
             task.cancel()  # its uploads would compete for bandwidth

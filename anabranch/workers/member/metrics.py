@@ -30,7 +30,7 @@ FIGURES = {
 Figures = Mapping[str, float | None]  # by name; None: not known
 
 
-class _Worker(Collector):
+class _WorkerMetricsCollector(Collector):
     def __init__(self, figures: Callable[[], Figures]) -> None:
         self._figures = figures
 
@@ -52,7 +52,7 @@ def exposed(figures: Callable[[], Figures], host: str, port: int | None) -> Iter
         yield
         return
     registry = CollectorRegistry()
-    registry.register(_Worker(figures))
+    registry.register(_WorkerMetricsCollector(figures))
     try:
         server, thread = start_http_server(port, host, registry)
     except OSError as error:

@@ -141,7 +141,7 @@ def optimizers_of(argument: Optimizers) -> list[torch.optim.Optimizer]:
 
 
 @dataclass(frozen=True)
-class _Several:
+class _CombinedOptimizers:
     optimizers: Sequence[torch.optim.Optimizer]
 
     @property
@@ -152,7 +152,7 @@ class _Several:
 def as_one(optimizers: Sequence[torch.optim.Optimizer]) -> Any:
     """Return the only optimizer, None, or an object with the `param_groups` of several."""
     if len(optimizers) > 1:
-        return _Several(optimizers)
+        return _CombinedOptimizers(optimizers)
     return next(iter(optimizers), None)
 
 

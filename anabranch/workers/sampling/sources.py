@@ -111,7 +111,7 @@ def _processes_for_an_epoch(loader: DataLoader[Any]) -> Any:
 
 
 @dataclass
-class _Step:
+class _ReservedStep:
     positions: Indices
     shape: int
     plan: Plan
@@ -121,7 +121,7 @@ class DatasetSource:
     """The `BatchSource` of a map-style dataset. It runs a copy of the script's loader on the planned indices."""
 
     _recipe: JobRecipe
-    _loaded: _Step
+    _loaded: _ReservedStep
 
     def __init__(
         self, loader: DataLoader[Any], order: BatchOrder, rank: int, ranks: int, own_seed: int | None
@@ -138,7 +138,7 @@ class DatasetSource:
         self.ahead = loader.num_workers * (loader.prefetch_factor or 0)
         self._least = 1
         self._skipped: list[range] = []
-        self._steps: deque[_Step] = deque()
+        self._steps: deque[_ReservedStep] = deque()
         self._planned = PlannedSampler(len(loader))
         self._loader = loader_following(loader, self._planned, persistent_workers=loader.num_workers > 0)
         if loader.num_workers and loader.pin_memory and not loader.persistent_workers:
@@ -202,7 +202,7 @@ class DatasetSource:
 
     def expect(self, positions: Indices, shape: int = 0) -> None:
         """Earlier examples fill a micro-batch that is smaller than `shape`."""
-        self._steps.append(_Step(positions, shape, self._plan(positions, shape)))
+        self._steps.append(_ReservedStep(positions, shape, self._plan(positions, shape)))
         self._planned.waiting.extend(map(self._own_part, self._steps[-1].plan))
 
     def is_empty(self) -> bool:

@@ -35,6 +35,8 @@ _END = object()
 
 @dataclass(frozen=True)
 class Epoch:
+    """One pass over a stream of batches, with its first and last position in the job."""
+
     number: int
     first: int  # position
     stop: int | None = None  # position, once the end was read
@@ -58,6 +60,8 @@ def begin_pass(loader: Any, epoch: int) -> Iterator[Any]:
 
 
 class StreamSource:
+    """Gives a worker its micro-batches from a loader that can only be read in order."""
+
     micro = 1
     ahead = 0
     size = 1

@@ -34,7 +34,7 @@ MIN_CORRECTION = 0.02  # of the way to the model. Smaller ones are collected, si
 
 
 @dataclass
-class _Average:
+class _MovingAverageRate:
     rate: float = 0.0  # 0 unless the last two measurements agree
     measured: float = 0.0  # in the last step that was measured
     earlier_rate: float = 0.0
@@ -57,7 +57,7 @@ class WeightAverages:
         self._worker = worker
         self._inventory = inventory
         self._most_skipped = most_skipped
-        self._averages: dict[Path, _Average] = {}
+        self._averages: dict[Path, _MovingAverageRate] = {}
         self._before: dict[Path, dict[str, torch.Tensor]] = {}
         self._trained_steps = 0
         self._expected_step = 0
@@ -89,7 +89,7 @@ class WeightAverages:
             known = []
         if before:
             for path, pairs in self._find().items():
-                average = self._averages.setdefault(path, _Average())
+                average = self._averages.setdefault(path, _MovingAverageRate())
                 rate, average.names = _measure(before.get(path, {}), pairs)
                 if ends_pair:
                     average.rate = rate if _are_close(rate, average.measured) else 0.0
@@ -97,7 +97,7 @@ class WeightAverages:
                     self._classify(path, average, step.number)
                 average.measured = rate
 
-    def _classify(self, path: Path, average: _Average, step: int) -> None:
+    def _classify(self, path: Path, average: _MovingAverageRate, step: int) -> None:
         if not average.rate or not (average.is_exponential or _are_close(average.rate, average.earlier_rate)):
             average.earlier_rate = average.rate
             average.earlier_step = step

@@ -23,6 +23,8 @@ ROUNDING = 0.01  # the relative change that casting a frozen module, or merging 
 
 @dataclass
 class VariableEntry:
+    """What a worker knows about one variable of its loop that holds tensors, such as a moving average."""
+
     is_moving: bool = False
     has_changed: bool = False  # on this worker
     has_trained_parameters: bool = False  # It is no copy, and more than its buffers have changed.

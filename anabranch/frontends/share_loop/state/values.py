@@ -40,7 +40,7 @@ class _Other:
 
 
 @dataclass(frozen=True)
-class _List:
+class _ListSummary:
     length: int
     whole: Any
     last: Any
@@ -55,7 +55,7 @@ def _summary(value: Any) -> Any:
     kind = type(value)
     if kind in (list, deque):
         whole = encoded(value if kind is list else list(value))
-        return _List(len(value), whole, encoded(value[-1]) if value else UNSENT)
+        return _ListSummary(len(value), whole, encoded(value[-1]) if value else UNSENT)
     plain = encoded(value)
     if plain is not UNSENT:
         return plain
@@ -135,7 +135,7 @@ class ValueTracker:
                 changes += _changes(path, before.get(path), now)
                 if not built and self._is_first_flip(path, old, now):
                     built = path
-                if not isinstance(now, _List) or now.whole is not UNSENT:
+                if not isinstance(now, _ListSummary) or now.whole is not UNSENT:
                     closed.add(path)
         return changes, built
 
@@ -226,9 +226,9 @@ def _has_new_cache(before: Found, now: Found, path: Path) -> bool:
 
 def _changes(path: Path, old: Any, now: Any) -> list[Change]:
     """A list that has grown by several items is a log of this worker's own batches, and is left out."""
-    if not isinstance(now, _List):
+    if not isinstance(now, _ListSummary):
         change = [path, "set", now, None]
-    elif not isinstance(old, _List):
+    elif not isinstance(old, _ListSummary):
         change = [path, "set", now.whole, None]
     elif now.length == old.length + 1:
         change = [path, "append", now.last, old.length]

@@ -85,7 +85,7 @@ class LoopVariables:
         """With the frame of the inner loop, also search the function that trains an epoch."""
         setup = self._setup
         frame = self.frame
-        search = _Search(str(frame.f_globals.get("__name__")).partition(".")[0])
+        search = _ReachableObjectSearch(str(frame.f_globals.get("__name__")).partition(".")[0])
         for number, optimizer in enumerate(setup.optimizers):
             # Each worker has its own moments, and a checkpoint's dictionary holds these very objects.
             search.seen.update(map(id, getattr(inner(optimizer), "state", {}).values()))
@@ -179,7 +179,7 @@ def path_text(path: Path) -> str:
     return ".".join(map(str, path))
 
 
-class _Search:
+class _ReachableObjectSearch:
     def __init__(self, package: str) -> None:
         self.found: Found = {}
         self.seen: set[int] = set()

@@ -25,6 +25,8 @@ MAX_SUMMARY = 8  # A vector of so many elements may list the terms of a loss.
 
 
 class SourceKind(Enum):
+    """The kinds of origin that a traced tensor can have, such as a batch's labels or a model's outputs."""
+
     INPUTS = auto()  # the largest tensor of a batch
     LABELS = auto()  # any other
     INDICES = auto()  # the numbers of its examples

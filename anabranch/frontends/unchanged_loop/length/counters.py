@@ -14,6 +14,8 @@ EPOCH_TOLERANCE = 0.1  # A loader's length is only estimated.
 
 
 class CounterReading(NamedTuple):
+    """How far a script's scheduler or progress bar has counted, and its total."""
+
     done: float
     total: float
 

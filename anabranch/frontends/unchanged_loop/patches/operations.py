@@ -30,7 +30,7 @@ class OpaqueKernel(NamedTuple):
     written: list[torch.Tensor]
 
 
-class _ThreadState(threading.local):
+class _ThreadTracingState(threading.local):
     observer: OnOperation | None = None
     depth = 0  # of `unobserved`
     is_on_stack = False
@@ -38,7 +38,7 @@ class _ThreadState(threading.local):
     functions = 0  # the autograd functions that are running
 
 
-_thread = _ThreadState()
+_thread = _ThreadTracingState()
 _observing_threads: set[int] = set()
 _kernel_patches = ExitStack()  # These last while any thread has an observer.
 
@@ -101,7 +101,7 @@ def is_in_kernel() -> bool:
     return _thread.functions > 0
 
 
-class _ReportingMode(TorchFunctionMode):
+class _OperationReportingMode(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         if torch.compiler.is_compiling() or _is_question(func):
             return func(*args, **kwargs or {})
@@ -114,7 +114,7 @@ def _is_question(function: Any) -> bool:
     return is_getter and getattr(function.__self__, "__name__", "") not in ("data", "T", "mT")
 
 
-_MODE = _ReportingMode()
+_MODE = _OperationReportingMode()
 
 
 def observe_operations(observer: OnOperation | None) -> None:

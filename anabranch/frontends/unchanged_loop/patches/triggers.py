@@ -32,6 +32,8 @@ class SyncTrigger(Enum):
 
 
 class TriggerObserver(Protocol):
+    """Is told when a script is about to evaluate or save its model, or trains again."""
+
     def on_trigger(self, trigger: SyncTrigger) -> None: ...
 
     def on_train_mode(self) -> None: ...

@@ -27,6 +27,8 @@ from anabranch.frontends.unchanged_loop.structures import tensors_in
 
 
 class CallMode(Enum):
+    """Whether the module calls of the current batch are watched, recorded or answered from a record."""
+
     OFF = auto()
     WATCHING = auto()  # The batch is real, and no repetition will need its record.
     RECORDING = auto()

@@ -18,6 +18,8 @@ from anabranch.frontends.unchanged_loop.structures import tensors_in
 
 
 class Recomputations:
+    """Answers the module calls that an activation checkpoint repeats during the backward pass."""
+
     def __init__(self, evidence: Evidence) -> None:
         self._evidence = evidence
         self._answers: dict[CallSignature, RecordedCall | None] = {}  # It is None if any such call was real.

@@ -17,13 +17,13 @@ from anabranch.launch.ssh.packaging import repository
 from anabranch.launch.ssh.packaging.repository import Repository
 
 
-class _RuleFile(NamedTuple):
+class _GitignoreFile(NamedTuple):
     folder: Path  # to which it applies
     rules: GitIgnoreSpec
     ignores_case: bool
 
 
-_RuleFiles = tuple[_RuleFile, ...]
+_RuleFiles = tuple[_GitignoreFile, ...]
 
 
 @dataclass(frozen=True)
@@ -132,7 +132,7 @@ def _read(folder: Path, file: Path, *, is_read_by_git: bool) -> _RuleFiles:
         ignores_case = _ignores_case(file)
         if ignores_case:
             lines = list(map(_folded, lines))
-        return (_RuleFile(folder, GitIgnoreSpec.from_lines(lines), ignores_case),)
+        return (_GitignoreFile(folder, GitIgnoreSpec.from_lines(lines), ignores_case),)
     except ValueError as error:
         raise UsageError(f"{file}: {error}. Correct that line, since it decides which files are sent") from None
 

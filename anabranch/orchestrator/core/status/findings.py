@@ -66,6 +66,8 @@ KINDS: dict[str, Tone] = {
 
 
 class Finding(NamedTuple):
+    """A diagnosed problem of a run, with its remedy."""
+
     kind: str
     says: str  # the problem and its cause
     remedy: str

@@ -16,7 +16,7 @@ from anabranch.orchestrator.core.state import Departed, Earlier, Member, State, 
 UNDERWAY = 2  # cycles of H steps: one until a fragment is called for, one until that is merged
 
 
-class _Share(NamedTuple):
+class _UsefulTimeShare(NamedTuple):
     useful: float
     allotted: float
 
@@ -34,15 +34,15 @@ def goodput(state: State) -> float | None:
     return None
 
 
-def _shares(state: State) -> Iterator[_Share]:
+def _shares(state: State) -> Iterator[_UsefulTimeShare]:
     for member in state.members.values():
         if member.is_worker and (report := member.report) is not None and (judged := _judged(member, state)) > 0:
             merged = weighted(member.account.applied, state.sizes) / judged
             merged = min(1.0, merged) if member.helped else 0.0
-            yield _Share(report.train_s * merged, member.away_s + report.life_s - report.rest_s)
+            yield _UsefulTimeShare(report.train_s * merged, member.away_s + report.life_s - report.rest_s)
     gone: list[Departed | Earlier] = [final for final in state.departed if final.role == "worker"]
     for ledger in (*gone, *state.earlier.values()):
-        yield _Share(ledger.useful_s, ledger.allotted_s)
+        yield _UsefulTimeShare(ledger.useful_s, ledger.allotted_s)
 
 
 def waiting(member: Member, state: State) -> float:

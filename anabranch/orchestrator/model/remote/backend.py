@@ -20,6 +20,8 @@ from anabranch.queue.protocol.messages import Claim
 
 
 class RemoteBackend(MergeBackend):
+    """Delegates the merges to merger processes, so that the leader need not hold the model."""
+
     def __init__(self, roster: Roster, local: LocalBackend) -> None:
         self._roster = roster
         self._local = local

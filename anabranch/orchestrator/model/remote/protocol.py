@@ -35,6 +35,8 @@ class FetchRequest(NamedTuple):
 
 
 class DropRequest(NamedTuple):
+    """Tells a merger to discard a worker's buffered update."""
+
     sender: str
     entry: bytes
 
@@ -54,6 +56,8 @@ class MergeRequest(NamedTuple):
 
 
 class InstallRequest(NamedTuple):
+    """Tells a merger to make a round's result the current version of its fragment."""
+
     fragment: int
     round: int
     base: int
@@ -67,6 +71,8 @@ class UploadRequest(NamedTuple):
 
 
 class ReleaseRequest(NamedTuple):
+    """Tells a merger to free a fragment."""
+
     fragment: int  # now assigned to another merger
 
 
@@ -85,6 +91,8 @@ class Leaving(NamedTuple):
 
 
 class Reply(NamedTuple):
+    """A merger's answer to one of the leader's requests."""
+
     number: int
     result: Any  # depends on the request; the error message if `error` is set
     error: str = ""  # the class name of a `PayloadError`

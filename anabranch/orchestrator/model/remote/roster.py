@@ -36,7 +36,7 @@ class _Unanswered(Exception):
     """The merger is gone or never received the request."""
 
 
-class _Waiting(NamedTuple):
+class _PendingMergerRequest(NamedTuple):
     name: str
     fragment: int
     since: float
@@ -55,7 +55,7 @@ class Roster:
         self.sizes: Sequence[int] = ()  # parameters per fragment
         self._seen_at: dict[str, float] = {}  # last report time by name
         self._places: dict[int, str] = {}  # merger by fragment
-        self._waiting: dict[int, _Waiting] = {}  # by number of the call
+        self._waiting: dict[int, _PendingMergerRequest] = {}  # by number of the call
         # A random start keeps other terms' replies from matching. Epochs can repeat after total data loss.
         self._numbers = itertools.count(1 + secrets.randbits(62))
         self._refused: set[str] = set()  # mergers of another release
@@ -129,7 +129,7 @@ class Roster:
     async def _ask(self, name: str, fragment: int, request: Request) -> Any:
         number = next(self._numbers)
         answer = asyncio.get_running_loop().create_future()
-        self._waiting[number] = _Waiting(name, fragment, time.monotonic(), answer)
+        self._waiting[number] = _PendingMergerRequest(name, fragment, time.monotonic(), answer)
         try:
             await self._send(name, number, request)
             return await answer

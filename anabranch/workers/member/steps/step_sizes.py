@@ -40,7 +40,7 @@ _capacity = lru_cache(maxsize=1)(Capacity)  # Most steps change nothing, and val
 
 
 @dataclass
-class _Trial:
+class _BatchSizeTrial:
     small: int
     large: int
     rising: bool
@@ -59,7 +59,7 @@ class StepSizes:
         self._grain = grain
         self.micro = micro
         self.shapes = Shapes(least, grain, micro)
-        self._trial: _Trial | None = None
+        self._trial: _BatchSizeTrial | None = None
         self._tested = micro
         self._last = micro
         self._steps = 0
@@ -117,18 +117,18 @@ class StepSizes:
         self._last = size if room is None else self.shapes.piece(size, room)
         return self._last
 
-    def _due_trial(self, size: int) -> _Trial | None:
+    def _due_trial(self, size: int) -> _BatchSizeTrial | None:
         repeat = self._steps >= self._repeat_at
         if repeat and self._tested < size == self._least:
             smaller = [shape for shape in self.shapes.known if shape < UNTESTED_SHARE * size]
             if not smaller:
                 return None
-            return _Trial(max(smaller), size, rising=False)
+            return _BatchSizeTrial(max(smaller), size, rising=False)
         if repeat or size < UNTESTED_SHARE * self._tested:
             return self._rising_trial(size)
         return None
 
-    def _rising_trial(self, small: int) -> _Trial | None:
+    def _rising_trial(self, small: int) -> _BatchSizeTrial | None:
         larger = [
             shape for shape in self.shapes.available() if small / UNTESTED_SHARE < shape <= MAX_TRIAL_RATIO * small
         ]
@@ -136,7 +136,7 @@ class StepSizes:
             return None
         large = min(larger, key=lambda shape: (shape not in self.shapes.known, abs(shape - 2 * small)))
         self.shapes.add(large)
-        return _Trial(small, large, rising=True)
+        return _BatchSizeTrial(small, large, rising=True)
 
     def record(self, size: int, seconds: float) -> None:
         self._steps += 1
@@ -169,7 +169,7 @@ class StepSizes:
         self._mean_size = sum(sizes) / len(sizes)
         self._unmeasured_s = 0.0
 
-    def _decide(self, trial: _Trial, slower: float, *, is_flat: bool) -> None:
+    def _decide(self, trial: _BatchSizeTrial, slower: float, *, is_flat: bool) -> None:
         small = trial.small
         large = trial.large
         self._cost.fit(small, large, slower)

@@ -29,7 +29,7 @@ class _Sent(NamedTuple):
 
 
 @dataclass
-class _Push:
+class _PushedUpdate:
     first: int  # tokens processed before this update
     tokens: int
     steps: int
@@ -53,7 +53,7 @@ class _FragmentAccount:
     restarted: int = -1  # tokens processed when the parameters went back to this version; -1: they did not
     discarded: int = 0
     in_flight: dict[int, _Sent] = field(default_factory=dict)  # by superseded base
-    pushes: dict[int, _Push] = field(default_factory=dict)  # by number
+    pushes: dict[int, _PushedUpdate] = field(default_factory=dict)  # by number
     last_push: int = 0  # number of the last pushed update
     answer_outcomes: deque[Outcome] = field(default_factory=lambda: deque(maxlen=OUTCOMES_KEPT))
     push_outcomes: deque[Outcome] = field(default_factory=lambda: deque(maxlen=OUTCOMES_KEPT))
@@ -82,7 +82,7 @@ class _FragmentAccount:
         return self.pushed_tokens + self.settled
 
     @property
-    def unsettled(self) -> list[_Push]:
+    def unsettled(self) -> list[_PushedUpdate]:
         return [push for push in self.pushes.values() if not push.has_outcome]
 
     @property
@@ -310,7 +310,7 @@ class Ledger:
             tokens = account.unpushed
             steps = account.steps - account.pushed_steps
             account.last_push += 1
-            account.pushes[account.last_push] = _Push(self.processed - tokens, tokens, steps, account.version)
+            account.pushes[account.last_push] = _PushedUpdate(self.processed - tokens, tokens, steps, account.version)
             return UnmergedWork(account.version, tokens, steps, figures, account.last_push, self._mean_boost(steps))
 
     def unpushed_tokens(self, fragment: int) -> int:

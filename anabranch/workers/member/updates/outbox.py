@@ -30,7 +30,7 @@ log = logging.getLogger("anabranch.worker")
 Post = Callable[[messages.Message], Awaitable[None]]
 
 
-class _Sent(NamedTuple):
+class _SentContribution(NamedTuple):
     message: messages.Contribution
     payload: memoryview | None  # if it is kept for another upload
 
@@ -61,7 +61,7 @@ class Outbox:
     _under_way: tuple[int, int] | None = field(default=None, init=False)  # fragment and base of the current upload
     _posts: asyncio.Queue[Callable[[], Awaitable[None]]] = field(default_factory=asyncio.Queue, init=False)
     _unannounced: int = field(default=0, init=False)  # uploads whose message is not posted yet
-    _unsettled: dict[tuple[int, int, int], _Sent] = field(default_factory=dict, init=False)  # by contribution key
+    _unsettled: dict[tuple[int, int, int], _SentContribution] = field(default_factory=dict, init=False)  # by contribution key
 
     def submit(self, item: Outgoing | DeclinedCall) -> None:
         """Queue an item from the learner. Must be called in the I/O thread."""
@@ -141,11 +141,11 @@ class Outbox:
             return
         message = item.message(self.incarnation, claim)
         earlier = self._unsettled.get(message.key)
-        self._unsettled[message.key] = _Sent(message, data if item.kept else None)
+        self._unsettled[message.key] = _SentContribution(message, data if item.kept else None)
         self._unannounced += 1
         self._posts.put_nowait(partial(self._announce, item, message, earlier))
 
-    async def _announce(self, item: Outgoing, message: messages.Contribution, earlier: _Sent | None) -> None:
+    async def _announce(self, item: Outgoing, message: messages.Contribution, earlier: _SentContribution | None) -> None:
         encoded = item.encoded
         await self.post(message)
         self._unannounced -= 1
