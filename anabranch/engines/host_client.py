@@ -222,6 +222,12 @@ class HostClient:
             self._vitals.capacity = capacity.model_copy(update={"expected_workers": self._expected_workers})
             self._current = None
 
+    @property
+    def whole_step_s(self) -> float:
+        """This worker's time for one of the script's steps, or 0 if that is unknown."""
+        speed = self.chooser.sizes.capacity.alone_per_s
+        return self.chooser.status.recipe.batch / speed if speed and self.chooser.status else 0.0
+
     def _job_step(self) -> int:
         status = self.chooser.status
         return 0 if status is None else int(self.chooser.done / status.recipe.batch)
@@ -272,7 +278,7 @@ class HostClient:
             time.sleep(POLL_S)
         self._vitals.waiting_for_data = False
 
-    def await_merges(self, use: ResultUse = ResultUse.UNKNOWN) -> bool:
+    def await_merges(self, use: ResultUse = ResultUse.UNKNOWN, saving_s: float = 0.0) -> bool:
         """Wait until the local model is the global one, so that its loss describes the run's checkpoint.
 
         Returns whether it is.
@@ -281,7 +287,7 @@ class HostClient:
         if not adopt_missed_versions(self._controls, idle=True):
             return False
         with self.times.waiting():
-            return self._merge_wait.wait(use)
+            return self._merge_wait.wait(use, saving_s)
 
     def set_paused(self, paused: bool) -> None:
         """Keep an evaluation or a save out of the speed, and tell the run that this worker is not stuck."""

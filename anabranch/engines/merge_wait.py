@@ -33,15 +33,16 @@ class MergeWait:
         self._controls = controls
         self._waits_to_skip = 0
 
-    def wait(self, use: ResultUse) -> bool:
-        """Return whether the local model is now the global one."""
+    def wait(self, use: ResultUse, saving_s: float = 0.0) -> bool:
+        """Return whether the local model is now the global one. Only then can the workers divide the evaluation,
+        which would save `saving_s`."""
         incarnation = self._controls.client.current
         may_stop_the_run = incarnation is not None and incarnation.settings.evaluation.patience
         is_optional = use is ResultUse.LOG and not may_stop_the_run
         if is_optional and (self._waits_to_skip or self._trains_beside_spares()):
             self._waits_to_skip = max(0, self._waits_to_skip - 1)
             return self._is_merged()
-        has_advanced = self._adopt_until_merged(is_patient=use is ResultUse.BEST_MODEL)
+        has_advanced = self._adopt_until_merged(max(MERGE_TIMEOUT_S, saving_s), is_patient=use is ResultUse.BEST_MODEL)
         vitals = self._controls.client.vitals
         vitals.idle = False
         vitals.waiting_for_data = False
@@ -61,14 +62,14 @@ class MergeWait:
         incarnation = self._controls.client.current
         return incarnation is not None and not incarnation.ledger.max_tokens_since_base()
 
-    def _adopt_until_merged(self, *, is_patient: bool) -> bool:
+    def _adopt_until_merged(self, within_s: float, *, is_patient: bool) -> bool:
         """Return whether any version has arrived. Each one restarts the time limit of a wait that `is_patient`."""
         controls = self._controls
         since = time.monotonic()
         held = versions(controls)
         arrivals = 0
         while not (self._is_merged() or controls.stopped() or controls.client.paused):
-            patience_s = SLOW_ROUND_S if is_patient and self._is_exchanging() else MERGE_TIMEOUT_S
+            patience_s = max(within_s, SLOW_ROUND_S) if is_patient and self._is_exchanging() else within_s
             is_futile = controls.client.is_host_lost and controls.client.connection.outages
             if is_futile or time.monotonic() - since > patience_s:
                 break

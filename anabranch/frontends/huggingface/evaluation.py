@@ -111,7 +111,8 @@ class Evaluations:
         self.announce_delegated(waits=worker.finished)
         is_needed = results is None or (own_data and (self.has_trained or self._own is None))
         if is_needed:
-            worker.evaluation.prepare(key, step, ranked=is_ranked, use=self._use_of_result(is_ranked=is_ranked))
+            use = self._use_of_result(is_ranked=is_ranked)
+            worker.evaluation.prepare(key, step, ranked=is_ranked, use=use, size=self._held_out_steps())
             if not own_data:  # Another worker may have finished meanwhile.
                 results = worker.known(key)
                 is_needed = results is None
@@ -129,6 +130,14 @@ class Evaluations:
         if is_ranked:
             self._rank(step, metrics)
         return metrics
+
+    def _held_out_steps(self) -> float:
+        from transformers.trainer_utils import has_length
+
+        trainer = self._trainer
+        datasets = trainer.eval_dataset.values() if isinstance(trainer.eval_dataset, dict) else [trainer.eval_dataset]
+        examples = sum(len(dataset) for dataset in datasets if has_length(dataset))
+        return float(examples / (trainer.args.train_batch_size * trainer.args.gradient_accumulation_steps))
 
     def _use_of_result(self, *, is_ranked: bool) -> ResultUse:
         if self._metric and is_ranked:

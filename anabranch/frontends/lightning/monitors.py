@@ -6,6 +6,7 @@ later validates only a few batches, as in the sanity check, so that the module's
 
 from __future__ import annotations
 
+import math
 import logging
 import re
 from collections.abc import Callable, Mapping
@@ -114,7 +115,8 @@ class Monitors:
         is_known = self.is_for_job and worker.known(self._key) is not None
         is_needed = not self._is_before_the_job and (not is_known or (worker.script.own_data and self.has_trained))
         if is_needed and self.is_for_job:
-            worker.evaluation.prepare(self._key, step, ranked=self._is_ranked(), use=self._use_of_result())
+            size = sum(filter(math.isfinite, self._trainer.num_val_batches)) / worker.script.accumulation
+            worker.evaluation.prepare(self._key, step, ranked=self._is_ranked(), use=self._use_of_result(), size=size)
             is_needed = worker.script.own_data or worker.known(self._key) is None
         with ExitStack() as stack:
             stack.enter_context(worker.evaluation.running() if is_needed and self.is_for_job else worker.paused())

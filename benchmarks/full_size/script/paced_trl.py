@@ -70,11 +70,15 @@ class Pace:
 
 
 def _report_training(trainer_class: Any, folder: Path) -> None:
+    """The wrappers keep the library's names, or Anabranch would take the trainer for a customized one."""
+
+    @functools.wraps(trainer_class.train)
     def train(trainer: Any, *arguments: Any, **named: Any) -> Any:
         download_probe.install(folder)
         reports.begin_together(folder)
         return super(trainer_class, trainer).train(*arguments, **named)
 
+    @functools.wraps(trainer_class.end)
     def end(trainer: Any) -> None:
         outputs.finish(folder)
         super(trainer_class, trainer).end()

@@ -41,14 +41,14 @@ class Worker:
             self._ledger.adopt(fragment, self._ledger.version(fragment) + 1, keep=self._is_left_out)
             self._merges += 1
 
-    def evaluate(self, use, *, is_called=False):
+    def evaluate(self, use, *, is_called=False, saving_s=0):
         """Return whether its work was merged, and after how many seconds it evaluates."""
         self._ledger.step(1)
         if is_called:
             for fragment in range(FRAGMENTS):
                 self._ledger.send(fragment, self._ledger.snapshot(fragment))
         began = self._now
-        is_merged = self._wait.wait(use)
+        is_merged = self._wait.wait(use, saving_s)
         return is_merged, round(self._now - began)
 
 
@@ -63,7 +63,12 @@ def test_a_slow_merge_is_awaited_if_the_result_chooses_the_best_model(monkeypatc
     assert Worker(monkeypatch, 15.0).evaluate(ResultUse.BEST_MODEL, is_called=True) == (True, 120)
 
 
-def test_that_wait_ends_if_nothing_is_merged_or_only_the_work_of_others(monkeypatch):
+def test_a_slow_merge_is_awaited_for_as_long_as_dividing_the_evaluation_would_save(monkeypatch):
+    assert Worker(monkeypatch, 3.0).evaluate(ResultUse.LOG, saving_s=50) == (True, 24)
+    assert Worker(monkeypatch, 3.0).evaluate(ResultUse.LOG, saving_s=20) == (False, 20)
+
+
+def test_the_wait_for_the_best_model_ends_if_nothing_is_merged_or_only_the_work_of_others(monkeypatch):
     assert Worker(monkeypatch, math.inf).evaluate(ResultUse.BEST_MODEL) == (False, MERGE_TIMEOUT_S)
     assert Worker(monkeypatch, 1.0, is_left_out=True).evaluate(ResultUse.BEST_MODEL) == (False, 34)
 

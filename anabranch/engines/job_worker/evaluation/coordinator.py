@@ -17,6 +17,8 @@ from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.member.updates.outgoing import finite
 from anabranch.workers.session.controls import Controls
 
+FORWARD_SHARE = 1 / 3  # of a training step's time
+
 T = TypeVar("T")
 
 
@@ -77,10 +79,18 @@ class EvaluationCoordinator:
         if client is not None and ranked:
             client.report("evaluating", step=self._worker.to_job_step(step))
 
-    def prepare(self, key: str, step: int, *, ranked: bool, use: ResultUse) -> None:
-        """Like `begin`, but also meet the other workers, to divide the evaluation whose result is the fact `key`."""
+    def prepare(self, key: str, step: int, *, ranked: bool, use: ResultUse, size: float) -> None:
+        """Like `begin`, but also meet the other workers, to divide the evaluation whose result is the fact `key`.
+
+        The evaluation has as many examples as `size` training steps, or that is 0.
+        """
+
+        def await_merges(client: HostClient) -> bool:
+            expected_s = FORWARD_SHARE * size * client.whole_step_s
+            return client.await_merges(use, self.divider.expect(expected_s) if self.divider else 0.0)
+
         worker = self._worker
-        is_merged = worker.has_steps_left and self._rank_zero.with_client(lambda client: client.await_merges(use))
+        is_merged = worker.has_steps_left and self._rank_zero.with_client(await_merges)
         client = self._rank_zero.client
         with nullcontext() if client is None else client.times.waiting():
             self._with_divider(lambda divider: divider.prepare(key, is_merged=is_merged, is_final=worker.finished))

@@ -31,7 +31,7 @@ class EvaluationDivider:
     For each evaluation, the `EvaluationCoordinator` and the front end call, in this order:
 
     1. `delegate`, if nothing depends on the result. The evaluation is over for this worker if another makes it.
-    2. `prepare`, which meets the other workers on one version of the model.
+    2. `expect` and `prepare`, which meets the other workers on one version of the model.
     3. `evaluating`, around the trainer's evaluation.
     4. `results` within that block, once for each held-out dataset.
     """
@@ -55,6 +55,7 @@ class EvaluationDivider:
         self._precision = precision
         self._costs: list[DatasetCost] | None = None  # for each dataset; None before the first joint evaluation
         self._undivided_s = 0.0  # the time of the last evaluation, or 0 if it was divided
+        self._expected_s = 0.0  # the time alone of the evaluation that begins
         self._overdue_at = 0.0  # for the last evaluation that was left to another worker
         self._joint: JointEvaluation | None = None  # from a successful meeting to the end of its evaluation
         self._is_evaluating = False
@@ -95,6 +96,13 @@ class EvaluationDivider:
         is_overdue = waits and time.monotonic() > self._overdue_at
         return not is_overdue and not self._controls.stopped()
 
+    def expect(self, seconds: float) -> float:
+        """Return the time that a division would save. Until that is measured, the evaluation takes these `seconds`."""
+        if not (self._is_enabled and self._can_divide):
+            return 0.0
+        self._expected_s = self._divisible_s if self._costs is not None else self._undivided_s or seconds
+        return self._expected_s * (1 - 1 / max(1, len(meeting.training_workers(self._controls))))
+
     def prepare(self, key: str, *, is_merged: bool, is_final: bool) -> None:
         """Meet the others, if this worker's work `is_merged`. A model that `is_final` is the same everywhere."""
         self._joint = None
@@ -117,7 +125,8 @@ class EvaluationDivider:
     def _patience_s(self, divisible_s: float) -> float:
         if divisible_s:
             return divisible_s / 3
-        return FIRST_PATIENCE_S + min(MAX_AWAITED_STEP_S, self._controls.client.vitals.step_s)
+        step_s = min(MAX_AWAITED_STEP_S, self._controls.client.vitals.step_s)
+        return max(FIRST_PATIENCE_S + step_s, self._expected_s / 3)
 
     @property
     def is_prepared(self) -> bool:
