@@ -37,10 +37,7 @@ TEXT_OPTIONS = {
 
 
 def load_spec(
-    path: Path | None = None,
-    *,
-    overrides: Iterable[str] = (),
-    environment: Mapping[str, str] | None = None,
+    path: Path | None = None, *, overrides: Iterable[str] = (), environment: Mapping[str, str] | None = None
 ) -> RunSpec:
     """Read `run.toml` (or nothing), then the environment, then `section.key=value` overrides."""
     data: dict[str, Any] = {}

@@ -183,7 +183,7 @@ def sections() -> Iterator[tuple[str, str, str]]:
     yield (
         "reference/metrics.md",
         "worker metrics",
-        metric_table((m, ()) for m in worker_metrics._Worker(dict).collect()),
+        metric_table((m, ()) for m in worker_metrics._WorkerMetricsCollector(dict).collect()),
     )
 
 

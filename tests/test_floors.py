@@ -74,7 +74,7 @@ def test_every_message_with_later_fields_can_omit_them():
 
 
 def test_a_loss_that_is_not_finite_reaches_the_host():
-    class Probe(host._Model):
+    class Probe(host._HostMessageBase):
         losses: list[float]
 
     text = Probe(losses=[math.inf, math.nan]).model_dump_json()

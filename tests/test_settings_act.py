@@ -27,7 +27,7 @@ from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.model.version import Version
 from anabranch.orchestrator.reporting.tape import Tape
 from anabranch.orchestrator.storage.batch_writer import BatchWriter
-from anabranch.orchestrator.storage.checkpoints import Checkpoints, take_snapshot
+from anabranch.orchestrator.storage.checkpoints import Checkpoints, copy_run
 from anabranch.queue.payloads.blobs import make_claim
 from anabranch.queue.protocol import messages as msg
 from anabranch.queue.protocol.keys import Keys
@@ -257,7 +257,7 @@ def kept(spec: RunSpec, folder: Path) -> int:
             state = State(spec, "x", timeline=f"{tokens}-x")
             zeros = [np.zeros(fragment.size, np.float32) for fragment in global_model.layout.fragments]
             versions = [Version(z, None, {"theta": make_claim("_", z.data, "fp32", "ab")}) for z in zeros]
-            await checkpoints.write(take_snapshot(state, global_model.layout, versions))
+            await checkpoints.write(copy_run(state, global_model.layout, versions))
         return len(checkpoints._place.names())
 
     return asyncio.run(write())

@@ -42,14 +42,7 @@ from anabranch.queue.client.url import RunUrl
 from anabranch.queue.payloads.routing import ANSWER_S
 from anabranch.queue.protocol.keys import STATUS_FIELD, Keys
 from anabranch.queue.protocol.record_changes import NEW_PREFIX, latest
-from anabranch.queue.protocol.records import (
-    RunRecord,
-    look_back,
-    no_such_run,
-    read_event,
-    read_run,
-    read_status,
-)
+from anabranch.queue.protocol.records import RunRecord, look_back, no_such_run, read_event, read_run, read_status
 from anabranch.queue.protocol.refusals import had_nothing_to_write
 from anabranch.spec import RunSpec, TaskSpec
 
@@ -181,7 +174,7 @@ async def _stored_status(redis: Redis, keys: Keys) -> bytes | None:
 
 
 async def status(url: RunUrl) -> dict[str, Any]:
-    """Read the status snapshot that the leader stores about once per second.
+    """Read the status that the leader stores about once per second.
 
     While the launcher that has started the host is running, `host` has its `launch` and its `fleet`.
     """
@@ -325,7 +318,7 @@ async def _line(redis: Redis, run: str, held: Holding) -> dict[str, Any]:
 
 
 async def _shown(redis: Redis, keys: Keys) -> dict[str, Any]:
-    """Return the stored status snapshot, or at least a phase."""
+    """Return the stored status, or at least a phase."""
     stored = await _stored_status(redis, keys)
     try:
         if stored is not None:

@@ -9,28 +9,17 @@ from typing import Annotated
 import typer
 
 from anabranch._util.loops import run_async
-from anabranch.cli.common import (
-    AsJson,
-    Url,
-    UrlAndName,
-    app,
-    folder_of,
-    join_line,
-    joining_url,
-    run_url,
-    running_url,
-    where_and_what,
-)
+from anabranch.cli import common
 from anabranch.errors import UsageError
 from anabranch.queue.client.url import RunUrl
 
 
 def _joining(text: str) -> RunUrl:
     """Return the URL that remote workers use, even if this machine has a more direct one."""
-    folder = folder_of(text)
+    folder = common.folder_of(text)
     if folder is not None:
-        return RunUrl.parse(joining_url(folder))
-    return run_url(text)
+        return RunUrl.parse(common.joining_url(folder))
+    return common.run_url(text)
 
 
 def _note(notes: list[str]) -> None:
@@ -38,10 +27,10 @@ def _note(notes: list[str]) -> None:
         typer.echo(f"note: {note}", err=True)
 
 
-@app.command()
+@common.app.command()
 def invite(
     name: Annotated[str, typer.Option("--name", help="The only member name that the invitation allows.")],
-    url: Url = "",
+    url: common.Url = "",
     flag: Annotated[str, typer.Option("--url", help="Alternative to the URL argument.", metavar="URL|DIR")] = "",
     expires_s: Annotated[
         float | None,
@@ -58,26 +47,26 @@ def invite(
     from anabranch.host.run_setup.remembered import Remembered
 
     where = flag or url
-    needs = run_async(preparations(running_url(where)))
-    folder = folder_of(where)
+    needs = run_async(preparations(common.running_url(where)))
+    folder = common.folder_of(where)
     if folder is None:
         script = None
     else:
         script = Remembered(folder).awaits_script()
     if script is None:
-        script = not run_async(has_task(running_url(where)))
-    invitation, password, notes = run_async(make(running_url(where), name, expires_s))
+        script = not run_async(has_task(common.running_url(where)))
+    invitation, password, notes = run_async(make(common.running_url(where), name, expires_s))
     own = _joining(where)
     line = own.without_certificate().with_user(invitation.user, password)
-    typer.echo(join_line(str(line), script=script))
+    typer.echo(common.join_line(str(line), script=script))
     if own.without_certificate() != own:
         notes.append(f"{name} also needs a client certificate: add &ssl_certfile=FILE&ssl_keyfile=FILE to that URL")
     _note([*notes, *needs, f"{name} is invited {invitation.ends}; `anabranch revoke` withdraws the invitation"])
 
 
-@app.command()
+@common.app.command()
 def share(
-    url: Url = "",
+    url: common.Url = "",
     data: Annotated[
         Path | None, typer.Option(help="The data file or folder on this machine. Default: task.options.data.")
     ] = None,
@@ -90,30 +79,30 @@ def share(
     from anabranch.admin import dataset_upload
 
     if not stop:
-        typer.echo("\n".join(run_async(dataset_upload.share(running_url(url), data))))
+        typer.echo("\n".join(run_async(dataset_upload.share(common.running_url(url), data))))
         return
     if data is not None:
         raise UsageError("--stop and --data cannot be combined: choose one")
-    run_async(dataset_upload.stop_sharing(running_url(url)))
+    run_async(dataset_upload.stop_sharing(common.running_url(url)))
     typer.echo("the data is no longer shared; workers keep the copies that they have downloaded")
 
 
-@app.command()
-def revoke(words: UrlAndName) -> None:
+@common.app.command()
+def revoke(words: common.UrlAndName) -> None:
     """Revoke an invitation, disconnecting and stopping its worker."""
     from anabranch.admin.invitations import revoke as end
 
-    url, name = where_and_what(words, "a member's name")
-    _note(run_async(end(running_url(url), name)))
+    url, name = common.where_and_what(words, "a member's name")
+    _note(run_async(end(common.running_url(url), name)))
     typer.echo(f"revoked the invitation of {name}")
 
 
-@app.command()
-def invitations(url: Url = "", as_json: AsJson = False) -> None:
+@common.app.command()
+def invitations(url: common.Url = "", as_json: common.AsJson = False) -> None:
     """List the run's invitations and their expiry times."""
     from anabranch.admin.invitations import invitations as read
 
-    found = run_async(read(running_url(url)))
+    found = run_async(read(common.running_url(url)))
     if as_json:
         typer.echo(json.dumps(found))
         return
@@ -124,9 +113,9 @@ def invitations(url: Url = "", as_json: AsJson = False) -> None:
         typer.echo("no invitations; create one with: anabranch invite --name NAME")
 
 
-@app.command()
+@common.app.command()
 def acl(
-    url: Url = "",
+    url: common.Url = "",
     install: Annotated[
         bool, typer.Option("--install", help="Create the users with new passwords and print their URLs.")
     ] = False,
@@ -135,10 +124,10 @@ def acl(
     from anabranch.admin.invitations import install_roles, role_lines
 
     if not install:
-        for line in role_lines(run_url(url)):
+        for line in role_lines(common.run_url(url)):
             typer.echo(line)
         return
-    made, notes = run_async(install_roles(running_url(url)))
+    made, notes = run_async(install_roles(common.running_url(url)))
     for role, where in made.items():
         typer.echo(f"{role}: {where}")
     _note(notes)

@@ -26,8 +26,7 @@ class LeadFlags:
     """The command-line options that `up` and `synchronizer` share for running a synchronizer."""
 
     page_host: Annotated[
-        str | None,
-        typer.Option(help="Address that the status page listens on (initially 127.0.0.1)."),
+        str | None, typer.Option(help="Address that the status page listens on (initially 127.0.0.1).")
     ] = "127.0.0.1"
     page_port: PagePort = 0
     page_names: Annotated[

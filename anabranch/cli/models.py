@@ -16,21 +16,7 @@ import typer
 from anabranch._util import values
 from anabranch._util.loops import run_async
 from anabranch._util.values import count_text
-from anabranch.cli.common import (
-    DEFAULT_RUN,
-    RUN_DIR,
-    AsJson,
-    Overrides,
-    SpecPath,
-    app,
-    default_folder,
-    folder_of,
-    is_launch,
-    located,
-    or_default,
-    run_url,
-    running_url,
-)
+from anabranch.cli import common
 from anabranch.cli.script_python import continue_with_torch
 from anabranch.cli.workers import Lora, Model, TaskName, task_options
 from anabranch.errors import AnabranchError, UsageError
@@ -47,23 +33,25 @@ CheckpointPath = Annotated[str, typer.Argument(help=_CHECKPOINT_HELP, metavar="C
 Best = Annotated[bool, typer.Option("--best", help="Use the checkpoint with the lowest held-out loss.")]
 
 
-@app.command()
+@common.app.command()
 def checkpoints(
     where: Annotated[
         str,
         typer.Argument(
-            help=f"Run directory, folder of checkpoints or run URL. {DEFAULT_RUN}", metavar="DIR", show_default=False
+            help=f"Run directory, folder of checkpoints or run URL. {common.DEFAULT_RUN}",
+            metavar="DIR",
+            show_default=False,
         ),
     ] = "",
-    as_json: AsJson = False,
+    as_json: common.AsJson = False,
 ) -> None:
     """List a run's checkpoints with their held-out losses."""
     from anabranch.admin.remote_checkpoints import list_remote
     from anabranch.checkpoints.listing import list_checkpoints
 
-    where = located(where or default_folder() or str(RUN_DIR), accepts_copy=True)
+    where = common.located(where or common.default_folder() or str(common.RUN_DIR), accepts_copy=True)
     if _is_run_url(where):
-        found = run_async(list_remote(run_url(where)))
+        found = run_async(list_remote(common.run_url(where)))
     else:
         found = list_checkpoints(where)
     if as_json:
@@ -89,31 +77,31 @@ def _number_text(value: float | None) -> str:
     return f"{value:.4f}"
 
 
-@app.command()
+@common.app.command()
 def jobs(
     directory: Annotated[
-        str, typer.Argument(help=f"Run directory. {DEFAULT_RUN}", metavar="DIR", show_default=False)
+        str, typer.Argument(help=f"Run directory. {common.DEFAULT_RUN}", metavar="DIR", show_default=False)
     ] = "",
-    as_json: AsJson = False,
+    as_json: common.AsJson = False,
 ) -> None:
     """List the jobs of a run directory, with their results and export commands."""
     from anabranch.admin.operate import posted_jobs
     from anabranch.host.scheduler.records import read_all
     from anabranch.terminal.tables import job_lines
 
-    directory = directory or default_folder() or str(RUN_DIR)
-    found = folder_of(directory)
+    directory = directory or common.default_folder() or str(common.RUN_DIR)
+    found = common.folder_of(directory)
     if found is not None and (found / "url").is_file():
-        address = shlex.quote(directory if is_launch(directory) else str(found))
+        address = shlex.quote(directory if common.is_launch(directory) else str(found))
         listed = [job.shown(address, current=not job.closed) for job in read_all(found)]
-    elif is_launch(directory):
-        listed = run_async(posted_jobs(run_url(directory)))
+    elif common.is_launch(directory):
+        listed = run_async(posted_jobs(common.run_url(directory)))
     else:
         raise UsageError(f"{without_passwords(directory)}: not a run directory; `jobs` runs on the host's machine")
     typer.echo(json.dumps(listed) if as_json else "\n".join(job_lines(listed)))
 
 
-@app.command()
+@common.app.command()
 def scrub(directory: Annotated[Path, typer.Argument(help="Run directory.", metavar="DIR")]) -> None:
     """Remove the private values that workers of releases up to 0.8 have left in a run directory.
 
@@ -122,7 +110,7 @@ def scrub(directory: Annotated[Path, typer.Argument(help="Run directory.", metav
     from anabranch.host.run_setup.definition import run_in
     from anabranch.host.scheduler.scrub import scrub as remove
 
-    found = folder_of(str(directory))
+    found = common.folder_of(str(directory))
     if found is None or (run := run_in(found)) is None:
         raise UsageError(
             f"{without_passwords(str(directory))}: not a run directory; `scrub` runs on the host's machine"
@@ -146,13 +134,13 @@ def _checkpoint(where: str, *, best: bool, current: bool = False) -> Iterator[st
     from anabranch.commands import model_source
 
     named = where
-    where = located(named, accepts_copy=True)
+    where = common.located(named, accepts_copy=True)
     if _is_run_url(where):
         with TemporaryDirectory(prefix="anabranch-") as scratch:
-            yield run_async(model_source.download(run_url(where), Path(scratch), use_best=best))
+            yield run_async(model_source.download(common.run_url(where), Path(scratch), use_best=best))
     elif best:
         yield model_source.announce_best(best_checkpoint(where))
-    elif current and (folder := folder_of(where)) is not None and (folder / "url").is_file():
+    elif current and (folder := common.folder_of(where)) is not None and (folder / "url").is_file():
         with TemporaryDirectory(prefix="anabranch-") as scratch:
             yield _current(named, folder, Path(scratch))
     else:
@@ -164,23 +152,23 @@ def _current(where: str, folder: Path, scratch: Path) -> str | Path:
     from anabranch.host.run_setup.definition import run_in
 
     try:
-        url = running_url(where)
+        url = common.running_url(where)
     except AnabranchError as error:
         log.info("%s", error)
         run = run_in(folder)
         if run is None:
             return folder
         return run_async(model_source.current_at_rest(folder, run, scratch))
-    return run_async(model_source.current(url, located(where), scratch))
+    return run_async(model_source.current(url, common.located(where), scratch))
 
 
-@app.command()
+@common.app.command()
 def preview(
     model: Annotated[Path | None, typer.Option(help="Model folder, or owner/name on the hub.")] = None,
     data: Annotated[Path | None, typer.Option(help="Data file or folder, or owner/name on the hub.")] = None,
     examples: Annotated[int, typer.Option(help="Number of examples to print.", min=0)] = 3,
-    spec: SpecPath = None,
-    overrides: Overrides = None,
+    spec: common.SpecPath = None,
+    overrides: common.Overrides = None,
 ) -> None:
     """Show the trained tokens and the lengths of chat data."""
     from anabranch.settings import load_spec
@@ -193,7 +181,7 @@ def preview(
         typer.echo(line)
 
 
-@app.command()
+@common.app.command()
 def sample(
     where: CheckpointPath,
     prompt: Annotated[str, typer.Option(help="Text to continue.")] = "def ",
@@ -218,10 +206,11 @@ def sample(
     typer.echo(text)
 
 
-@app.command()
+@common.app.command()
 def export(
     where: Annotated[
-        str, typer.Argument(help=f"{_CHECKPOINT_HELP} {DEFAULT_RUN}", metavar="[CHECKPOINT]", show_default=False)
+        str,
+        typer.Argument(help=f"{_CHECKPOINT_HELP} {common.DEFAULT_RUN}", metavar="[CHECKPOINT]", show_default=False),
     ] = "",
     out: Annotated[
         Path | None,
@@ -257,8 +246,8 @@ def export(
     if out is None:
         out = _only_argument(where)
         where = ""
-    where = or_default(where) or str(RUN_DIR)
-    if _is_run_url(located(where, accepts_copy=True)) and _is_taken(out):  # before a long download
+    where = common.or_default(where) or str(common.RUN_DIR)
+    if _is_run_url(common.located(where, accepts_copy=True)) and _is_taken(out):  # before a long download
         raise UsageError(f"{out} exists and is not an empty folder: choose a new one")
     with _checkpoint(where, best=best, current=True) as source, busy(f"reading {source}, checking it, writing {out}"):
         written = export_checkpoint(source, out, ExportOptions(format_, config, max_shard_mb))

@@ -12,20 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from anabranch._util.loops import run_async
-from anabranch.cli.common import (
-    AsJson,
-    JobFinished,
-    Url,
-    UrlAndName,
-    UrlOrLaunch,
-    app,
-    folder_of,
-    is_launch,
-    run_url,
-    running_url,
-    typed_address,
-    where_and_what,
-)
+from anabranch.cli import common
 from anabranch.errors import UsageError
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.actions import ACTIONS, Action
@@ -34,7 +21,7 @@ from anabranch.terminal.console import plain_console, print_line
 if TYPE_CHECKING:
     from anabranch.commands.doctor import Check
 
-WATCH_S = 1.0  # the leader stores a status snapshot at this interval
+WATCH_S = 1.0  # the leader stores a status at this interval
 
 Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait for the command to finish and print its result.")]
 
@@ -42,12 +29,12 @@ Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait for the comma
 # --- inspection ---------------------------------------------------------------------------------------------
 
 
-@app.command()
+@common.app.command()
 def status(
-    url: UrlOrLaunch = "",
+    url: common.UrlOrLaunch = "",
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh until Ctrl-C.")] = False,
     details: Annotated[bool, typer.Option("--details", help="Show a launch's workers, rounds and ledger.")] = False,
-    as_json: AsJson = False,
+    as_json: common.AsJson = False,
 ) -> None:
     """Show the progress, machines and problems of a launch or a run.
 
@@ -58,9 +45,9 @@ def status(
     from anabranch.terminal.status_screen import print_launch, print_status
 
     try:
-        where = running_url(url)
-        typed = typed_address(url)
-    except JobFinished as finished:
+        where = common.running_url(url)
+        typed = common.typed_address(url)
+    except common.JobFinished as finished:
         if as_json:
             raise
         typer.echo(str(finished).replace("; ", "\n"))
@@ -70,7 +57,7 @@ def status(
     shown = addressed(run_async(read_status(where)), typed)
     if as_json:
         typer.echo(json.dumps(shown))
-    elif ("host" in shown or is_launch(url)) and not details:
+    elif ("host" in shown or common.is_launch(url)) and not details:
         print_launch(plain_console(), shown)
     else:
         print_status(plain_console(), shown)
@@ -120,15 +107,15 @@ def _watch(url: RunUrl, typed: str, *, as_json: bool, details: bool) -> None:
         raise typer.Exit from None
 
 
-@app.command()
-def workers(url: UrlOrLaunch = "", as_json: AsJson = False) -> None:
+@common.app.command()
+def workers(url: common.UrlOrLaunch = "", as_json: common.AsJson = False) -> None:
     """List current and departed members, those with findings first."""
     from anabranch.admin.operate import status as read_status
     from anabranch.orchestrator.core.status.view import needs_attention
     from anabranch.terminal.status_screen import gone_lines
     from anabranch.terminal.tables import members_table
 
-    shown = run_async(read_status(running_url(url)))
+    shown = run_async(read_status(common.running_url(url)))
     members = sorted(shown.get("members", []), key=lambda member: (not needs_attention(member), member["name"]))
     if as_json:
         typer.echo(json.dumps({"members": members, "departed": shown.get("departed", [])}))
@@ -143,13 +130,13 @@ def workers(url: UrlOrLaunch = "", as_json: AsJson = False) -> None:
             print_line(console, line)
 
 
-@app.command()
-def runs(url: UrlOrLaunch = "", as_json: AsJson = False) -> None:
+@common.app.command()
+def runs(url: common.UrlOrLaunch = "", as_json: common.AsJson = False) -> None:
     """List the runs on a server."""
     from anabranch.admin.operate import runs as read_runs
     from anabranch.terminal.tables import runs_table
 
-    found = run_async(read_runs(running_url(url)))
+    found = run_async(read_runs(common.running_url(url)))
     if as_json:
         typer.echo(json.dumps(found))
     elif found:
@@ -158,16 +145,16 @@ def runs(url: UrlOrLaunch = "", as_json: AsJson = False) -> None:
         typer.echo("no run on this server; start one with: anabranch orchestrator URL")
 
 
-@app.command()
+@common.app.command()
 def doctor(
-    url: UrlOrLaunch = "",
+    url: common.UrlOrLaunch = "",
     parameters: Annotated[
         str | None, typer.Option(help="Model size, such as 125M or 7B. Default: the run's model.", metavar="N")
     ] = None,
     workers: Annotated[
         int | None, typer.Option(help="Planned worker count. Default: the current one.", min=1)
     ] = None,
-    as_json: AsJson = False,
+    as_json: common.AsJson = False,
 ) -> None:
     """Check that the server, network and disk suit a run.
 
@@ -175,12 +162,12 @@ def doctor(
     """
     from anabranch.commands.doctor import examine, parse_count
 
-    where = run_url(url)
+    where = common.run_url(url)
     count = parse_count(parameters) if parameters is not None else None
 
     async def run() -> list[Check]:
         found = []
-        async for finding in examine(where, folder_of(url), count, workers):
+        async for finding in examine(where, common.folder_of(url), count, workers):
             found.append(finding)
             if not as_json:
                 sign = {True: "ok  ", False: "FIX ", None: "    "}[finding.ok]
@@ -201,15 +188,15 @@ def doctor(
 def _command_of(action: Action) -> None:
     """Register a command for an action without arguments."""
 
-    @app.command(action, help=ACTIONS[action].help)
-    def send(url: UrlOrLaunch = "", wait: Wait = True) -> None:
+    @common.app.command(action, help=ACTIONS[action].help)
+    def send(url: common.UrlOrLaunch = "", wait: Wait = True) -> None:
         _command(url, action, wait=wait)
 
 
 def _command_to_member(action: Action) -> None:
-    @app.command(action, help=ACTIONS[action].help)
-    def send(words: UrlAndName, wait: Wait = True) -> None:
-        url, name = where_and_what(words, "a member's name")
+    @common.app.command(action, help=ACTIONS[action].help)
+    def send(words: common.UrlAndName, wait: Wait = True) -> None:
+        url, name = common.where_and_what(words, "a member's name")
         _command(url, action, wait=wait, key=name)
         if action in ("drain", "drop"):
             _warn_of_launch(name)
@@ -224,7 +211,7 @@ def _warn_of_launch(worker: str) -> None:
 
 
 def checkpoint(
-    url: UrlOrLaunch = "",
+    url: common.UrlOrLaunch = "",
     wait: Wait = True,
     to: Annotated[
         str | None,
@@ -237,7 +224,7 @@ def checkpoint(
     from anabranch.host.run_setup.remembered import absolute
     from anabranch.host.services.local_socket import ask
 
-    folder = folder_of(url)
+    folder = common.folder_of(url)
     if folder is None or not to or not wait:
         raise UsageError("--to needs a location and the run directory of `up` on this machine, and always waits")
     typer.echo(f"checkpoint: {run_async(ask(folder, absolute(to)))}")
@@ -245,12 +232,12 @@ def checkpoint(
 
 for _action, _kind in ACTIONS.items():
     if _action == "checkpoint":
-        app.command(help=_kind.help)(checkpoint)
+        common.app.command(help=_kind.help)(checkpoint)
     elif _kind.takes != "setting":
         {"nothing": _command_of, "member": _command_to_member}[_kind.takes](_action)
 
 
-@app.command(name="set", help=ACTIONS["set"].help)
+@common.app.command(name="set", help=ACTIONS["set"].help)
 def set_(
     words: Annotated[
         list[str],
@@ -264,7 +251,7 @@ def set_(
     from anabranch.settings import parse_value
     from anabranch.spec import check_mutable
 
-    url, setting = where_and_what(words, "one section.key=value")
+    url, setting = common.where_and_what(words, "one section.key=value")
     key, separator, text = setting.partition("=")
     if not separator or "://" in key:
         raise UsageError(f"{setting!r}: expected section.key=value, for example rounds.quorum=2")
@@ -274,12 +261,12 @@ def set_(
     _command(url, "set", wait=wait, key=key, value=value)
 
 
-@app.command()
+@common.app.command()
 def restore(
     where: Annotated[
         str, typer.Argument(help="Checkpoint or run directory (its newest), as a path or URL.", metavar="CHECKPOINT")
     ],
-    url: Url = "",
+    url: common.Url = "",
     force: Annotated[bool, typer.Option(help="Overwrite the run's model if the server already has one.")] = False,
 ) -> None:
     """Restore a run on its server from a checkpoint.
@@ -292,8 +279,8 @@ def restore(
     from anabranch.orchestrator.storage.restore import restore as put
     from anabranch.terminal.console import busy
 
-    there = run_url(url)
-    folder = folder_of(url)
+    there = common.run_url(url)
+    folder = common.folder_of(url)
 
     async def run() -> str:
         if folder is None or not has_begun(folder):
@@ -308,12 +295,11 @@ def restore(
     typer.echo(printed)
 
 
-@app.command()
+@common.app.command()
 def remove(
-    url: Url = "",
+    url: common.Url = "",
     payloads: Annotated[
-        str,
-        typer.Option(help="Separate payload server, if the run's record does not name it.", metavar="SERVER"),
+        str, typer.Option(help="Separate payload server, if the run's record does not name it.", metavar="SERVER")
     ] = "",
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
@@ -330,13 +316,13 @@ def remove(
         if not yes and not typer.confirm("remove it?"):
             raise UsageError("nothing was removed")
 
-    typer.echo(run_async(take_away(running_url(url), agree, payloads)))
+    typer.echo(run_async(take_away(common.running_url(url), agree, payloads)))
 
 
 def _command(url: str, action: Action, *, wait: bool, **details: Any) -> None:
     from anabranch.admin.operate import command, obeyed
 
-    parsed = running_url(url)
+    parsed = common.running_url(url)
     if wait:
         run_async(obeyed(parsed, action, typer.echo, **details))
     else:

@@ -19,19 +19,7 @@ import typer
 from anabranch._util.loops import run_async
 from anabranch._util.system.signals import set_on_signals
 from anabranch._util.values import folder
-from anabranch.cli import logs, start_up
-from anabranch.cli.common import (
-    RUN_DIR,
-    AsJson,
-    Overrides,
-    SpecPath,
-    Url,
-    app,
-    folder_of,
-    join_line,
-    joining_url,
-    run_url,
-)
+from anabranch.cli import common, logs, start_up
 from anabranch.cli.errors import require
 from anabranch.cli.lead_flags import OMITTED, LeadFlags, PagePort, leads
 from anabranch.cli.script_python import continue_with_torch
@@ -98,7 +86,7 @@ LingerS = Annotated[
 ]
 
 
-@app.command()
+@common.app.command()
 def demo(
     minutes: Annotated[float, typer.Option(help="Training time in minutes.", min=0.02)] = 2.0,
     workers: Annotated[
@@ -114,7 +102,7 @@ def demo(
         str | None,
         typer.Option(help="Model to fine-tune: a folder, or owner/name on huggingface.co.", metavar="MODEL"),
     ] = None,
-    as_json: AsJson = False,
+    as_json: common.AsJson = False,
 ) -> None:
     """Watch unequal workers train a small model on this machine."""
     continue_with_torch()
@@ -162,14 +150,14 @@ Patience = Annotated[
 Prompt = Annotated[str | None, _job_option(help="Show the model's answer to this text on the status page.")]
 
 
-@app.command()
+@common.app.command()
 @leads(**OMITTED)
 def up(
     flags: LeadFlags,
-    directory: Directory = RUN_DIR,
+    directory: Directory = common.RUN_DIR,
     name: RunName = None,
-    spec: SpecPath = None,
-    overrides: Overrides = None,
+    spec: common.SpecPath = None,
+    overrides: common.Overrides = None,
     host: Address = None,
     port: Port = None,
     tls: Tls = None,
@@ -361,17 +349,17 @@ def _print_addresses(directory: Path, options: LeadOptions, running: Up, *, scri
     from anabranch.host.services.publishing import is_mapped_port, public_page
 
     typer.echo(log_only.enclose(f"run directory: {directory}\nstatus page:   {running.page}"))
-    typer.echo(log_only.enclose(f"join with:     {join_line(joining_url(directory), script=script)}"))
+    typer.echo(log_only.enclose(f"join with:     {common.join_line(common.joining_url(directory), script=script)}"))
     if options.page is not None and options.page.public_url and not is_mapped_port(options.page.public_url):
         typer.echo(f"public page:   {public_page(options.page.public_url, running.page)}")
 
 
-@app.command(name="url")
+@common.app.command(name="url")
 def url_(
     where: Annotated[
         str,
         typer.Argument(
-            help=f"Run directory or URL. Default: {URL_VARIABLE}, or {RUN_DIR}.",
+            help=f"Run directory or URL. Default: {URL_VARIABLE}, or {common.RUN_DIR}.",
             metavar="[URL|DIR]",
             show_default=False,
         ),
@@ -385,11 +373,11 @@ def url_(
 
     if where or directory is None:
         where = where or os.environ.get(URL_VARIABLE, "")
-        directory = folder_of(where)
+        directory = common.folder_of(where)
     if directory is not None:
-        url = joining_url(directory)
+        url = common.joining_url(directory)
     else:
-        url = str(run_url(where))
+        url = str(common.run_url(where))
     if directory is not None:
         script = Remembered(directory).awaits_script()
     else:
@@ -397,17 +385,17 @@ def url_(
     if script is None and not bare:
         with suppress(AnabranchError):  # Without a server, the line is that of earlier releases.
             script = not run_async(has_task(RunUrl.parse(url)))
-    typer.echo(url if bare else join_line(url, script=bool(script)))
+    typer.echo(url if bare else common.join_line(url, script=bool(script)))
 
 
-@app.command("synchronizer")
-@app.command(hidden=True)
+@common.app.command("synchronizer")
+@common.app.command(hidden=True)
 @leads(page_port=8765)
 def orchestrator(
     flags: LeadFlags,
-    url: Url = "",
-    spec: SpecPath = None,
-    overrides: Overrides = None,
+    url: common.Url = "",
+    spec: common.SpecPath = None,
+    overrides: common.Overrides = None,
     directory: Annotated[
         Path | None, typer.Option("--dir", help="Folder for event log, journal and checkpoints.")
     ] = None,
@@ -416,7 +404,7 @@ def orchestrator(
 ) -> None:
     """Run the synchronizer on your own Redis or Valkey server. Alias: `orchestrator`."""
     if url or not print_config:
-        where = run_url(url)
+        where = common.run_url(url)
     else:
         where = RunUrl("", "run")
     from anabranch.host.run_setup.definition import named, unless_begun
@@ -452,9 +440,9 @@ def orchestrator(
     run_async(run())
 
 
-@app.command()
+@common.app.command()
 def merger(
-    url: Url = "",
+    url: common.Url = "",
     name: Annotated[str | None, typer.Option(help="Name in the synchronizer's log. Default: generated.")] = None,
 ) -> None:
     """Merge a share of the fragments for the synchronizer.
@@ -463,7 +451,7 @@ def merger(
     """
     from anabranch.orchestrator.model.remote.process import MergerProcess
 
-    where = run_url(url)
+    where = common.run_url(url)
 
     async def run() -> None:
         ending = asyncio.Event()

@@ -46,8 +46,7 @@ Data = Annotated[Path | None, typer.Option(help="Local data file or folder. Over
 Column = Annotated[
     str | None,
     typer.Option(
-        help="Text column of JSON lines or Parquet data. Overrides task.options.column.",
-        rich_help_panel=TRAINED,
+        help="Text column of JSON lines or Parquet data. Overrides task.options.column.", rich_help_panel=TRAINED
     ),
 ]
 Lora = Annotated[
@@ -122,9 +121,7 @@ OwnData = Annotated[
 WarmStart = Annotated[
     bool,
     typer.Option(
-        "--warm-start",
-        help="Start from another worker's optimizer state, if available.",
-        rich_help_panel=TRAINED,
+        "--warm-start", help="Start from another worker's optimizer state, if available.", rich_help_panel=TRAINED
     ),
 ]
 MaxUpload = Annotated[

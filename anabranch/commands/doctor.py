@@ -213,11 +213,7 @@ async def _cluster(redis: Redis, info: dict[str, Any]) -> Check:
 async def _access(redis: Redis, url: RunUrl) -> Check:
     invitation = url.invitation
     if invitation is not None:
-        return Check(
-            "access",
-            True,
-            f"this URL only allows joining as {invitation.name}, {invitation.ends}",
-        )
+        return Check("access", True, f"this URL only allows joining as {invitation.name}, {invitation.ends}")
     try:
         user = await redis.execute_command("ACL", "WHOAMI")  # type: ignore[no-untyped-call]
         may: Any = await redis.execute_command("ACL", "DRYRUN", user, "FLUSHALL")  # type: ignore[no-untyped-call]

@@ -19,7 +19,7 @@ from anabranch.host.up import at_rest
 from anabranch.orchestrator.core.timelines import number_of
 from anabranch.orchestrator.model.version import Version
 from anabranch.orchestrator.reporting.tape import FILE_NAME
-from anabranch.orchestrator.storage.checkpoints import Checkpoints, RunSnapshot
+from anabranch.orchestrator.storage.checkpoints import Checkpoints, RunCopy
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.records import no_such_run, read_run, read_view
@@ -160,4 +160,4 @@ async def _from_server(url: RunUrl, scratch: Path) -> Path:
         "description": dict(record.description),
         "spec": record.spec.model_dump(mode="json"),
     }
-    return Path(await Checkpoints(scratch, 1).write(RunSnapshot(manifest, layout, tuple(versions), b"")))
+    return Path(await Checkpoints(scratch, 1).write(RunCopy(manifest, layout, tuple(versions), b"")))

@@ -63,11 +63,7 @@ class LossChecks:
     """
 
     def __init__(
-        self,
-        trial: LossTrial,
-        order: BatchOrder,
-        steps: int,
-        on_rank_0: Callable[[Callable[[], Any]], Any],
+        self, trial: LossTrial, order: BatchOrder, steps: int, on_rank_0: Callable[[Callable[[], Any]], Any]
     ) -> None:
         self.smallest_part = 1
         self.is_by_token = True

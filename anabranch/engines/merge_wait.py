@@ -42,7 +42,8 @@ class MergeWait:
         if is_optional and (self._waits_to_skip or self._trains_beside_spares()):
             self._waits_to_skip = max(0, self._waits_to_skip - 1)
             return self._is_merged()
-        has_advanced = self._adopt_until_merged(max(MERGE_TIMEOUT_S, saving_s), is_patient=use is ResultUse.BEST_MODEL)
+        within_s = max(MERGE_TIMEOUT_S, saving_s)
+        has_advanced = self._adopt_until_merged(within_s, is_patient=use is ResultUse.BEST_MODEL)
         vitals = self._controls.client.vitals
         vitals.idle = False
         vitals.waiting_for_data = False

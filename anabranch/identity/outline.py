@@ -18,12 +18,7 @@ from torch.utils.data import Subset
 
 from anabranch.hook.options import LaunchOptions, launched
 from anabranch.identity.captured_values import CapturedValues
-from anabranch.identity.configuration import (
-    configuration_of,
-    group_settings,
-    optimizer_options,
-    optimizer_settings,
-)
+from anabranch.identity.configuration import configuration_of, group_settings, optimizer_options, optimizer_settings
 from anabranch.identity.dataset import Content, DatasetSummary, summary_of
 from anabranch.identity.inputs import inputs_of
 from anabranch.identity.machine import short_digest

@@ -497,8 +497,7 @@ class _Merge:
     def _exact(self, position: int) -> None:
         """One tensor in float64, rounded once at the end."""
         norms = self._totals(
-            lambda b: tuple(sum_squares_exact(delta[b.start : b.stop]) for delta in self.deltas),
-            [position],
+            lambda b: tuple(sum_squares_exact(delta[b.start : b.stop]) for delta in self.deltas), [position]
         )[position]
         coefficients = self._average_weighting(norms).coefficients
         if self.is_radial[position]:

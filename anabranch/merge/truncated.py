@@ -14,16 +14,7 @@ from typing import NamedTuple
 import numpy as np
 
 from anabranch.merge._blocks import BLOCK, Float32
-from anabranch.merge.spectrum import (
-    CHECKED,
-    MAX_GAIN,
-    MAX_NORM,
-    MIN_NORM,
-    Spectral,
-    Terms,
-    damp,
-    one_thread,
-)
+from anabranch.merge.spectrum import CHECKED, MAX_GAIN, MAX_NORM, MIN_NORM, Spectral, Terms, damp, one_thread
 
 EXACT_UP_TO = 256  # shorter side of the largest matrix that is decomposed fully
 RANK = 16

@@ -25,14 +25,7 @@ from numpy.typing import NDArray
 from anabranch.errors import UnusablePayload
 from anabranch.merge import float32_base
 from anabranch.merge._blocks import Float32, MapBlocks, run_blocks, scratch, spans
-from anabranch.merge.codecs import (
-    SHARING,
-    encode,
-    encoded_bytes,
-    linear_bytes,
-    linear_parts,
-    widened,
-)
+from anabranch.merge.codecs import SHARING, encode, encoded_bytes, linear_bytes, linear_parts, widened
 from anabranch.merge.fragments import Fragment
 from anabranch.merge.kernels import kernels_for
 from anabranch.merge.names import BaseCodec

@@ -16,20 +16,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
+from anabranch import errors
 from anabranch._util import compat
 from anabranch._util.compat import BaseExceptionGroup
 from anabranch._util.loops import end_tasks, leaf
-from anabranch.errors import (
-    AnabranchError,
-    CommandRefused,
-    Fenced,
-    LeadershipLost,
-    SchemaMismatch,
-    ServerChanged,
-    ServerError,
-    ServerUnfit,
-    UsageError,
-)
 from anabranch.orchestrator.clock import SteadyClock
 from anabranch.orchestrator.context import Context
 from anabranch.orchestrator.core.status import findings
@@ -40,7 +30,7 @@ from anabranch.orchestrator.replay.journal import Journal
 from anabranch.orchestrator.reporting.metrics import Metrics
 from anabranch.orchestrator.reporting.replicas import Replicas
 from anabranch.orchestrator.reporting.tape import Tape
-from anabranch.orchestrator.storage.checkpoints import Checkpoints, Restored, RunSnapshot
+from anabranch.orchestrator.storage.checkpoints import Checkpoints, Restored, RunCopy
 from anabranch.orchestrator.storage.loading import load_run
 from anabranch.orchestrator.term import Term
 from anabranch.queue.client.connection import ServerInstance, connect
@@ -115,7 +105,7 @@ class Synchronizer:
         self.keys = Keys(url.run)
         self.clock = clock or SteadyClock()
         if options.archive_mb and directory is None:
-            raise UsageError("--archive-mb: contributions are kept in the run directory; name one with --dir")
+            raise errors.UsageError("--archive-mb: contributions are kept in the run directory; name one with --dir")
         self._options = options
         self._open_logs()
         self.host: HostView | None = None
@@ -241,11 +231,11 @@ class Synchronizer:
                 began = self._loop_s()
                 try:
                     await self._one_term()
-                except Fenced as error:
+                except errors.Fenced as error:
                     log.warning("no longer leading: %s; standing by", error)
-                except ServerUnfit as error:
+                except errors.ServerUnfit as error:
                     log.error("%s; waiting until this is fixed", error)
-                except ServerChanged as error:
+                except errors.ServerChanged as error:
                     log.error("%s: loading the run again", error)
                     await self._back_off(self._loop_s() - began)
                 finally:
@@ -281,9 +271,9 @@ class Synchronizer:
         try:
             async with compat.timeout(REPLY_S):
                 await read_run(redis, self.keys)
-        except SchemaMismatch:
+        except errors.SchemaMismatch:
             raise
-        except (AnabranchError, *STALL) as error:  # loading the run deals with it
+        except (errors.AnabranchError, *STALL) as error:  # loading the run deals with it
             log.debug("the run's definition cannot be read yet: %s", error)
 
     def end(self, drain_s: float = 0.0) -> None:
@@ -295,10 +285,10 @@ class Synchronizer:
         if drain_s <= 0:
             self._hurried.set()
 
-    def last_copy(self) -> RunSnapshot | None:
+    def last_copy(self) -> RunCopy | None:
         """Return the run as it was when this process last led it, unless mergers held some of its tensors."""
         if self._memory is not None and not any(self._memory.claims):
-            return RunSnapshot.of(self._memory)
+            return RunCopy.of(self._memory)
         return None
 
     async def _one_term(self) -> None:
@@ -312,17 +302,17 @@ class Synchronizer:
             try:
                 if not await self._unless_ending(self._stand_by(redis, writer, lease_s), "take the lease"):
                     return
-            except ServerChanged:  # while standing by, where nothing is at stake
+            except errors.ServerChanged:  # while standing by, where nothing is at stake
                 return
             stack.push_async_exit(partial(self._release, writer))
             try:
                 await self._lead(redis, instance, writer, lease_s, stack)
-            except LeadershipLost as error:
+            except errors.LeadershipLost as error:
                 if self.term is not None:
                     self.saw_model = self.saw_model or self.term.core.state.initialized
-                    if isinstance(error, ServerChanged | ServerUnfit):
+                    if isinstance(error, errors.ServerChanged | errors.ServerUnfit):
                         self._memory = self.term.memory() or self._memory
-                self._lost = self._lost or isinstance(error, ServerChanged)
+                self._lost = self._lost or isinstance(error, errors.ServerChanged)
                 self.term = None
                 self.fresh = False
                 raise
@@ -443,7 +433,7 @@ class Synchronizer:
     async def _is_initialized(self, redis: Redis) -> bool:
         try:
             found: Any = await redis.hexists(self.keys.state, fragment_field(0))
-        except CommandRefused as error:
+        except errors.CommandRefused as error:
             if error.code != "WRONGTYPE":
                 raise
             return True  # The key exists; the next leader diagnoses it.
@@ -454,18 +444,13 @@ class Synchronizer:
 
         A standby that took the lease in between would find no copy of the run, and would exit.
         """
-        if isinstance(error, ServerChanged) and self._memory is not None and not self._ending.is_set():
+        if isinstance(error, errors.ServerChanged) and self._memory is not None and not self._ending.is_set():
             return
-        with suppress(LeadershipLost, ServerError, *STALL):
+        with suppress(errors.LeadershipLost, errors.ServerError, *STALL):
             async with compat.timeout(RELEASE_S):
                 await writer.renew(0)
 
     async def _persist(self, action: Callable[[], Awaitable[T]]) -> T:
         return await persist(
-            action,
-            "take the lease",
-            log,
-            timeout_s=REPLY_S,
-            on_state=self.clock.set_receiving,
-            outages=self.outages,
+            action, "take the lease", log, timeout_s=REPLY_S, on_state=self.clock.set_receiving, outages=self.outages
         )

@@ -49,7 +49,7 @@ from anabranch.orchestrator.reporting.tape import Event as TapeEvent
 from anabranch.orchestrator.storage.batch_writer import BatchWriter
 from anabranch.orchestrator.storage.checkpoint_schedule import CheckpointSchedule, interval_s
 from anabranch.orchestrator.storage.checkpoint_service import CheckpointService
-from anabranch.orchestrator.storage.checkpoints import Restored, RunSnapshot, take_snapshot
+from anabranch.orchestrator.storage.checkpoints import Restored, RunCopy, copy_run
 from anabranch.orchestrator.storage.loading import MEMORY, Loaded, pack_stored
 from anabranch.orchestrator.storage.pause_snapshots import PauseSnapshots
 from anabranch.queue.client.retries import STALL
@@ -115,7 +115,7 @@ class Term:
         self._slots = PayloadSlots(context, loaded.global_model, loaded.replaced)
         self._inbox = Inbox(context, self._events, self._members, limits.max_members, lambda: self._slots.fullest)
         self._background = BackgroundWork(context, self._events, loaded.global_model, loaded.state)
-        self._checkpoints = CheckpointSchedule(context, self._events, self._single_use_snapshot, loaded.global_model)
+        self._checkpoints = CheckpointSchedule(context, self._events, self._single_use_copy, loaded.global_model)
         self._pause_snapshots = PauseSnapshots(context, loaded.state, loaded.global_model)
 
     @property
@@ -164,7 +164,7 @@ class Term:
                 await self._context.writer.write(self._batch_writer.parting())
                 await self._slots.part()
 
-    def snapshot(self) -> RunSnapshot | None:
+    def run_copy(self) -> RunCopy | None:
         """Capture the run if it has a model. Unstored decisions are included, because they are never undone."""
         state = self.core.state
         global_model = self.global_model
@@ -174,24 +174,24 @@ class Term:
         if versions is None:
             return None
         stored = pack_stored(state, self._broadcast, self._clock.now, self.history)
-        return take_snapshot(
+        return copy_run(
             state, global_model.layout, versions, stored, global_model.description, self._tensor_fetcher()
         )
 
-    def _single_use_snapshot(self) -> RunSnapshot | None:
+    def _single_use_copy(self) -> RunCopy | None:
         if self.core.state.initialized:
             self._events.put_nowait(Snapshotted(self.core.state.tokens))
-        snapshot = self.snapshot()
-        if snapshot is None:
+        run_copy = self.run_copy()
+        if run_copy is None:
             return None
-        return snapshot.single_use()
+        return run_copy.single_use()
 
     def memory(self) -> Restored | None:
         """Return this process's copy of the run in the form of a loaded checkpoint."""
-        snapshot = self.snapshot()
-        if snapshot is None:
+        run_copy = self.run_copy()
+        if run_copy is None:
             return None
-        return snapshot.restored(MEMORY)
+        return run_copy.restored(MEMORY)
 
     def _tensor_fetcher(self) -> Callable[[int, Version], Version]:
         """Return a function with which a checkpoint thread fetches remote tensors."""

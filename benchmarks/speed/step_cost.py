@@ -77,7 +77,7 @@ def script(kind, device):
         calls.update(all=1, moving=is_moving)
         return usual(learner, *args)
 
-    for name in ("_take_snapshot", "_adopt"):
+    for name in ("_prepare_update", "_adopt"):
         setattr(Learner, name, partialmethod(counted, getattr(Learner, name)))
 
     def step():

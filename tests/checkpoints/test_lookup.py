@@ -9,7 +9,7 @@ from anabranch.checkpoints.listing import best_checkpoint, list_checkpoints
 from anabranch.checkpoints.reading import read_checkpoint
 from anabranch.errors import CheckpointError
 from anabranch.host.run_setup.remembered import Remembered
-from anabranch.orchestrator.storage.checkpoints import Checkpoints, take_snapshot
+from anabranch.orchestrator.storage.checkpoints import Checkpoints, copy_run
 from tests.support.checkpoints import LAYOUT, memory_url, snapshot, state, versions
 
 
@@ -57,5 +57,5 @@ async def test_a_ban_or_a_pause_makes_a_new_checkpoint(tmp_path):
     checkpoints, written = Checkpoints(tmp_path, 3), set()
     for change in ({}, {}, {"dropped": ["w"]}, {"paused": True}):
         now = replace(state(1), **change)
-        written.add(await checkpoints.write(take_snapshot(now, LAYOUT, versions(1))))
+        written.add(await checkpoints.write(copy_run(now, LAYOUT, versions(1))))
     assert len(written) == 3

@@ -34,7 +34,7 @@ PACKAGE = Path(anabranch.__file__).parent
 #: The only functions that may ask what time it is, and why.
 REMARKS = {
     ("orchestrator/reporting/tape.py", "stamp"),  # when an event happened, for people
-    ("orchestrator/storage/batch_writer.py", "_status_snapshot"),  # the instants of curves, for people
+    ("orchestrator/storage/batch_writer.py", "_current_status"),  # the instants of curves, for people
     ("orchestrator/web/answers.py", "current_status"),  # now, beside the times of events
     ("orchestrator/reporting/alerts.py", "_alert"),  # when it was told
     ("orchestrator/reporting/trackers.py", "log"),  # MLflow wants one beside the tokens

@@ -19,7 +19,7 @@ from anabranch.merge.names import Kind
 from anabranch.model import Float32, flatten, layout_for
 from anabranch.orchestrator.core.state import FragmentState, State
 from anabranch.orchestrator.model.version import Version
-from anabranch.orchestrator.storage.checkpoints import Checkpoints, RunSnapshot, take_snapshot
+from anabranch.orchestrator.storage.checkpoints import Checkpoints, RunCopy, copy_run
 from anabranch.queue.payloads.blobs import make_claim
 from anabranch.spec import RunSpec
 from tests.support.harness import make_spec
@@ -49,8 +49,8 @@ def state(number: int, spec: RunSpec = SPEC, *, timeline: str = "0-abcd", layout
     return State(spec, "nonce", timeline=timeline, fragments=fragments, heldout=[(0, 3.0), (10, 2.5)])
 
 
-def snapshot(number: int, *, timeline: str = "0-abcd", merged: bool = True, stored: bytes = b"opaque") -> RunSnapshot:
-    return take_snapshot(state(number, timeline=timeline), LAYOUT, versions(number, merged=merged), stored)
+def snapshot(number: int, *, timeline: str = "0-abcd", merged: bool = True, stored: bytes = b"opaque") -> RunCopy:
+    return copy_run(state(number, timeline=timeline), LAYOUT, versions(number, merged=merged), stored)
 
 
 async def save(
@@ -70,7 +70,7 @@ async def save_model(
     """A checkpoint of these tensors, split as the run would."""
     layout = layout_for(spec, [(name, array.shape) for name, array in tensors.items()], buffers)
     made = [version_of(flatten([tensors[t.name] for t in f.tensors]), None) for f in layout.fragments]
-    moment = take_snapshot(state(1, spec, layout=layout), layout, made, description=description)
+    moment = copy_run(state(1, spec, layout=layout), layout, made, description=description)
     return await Checkpoints(where, 3).write(moment)
 
 

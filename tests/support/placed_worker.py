@@ -60,7 +60,7 @@ class Worker:
         project = file_choice.choose(self.root, command, sent, inputs=inputs)
         launch_folder = LaunchFolder(self.root / ".anabranch" / launch)
         launch_folder.remove("snapshot")
-        project.take_snapshot(self.root, launch_folder.snapshot)
+        project.copy_code(self.root, launch_folder.code_copy)
         plan = LaunchRecord(command=command, id=launch, began_ns=time.time_ns(), **fields)
         self.launch = LaunchContext(launch_folder, plan, project, None, self.root)
         manifest = compat.run(Supply(self.launch).manifest_for(self.machine))

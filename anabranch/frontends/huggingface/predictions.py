@@ -50,7 +50,7 @@ def _evaluation_loop(loop: partial[Any], trainer: Any) -> Any:
         return loop()
     call.arguments["dataloader"] = _Results(trainer, loader, step, *found)
     with ExitStack() as stack:
-        replace(stack, trainer, "prediction_step", partial(_replay, trainer))
+        replace(stack, trainer, "prediction_step", partial(_precomputed_step, trainer))
         replace(stack, trainer, "preprocess_logits_for_metrics", None)
         return loop.func(*call.args, **call.kwargs)
 
@@ -133,7 +133,7 @@ class _Results:
         return _Batch(*result)
 
 
-def _replay(trainer: Any, _model: Any, batch: _Batch, *_: Any, **__: Any) -> Any:
+def _precomputed_step(trainer: Any, _model: Any, batch: _Batch, *_: Any, **__: Any) -> Any:
     """The loop frees a batch's logits before the next batch, but it keeps the batch itself until then."""
     for log, mode, name, values in batch.logged:
         getattr(trainer, log)[mode][name].extend(values)

@@ -6,8 +6,8 @@ later validates only a few batches, as in the sanity check, so that the module's
 
 from __future__ import annotations
 
-import math
 import logging
+import math
 import re
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack

@@ -96,7 +96,7 @@ def _evaluation_step(trainer: Any, original: Callable[..., None], batch: Any, *m
 
 
 class _Step:
-    """Runs Lightning's `validation_step` on one batch, and records its logging calls for a later replay."""
+    """Runs Lightning's `validation_step` on one batch, and records its logging calls to repeat them later."""
 
     def __init__(self, trainer: Any, index: int, package: str, loaders: list[Any]) -> None:
         self._trainer = trainer

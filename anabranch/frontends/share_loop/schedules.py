@@ -4,7 +4,7 @@
 | --- | --- |
 | `step()` within every step | made for skipped steps too, and ignored in repeated ones |
 | `step(position)` within a step | passed on, because it names its position itself |
-| any call between epochs, and a plateau's | gets the first worker's arguments, and is replayed if it was skipped |
+| any call between epochs, and a plateau's | gets the first worker's arguments, and is repeated if it was skipped |
 
 A torch scheduler that `share` was not given, such as a warm-up that the first epoch creates, is found among the
 script's variables. It is kept at the job's step within an epoch, and `state/values.py` carries it over skipped ones.
@@ -89,7 +89,7 @@ class Schedules:
         self._settings = settings
         self._stack = stack
         self._patched: set[type] = set()
-        self._in_step: list[Any] = []  # the calls to replay
+        self._in_step: list[Any] = []  # the calls to repeat
         self._in_epoch: list[Any] = []
         self._is_calling = False
         self.step: LoopStep | None = None  # the one whose body is running
@@ -225,7 +225,7 @@ class Schedules:
                 if not scheduler.is_exhausted:
                     self._call(scheduler, (), {})
 
-    # --- calls that are replayed --------------------------------------------------------------------------
+    # --- calls that are repeated --------------------------------------------------------------------------
 
     def take_calls_of_step(self) -> list[Any]:
         calls = self._in_step
@@ -238,6 +238,6 @@ class Schedules:
         self._in_epoch = []
         return calls
 
-    def replay(self, recorded: list[Any]) -> None:
+    def repeat_calls(self, recorded: list[Any]) -> None:
         for number, args, named in recorded:
             self._call(self._schedulers[number], args, named)

@@ -122,7 +122,7 @@ class StepSelector:
             skipped = self.passed
             self.passed += 1
             if is_far and self.passed % self._interval == 0:
-                self._records.replay(self._point_of(skipped), self.passed, self.passed)
+                self._records.apply(self._point_of(skipped), self.passed, self.passed)
             arguments = lasting_settings.get(self._worker.to_job_step(skipped))
             if arguments:
                 self._schedules.catch_up(self.passed)
@@ -140,7 +140,7 @@ class StepSelector:
         if can_skip is None:
             return self._only_watches
         if can_skip:
-            self._records.replay(point, number, number + 1)
+            self._records.apply(point, number, number + 1)
         else:
             self._records.pass_late(point)
         return can_skip
@@ -178,8 +178,8 @@ class StepSelector:
             records.pass_late(point)
             return False
         for number in marked:
-            records.replay(self._point_of(number), number, number + 1)
-        records.replay(point, stop, stop)
+            records.apply(self._point_of(number), number, number + 1)
+        records.apply(point, stop, stop)
         self.passed = stop
         return True
 

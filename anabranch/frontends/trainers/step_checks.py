@@ -60,7 +60,7 @@ class StepChecks:
         self._worker.discard_step_time()
         self._evidence.may_skip_steps = False
         saved = SavedState({"the model": self._model}, without)
-        modules = ModuleState(self._model)  # The snapshot takes the attributes of a library's modules for caches.
+        modules = ModuleState(self._model)  # `ModuleState` takes the attributes of a library's modules for caches.
         yield
         self._is_open = True
         self.refuse(saved.obstacle)

@@ -224,10 +224,7 @@ class LoopMember:
     def _report(self) -> None:
         can_repeat = self._evidence.obstacle is None
         self._pacing.report(
-            self._batches.position,
-            self._length,
-            can_slice=self._parts.slices.is_allowed,
-            can_repeat=can_repeat,
+            self._batches.position, self._length, can_slice=self._parts.slices.is_allowed, can_repeat=can_repeat
         )
         self._host_move.weights.update(self._batches.position)
 

@@ -13,9 +13,7 @@ import torch
 from anabranch.frontends.unchanged_loop.member import LoopMember
 from anabranch.frontends.unchanged_loop.membership.admission import Admitted
 from anabranch.frontends.unchanged_loop.membership.pauses import writing_weights
-from anabranch.frontends.unchanged_loop.membership.sync_triggers import (
-    OUTSIDE_STEPS,
-)
+from anabranch.frontends.unchanged_loop.membership.sync_triggers import OUTSIDE_STEPS
 from anabranch.frontends.unchanged_loop.parts import LoopParts, LoopSetup
 from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass, script_thread
 from anabranch.frontends.unchanged_loop.patches.eager import is_in_backward

@@ -84,7 +84,9 @@ class Announcements:
             if self._received.pop(visit_id, None) and self.heading and name_in(visit_id) == Announcement.OWNER:
                 await self._redis.unlink(self._keys.host_launch)
             return
-        self._received[visit_id] = _ReceivedAnnouncement(announcement.machines, announcement.script_files, time.monotonic())
+        self._received[visit_id] = _ReceivedAnnouncement(
+            announcement.machines, announcement.script_files, time.monotonic()
+        )
         if announcement.launch_folder and name_in(visit_id) == Announcement.OWNER:
             await self._note_own_launch(announcement)
 

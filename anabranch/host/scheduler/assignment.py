@@ -163,7 +163,11 @@ def _state_of(job: JobRecord, jobs: Sequence[JobRecord], situation: HostSituatio
 
 
 def _obstacle(
-    request: AssignmentRequest, match: _JobMatch, jobs: Sequence[JobRecord], situation: HostSituation, related: set[int]
+    request: AssignmentRequest,
+    match: _JobMatch,
+    jobs: Sequence[JobRecord],
+    situation: HostSituation,
+    related: set[int],
 ) -> str:
     """Say why a script does not get a job from which it has no decisive difference, or return ""."""
     job, differing = match

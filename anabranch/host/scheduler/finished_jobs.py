@@ -19,7 +19,7 @@ from anabranch.errors import CheckpointError
 from anabranch.host.scheduler import averages
 from anabranch.host.scheduler.records import STATE
 from anabranch.orchestrator.options import LeadOptions
-from anabranch.orchestrator.storage.checkpoints import Checkpoints, Restored, RunSnapshot
+from anabranch.orchestrator.storage.checkpoints import Checkpoints, Restored, RunCopy
 from anabranch.orchestrator.synchronizer import Synchronizer
 from anabranch.queue.client.runs import remove_run
 from anabranch.queue.client.url import RunUrl
@@ -61,7 +61,7 @@ class _ReadOnlyCheckpoints(Checkpoints):
         manifest = {**copy.manifest, "run": self._served_as, "spec": spec}
         return replace(copy, manifest=manifest, state=(self._folder / STATE).read_bytes())
 
-    async def write(self, snapshot: RunSnapshot) -> str:
+    async def write(self, run_copy: RunCopy) -> str:
         return self.latest or ""
 
     async def score(self, tokens: int, loss: float | None, score: float | None = None) -> None:

@@ -39,10 +39,10 @@ async def close(redis: Redis, directory: Path, job: JobRecord, synchronizer: Syn
     stored = b""
     if state.initialized:
         await term.checkpoint()
-        snapshot = term.snapshot() if checkpoints.failure is None else None
-        if snapshot is None:
+        run_copy = term.run_copy() if checkpoints.failure is None else None
+        if run_copy is None:
             raise CheckpointError(f"its final checkpoint cannot be written: {checkpoints.failure or 'it is merging'}")
-        stored = snapshot.state
+        stored = run_copy.state
         await averages.save(RedisBlobs(redis, synchronizer.keys), state, records.folder_of(directory, job.number))
     first_spec = parse_stored(job.spec) if job.spec else state.spec
     changes: dict[str, Any] = {

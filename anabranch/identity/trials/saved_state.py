@@ -41,7 +41,7 @@ class _RestorableValue(Protocol):
 
 
 class SavedState:
-    """A snapshot of a script's objects before its code runs. `change` names a difference, and `restore` undoes all.
+    """A copy of a script's objects before its code runs. `change` names a difference, and `restore` undoes all.
 
     Attributes:
         obstacle: Why changes cannot be found, or "".

@@ -40,7 +40,7 @@ class ProcessInfo:
 
 
 class Family(dict[int, ProcessInfo]):
-    """A snapshot of a launched program's live processes, by pid."""
+    """A launched program's live processes at one moment, by pid."""
 
     def ancestors(self, process: ProcessInfo) -> Iterator[ProcessInfo]:
         while process.parent in self:

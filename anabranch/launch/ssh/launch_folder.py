@@ -159,7 +159,7 @@ class LaunchFolder:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.root = path.parents[1]
-        self.snapshot = path / "snapshot" / "project"
+        self.code_copy = path / "snapshot" / "project"
         self.archive = path / "snapshot" / "anabranch.tar"
         self._lock: int | None = None
 

@@ -263,25 +263,25 @@ def _fill(
     sent: Sequence[str],
     ignored: Collection[str],
 ) -> None:
-    """Take the snapshot and check it. A launch that is refused leaves no folder."""
+    """Copy the code and check it. A launch that is refused leaves no folder."""
 
     def is_imported(module: str) -> bool:
         statement = re.compile(rf"^(import|from) {re.escape(module)}\b", re.MULTILINE)
-        return any(statement.search(text) for _, text in files.texts(launch_folder.snapshot, ".py"))
+        return any(statement.search(text) for _, text in files.texts(launch_folder.code_copy, ".py"))
 
     try:
-        launch_folder.snapshot.mkdir(parents=True)
-        files.take_snapshot(launch_folder.root, launch_folder.snapshot)
+        launch_folder.code_copy.mkdir(parents=True)
+        files.copy_code(launch_folder.root, launch_folder.code_copy)
         if set(record.machines.values()) != {LOCAL}:
-            texts = files.texts(launch_folder.snapshot, ".py", ".sh", ".yaml", ".yml", ".toml", ".json", "Makefile")
+            texts = files.texts(launch_folder.code_copy, ".py", ".sh", ".yaml", ".yml", ".toml", ".json", "Makefile")
             files.names_its_root = any(name in text for _, text in texts for name in files.root_names)
             decided = {*record.variables, *record.settings, *record.withheld_logins, *ignored}
-            _check_variables(files.variables_read(launch_folder.snapshot, os.environ), decided)
+            _check_variables(files.variables_read(launch_folder.code_copy, os.environ), decided)
             if not record.setup:
                 packages.check_local_only(record.packages, local_env, is_imported)
         folders = ProjectFolders(launch_folder.root, record.subfolder)
         has_history = folders.root / repository.FOLDER in map(folders.absolute, sent)
-        files.add_repository(launch_folder.root, launch_folder.snapshot, has_history=has_history)
+        files.add_repository(launch_folder.root, launch_folder.code_copy, has_history=has_history)
         launch_folder.store(files)
     except BaseException:
         launch_folder.unlock()

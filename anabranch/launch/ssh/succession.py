@@ -140,15 +140,15 @@ def _changed_files(files: project.Project, launch_folder: LaunchFolder, before: 
             is_needed = False
         if is_fetched and not is_needed:
             continue
-        if not (name in now and name in sent.copied and _equals_snapshot(launch_folder, name)):
+        if not (name in now and name in sent.copied and _equals_copy(launch_folder, name)):
             changed.append(name)
     return changed
 
 
-def _equals_snapshot(launch_folder: LaunchFolder, name: str) -> bool:
+def _equals_copy(launch_folder: LaunchFolder, name: str) -> bool:
     try:
         return filecmp.cmp(
-            launch_folder.root / name, launch_folder.snapshot / project.Project.nested(name), shallow=False
+            launch_folder.root / name, launch_folder.code_copy / project.Project.nested(name), shallow=False
         )
     except OSError:
         return False

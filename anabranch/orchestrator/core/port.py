@@ -22,29 +22,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from anabranch.orchestrator.core import ending, evaluations, operators, ranges, timelines
-from anabranch.orchestrator.core.events import (
-    BestPublished,
-    Draining,
-    Event,
-    Fetched,
-    FetchFailed,
-    InitFailed,
-    InitReady,
-    MemorySeen,
-    MergeFinished,
-    Planned,
-    Received,
-    Redefined,
-    Reopened,
-    Returned,
-    Saved,
-    Snapshotted,
-    Started,
-    TimerFired,
-    Troubled,
-    Unreadable,
-)
+from anabranch.orchestrator.core import ending, evaluations, events, operators, ranges, timelines
 from anabranch.orchestrator.core.instructions import AT_ONCE, Consume, Instruction, Note, SetTimer
 from anabranch.orchestrator.core.job import facts, head_start, lifecycle, scores
 from anabranch.orchestrator.core.members import (
@@ -91,12 +69,12 @@ class Core:
         self._batch_number = 0
         self._out: Decisions | None = None
 
-    def step(self, event: Event, now: float) -> None:
+    def step(self, event: events.Event, now: float) -> None:
         """Decide on one event, and open the rounds that are due afterwards. `take` returns the decisions."""
         self._decided += self._dispatch(event, now)
-        if isinstance(event, Started):
+        if isinstance(event, events.Started):
             return  # The inboxes have not been read yet.
-        if not isinstance(event, Received) or opening.makes_due(self.state, event.message):
+        if not isinstance(event, events.Received) or opening.makes_due(self.state, event.message):
             self._decided += opening.open_due(self.state, now)
 
     def take(self, *, everything: bool = False) -> Decisions | None:
@@ -142,53 +120,53 @@ class Core:
 
     # --- dispatch -----------------------------------------------------------------------------------------
 
-    def _dispatch(self, event: Event, now: float) -> Iterator[Instruction]:
+    def _dispatch(self, event: events.Event, now: float) -> Iterator[Instruction]:
         state = self.state
         match event:
-            case Received():
+            case events.Received():
                 yield from self._received(event, now)
-            case Unreadable():
+            case events.Unreadable():
                 yield from self._unreadable(event.sender, event.entry, event.reason)
-            case Fetched():
+            case events.Fetched():
                 yield from judgement.fetched(state, event, now)
-            case FetchFailed():
+            case events.FetchFailed():
                 yield from judgement.fetch_failed(state, event, now)
-            case MergeFinished():
+            case events.MergeFinished():
                 yield from closing.merged(state, event, now)
                 yield from operators.later_interval(state)
                 yield from inner_steps.adapt(state, now)
-            case TimerFired():
+            case events.TimerFired():
                 yield from self._timer(event, now)
-            case Planned():
+            case events.Planned():
                 yield from lifecycle.planned(state, event, now)
-            case InitReady():
+            case events.InitReady():
                 yield from initial_model.ready(state, event)
-            case InitFailed():
+            case events.InitFailed():
                 yield from initial_model.failed(state, event)
-            case MemorySeen():
+            case events.MemorySeen():
                 yield from opening.memory_seen(state, event.share, now)
-            case Saved():
+            case events.Saved():
                 yield from ending.saved(state, event)
-            case Snapshotted():
+            case events.Snapshotted():
                 yield from scores.snapshotted(state, event.tokens)
                 yield from evaluations.request(state, event.tokens, now)
-            case BestPublished():
+            case events.BestPublished():
                 yield from scores.published(state, event)
-            case Troubled():
+            case events.Troubled():
                 state.count("troubles")
                 yield Note(event.reason, "trouble")
-            case Draining():
+            case events.Draining():
                 state.draining = True
-            case Reopened():
+            case events.Reopened():
                 yield from ending.reopen(state)
-            case Returned():
+            case events.Returned():
                 yield from timelines.begin(state, event.reason)
-            case Redefined():
+            case events.Redefined():
                 yield from joining.dismiss_all(state, event.reason)
-            case Started():
+            case events.Started():
                 yield from self._start(event, now)
 
-    def _received(self, event: Received, now: float) -> Iterator[Instruction]:
+    def _received(self, event: events.Received, now: float) -> Iterator[Instruction]:
         state = self.state
         message = event.message
         match message:
@@ -233,7 +211,7 @@ class Core:
         self.state.count("messages refused")
         yield Note(f"message of {sender} refused: {reason}", "refused", {"name": sender})
 
-    def _start(self, event: Started, now: float) -> Iterator[Instruction]:
+    def _start(self, event: events.Started, now: float) -> Iterator[Instruction]:
         state = self.state
         state.init_given = event.init_given
         if state.stopped and event.fresh:  # Starting a synchronizer resumes a stopped run.
@@ -245,7 +223,7 @@ class Core:
             left = max(0.0, round_.deadline_s - (now - round_.opened_at))
             yield SetTimer("round deadline, continued", "round deadline", left, round_.number)
 
-    def _timer(self, event: TimerFired, now: float) -> Iterator[Instruction]:
+    def _timer(self, event: events.TimerFired, now: float) -> Iterator[Instruction]:
         state = self.state
         if event.name == "grace":
             yield from closing.grace_over(state, event.round, now)

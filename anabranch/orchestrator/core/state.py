@@ -20,20 +20,7 @@ from anabranch.orchestrator.core.ledger import Account
 from anabranch.orchestrator.core.rounds.grace import RoundTimes
 from anabranch.orchestrator.core.rounds.stages import TRANSITIONS, Stage
 from anabranch.orchestrator.core.rounds.sync_cost import SyncCost
-from anabranch.queue.protocol.messages import (
-    OUTCOMES_KEPT,
-    Capacity,
-    Claim,
-    Contribution,
-    JobRecipe,
-    JobStage,
-    Load,
-    Outcome,
-    Positions,
-    Progress,
-    Register,
-    Verdict,
-)
+from anabranch.queue.protocol import messages
 from anabranch.spec import RoundsSpec, RunSpec
 
 ROUNDS_KEPT = 32  # per fragment: to tell `late` from `stale`
@@ -100,7 +87,7 @@ class DataQueue:
 class JobState:
     """The synchronizer's state of the training job that the workers share. Work is in items, after any discount."""
 
-    recipe: JobRecipe
+    recipe: messages.JobRecipe
     dataset_items: int
     settled: float = 0.0  # work of the leases that have ended
     done: float = 0.0  # the work that was last announced
@@ -108,7 +95,7 @@ class JobState:
     head_start: float = 0.0  # the work that was done before the run had a model
     head_start_s: float = 0.0  # and the time that it took
     batches: dict[int, int] = field(default_factory=dict)  # items per step, by incarnation
-    stage: JobStage = "training"
+    stage: messages.JobStage = "training"
     reason: str = ""  # why it ends
     closed: bool = False  # The run has stopped for this job once. Started again, it serves the model.
     evaluated_step: int = -1  # the newest step at which the scripts evaluate
@@ -135,7 +122,7 @@ class Slicing:
 
     stalls: dict[int, Stall] = field(default_factory=dict)  # by incarnation
     turns: dict[int, int] = field(default_factory=dict)  # by incarnation, if they take turns
-    announced: Positions | None = None
+    announced: messages.Positions | None = None
     announced_at: float = 0.0
     pauses: PauseForecast = field(default_factory=PauseForecast)
     deferred: set[int] | None = None  # the resting spares without unmerged work, whose downloads the calls suspend
@@ -148,7 +135,7 @@ class ScriptEvaluation:
 
     step: int
     tokens: int | None = None
-    result: tuple[Register, float | None, float] | None = None  # worker, loss, score
+    result: tuple[messages.Register, float | None, float] | None = None  # worker, loss, score
     ranked: bool = False
 
 
@@ -159,7 +146,7 @@ class JobEnd:
     trained_at: float | None = None
     evaluations: list[ScriptEvaluation] = field(default_factory=list)
     best: Literal["unwanted", "wanted", "publishing", "answered"] = "unwanted"
-    best_claim: Claim | None = None
+    best_claim: messages.Claim | None = None
     no_best: str = ""
     unmerged: tuple[int, float] | None = None  # the merge count, and since when the last steps wait for another merge
     evaluating_since: dict[int, tuple[int, float]] = field(default_factory=dict)  # by incarnation: steps, time
@@ -214,7 +201,7 @@ class Member:
     """The synchronizer's record of one worker or evaluator, from its joining to its leaving (an incarnation)."""
 
     incarnation: int
-    register: Register
+    register: messages.Register
     account: Account
     seen_at: float
     joined_at: float
@@ -224,7 +211,7 @@ class Member:
     gone: str = ""  # reason for its departure; empty while present
     expelled: bool = False  # Its contributions no longer count.
     leave: str = ""  # reason for an operator's request to leave, if any
-    report: Progress | None = None  # its last heartbeat; None: none yet that fits the run's fragments
+    report: messages.Progress | None = None  # its last heartbeat; None: none yet that fits the run's fragments
     adopted: list[int] = field(default_factory=list)  # version per fragment, of this timeline; -1: none
     held: list[int] = field(default_factory=list)  # tokens since it adopted the fragment
     steps: int = 0  # reported steps, capped by elapsed time
@@ -236,15 +223,17 @@ class Member:
     marked_at: float = 0.0  # when `mark` was last reset to the step count
     known: list[tuple[int, int]] = field(default_factory=list)  # newest (processed, discarded) per fragment
     fetching: dict[bytes, Offer] = field(default_factory=dict)  # by entry: payloads that are being verified
-    outcomes: dict[int, list[Outcome]] = field(default_factory=dict)  # answers' outcomes, by fragment
-    parcels: dict[int, list[Outcome]] = field(default_factory=dict)  # pushed updates' outcomes, numbered separately
+    outcomes: dict[int, list[messages.Outcome]] = field(default_factory=dict)  # answers' outcomes, by fragment
+    parcels: dict[int, list[messages.Outcome]] = field(
+        default_factory=dict
+    )  # pushed updates' outcomes, numbered separately
     outcome_read: dict[int, int] = field(default_factory=dict)  # fragment: broadcast number of its last outcome
     imbalances: dict[int, int] = field(default_factory=dict)  # fragment: ledger mismatch last noted
     last_round: int = 0  # last merged round it took part in
     lately: Lately = field(default_factory=Lately)  # recent token outcomes
     leases: dict[int, LeasedRange] = field(default_factory=dict)  # by number
     shares_data: bool = False  # A range request of this incarnation was accepted.
-    capacity: Capacity | None = None  # None: it does not share the job
+    capacity: messages.Capacity | None = None  # None: it does not share the job
     evaluation_failed: bool = False
     wants: int = 0  # ranges requested but not yet granted
     state_from: int = 0  # incarnation that was asked for its optimizer state on this one's behalf
@@ -317,7 +306,7 @@ class Member:
         return 0.0
 
     @property
-    def load(self) -> Load | None:
+    def load(self) -> messages.Load | None:
         if self.report is not None:
             return self.report.load
         return None
@@ -373,20 +362,20 @@ class Member:
         self.held = [0] * fragments
         self.known = [(0, 0)] * fragments
 
-    def remember(self, verdict: Verdict) -> None:
+    def remember(self, verdict: messages.Verdict) -> None:
         known = self.parcels if verdict.parcel else self.outcomes
         outcome = (verdict.parcel or verdict.base, verdict.applied, verdict.tokens)
-        keep(known.setdefault(verdict.fragment, []), outcome, OUTCOMES_KEPT)
+        keep(known.setdefault(verdict.fragment, []), outcome, messages.OUTCOMES_KEPT)
 
-    def outcome(self, message: Contribution) -> Outcome | None:
+    def outcome(self, message: messages.Contribution) -> messages.Outcome | None:
         return next((o for o in self._known(message) if o[0] == message.number), None)
 
-    def is_history(self, message: Contribution) -> bool:
+    def is_history(self, message: messages.Contribution) -> bool:
         """Whether a contribution was settled so long ago that its outcome is forgotten. Numbers only rise."""
         known = self._known(message)
-        return len(known) == OUTCOMES_KEPT and message.number < min(outcome[0] for outcome in known)
+        return len(known) == messages.OUTCOMES_KEPT and message.number < min(outcome[0] for outcome in known)
 
-    def _known(self, message: Contribution) -> list[Outcome]:
+    def _known(self, message: messages.Contribution) -> list[messages.Outcome]:
         return (self.parcels if message.parcel else self.outcomes).get(message.fragment, [])
 
     def learn(self, fragment: int, processed: int, discarded: int) -> None:
@@ -455,7 +444,7 @@ class FragmentState:
 class Joiner:
     """A member waiting for a slot to download the model."""
 
-    register: Register
+    register: messages.Register
     asked_at: float
 
 

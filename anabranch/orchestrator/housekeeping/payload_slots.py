@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("anabranch.synchronizer")
 
-# With the status snapshot's age, these two times let an outage be reported within 3 s.
+# With the age of the status, these two times let an outage be reported within 3 s.
 LOOK_EVERY_S = 0.5
 QUIET_S = 1.5
 KEEP_EVERY_S = 60.0

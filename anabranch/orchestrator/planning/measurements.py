@@ -27,7 +27,7 @@ MEASURING_STEPS = 128  # of the script, in which the workers measure their gradi
 
 
 @dataclass
-class _SmoothedWorkerSpeed:
+class _WorkerSpeed:
     batch_s: float
     overhead: float = 0.0
     measured_s: float = 0.0
@@ -45,7 +45,7 @@ class Measurements:
 
     def __init__(self) -> None:
         self.corrections = Corrections()
-        self.speeds: dict[int, _SmoothedWorkerSpeed] = {}
+        self.speeds: dict[int, _WorkerSpeed] = {}
         self._links = LinkEstimates()
         self._divided_evaluation = 0.0
         self._age_s = 0.0
@@ -72,7 +72,7 @@ class Measurements:
     def _observe_speed(self, job: JobState, number: int, capacity: Capacity, passed_s: float) -> None:
         batch = job.recipe.batch
         batch_s = batch / capacity.alone_per_s
-        speed = self.speeds.setdefault(number, _SmoothedWorkerSpeed(batch_s))
+        speed = self.speeds.setdefault(number, _WorkerSpeed(batch_s))
         if max(batch_s, speed.batch_s) > TOLERANCE * min(batch_s, speed.batch_s):
             speed.measured_s = 0.0  # The machine has changed.
         weight = _weight(passed_s, speed.measured_s)
@@ -97,8 +97,8 @@ class Measurements:
     def situation(self, state: State, job: JobState, tried: Collection[int]) -> Situation:
         """Only a worker that was `tried` may rest. The others are still catching up."""
         fleet = progress.workers(state)
-        speeds = self.speeds.values() or [_SmoothedWorkerSpeed(1.0)]
-        usual = _SmoothedWorkerSpeed(fmean(speed.batch_s for speed in speeds), fmean(speed.overhead for speed in speeds))
+        speeds = self.speeds.values() or [_WorkerSpeed(1.0)]
+        usual = _WorkerSpeed(fmean(speed.batch_s for speed in speeds), fmean(speed.overhead for speed in speeds))
         reports = {number: times for number in fleet if (times := times_of(state.members[number]))}
         evaluations_s = {number: times.evaluation_s for number, times in reports.items() if times.pauses}
         in_batches = [seconds / self.speeds.get(number, usual).batch_s for number, seconds in evaluations_s.items()]

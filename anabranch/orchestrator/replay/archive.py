@@ -162,9 +162,7 @@ class Remerged(ReplayResult):
 
 
 def replay_merges(
-    run: Path,
-    on_segment: Callable[[Path, Remerged], None] = lambda path, so_far: None,
-    index: Index | None = None,
+    run: Path, on_segment: Callable[[Path, Remerged], None] = lambda path, so_far: None, index: Index | None = None
 ) -> Remerged:
     """Recompute archived versions up to the first difference, filling `index`. Raise `UsageError` without any."""
     paths = segments(run / FOLDER)

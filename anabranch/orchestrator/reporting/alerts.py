@@ -26,7 +26,7 @@ POST_S = 10.0
 AGAIN_S = 30.0  # between two tries to reach the receiver
 MAX_WAITING = 100  # alerts queued for an unreachable receiver; the oldest are dropped
 
-Finding = dict[str, str]  # as in status snapshots
+Finding = dict[str, str]  # as in a run's status
 
 
 @dataclass
@@ -82,7 +82,7 @@ def check_receiver(url: str) -> None:
 class _Leader:
     """A cache of the problems (findings) reported by another synchronizer that now leads the run."""
 
-    snapshot: Callable[[], Awaitable[dict[str, Any]]]
+    current: Callable[[], Awaitable[dict[str, Any]]]
     looked_at: float = -math.inf
     findings: list[Finding] | None = None  # None: not known
 
@@ -93,7 +93,7 @@ class _Leader:
             self.findings = None
             with suppress(AnabranchError, *STALL):
                 async with compat.timeout(POST_S):
-                    self.findings = (await self.snapshot())["findings"]
+                    self.findings = (await self.current())["findings"]
         if self.findings is None:
             return notified
         kinds = {finding["kind"] for finding in notified}
@@ -101,17 +101,17 @@ class _Leader:
 
 
 async def send_alerts(
-    url: str, snapshot: Callable[[], dict[str, Any]], stored: Callable[[], Awaitable[dict[str, Any]]]
+    url: str, current: Callable[[], dict[str, Any]], stored: Callable[[], Awaitable[dict[str, Any]]]
 ) -> None:
     """Post alerts as JSON until cancelled. A standby only resolves its own earlier alerts, using the leader's
-    `stored` snapshot. Error texts are not logged, because they quote the URL, which is often secret."""
+    `stored` one. Error texts are not logged, because they quote the URL, which is often secret."""
     alerts = None
     waiting = list[dict[str, Any]]()
     failed_at = -AGAIN_S
     leader = _Leader(stored)
     async with ClientSession(timeout=ClientTimeout(total=POST_S), trust_env=True) as http:  # its proxies
         while True:
-            shown = snapshot()
+            shown = current()
             now = time.monotonic()
             if shown["leader"] and alerts is None:
                 alerts = Alerts(shown["run"])

@@ -161,7 +161,7 @@ class RunHistory:
             self.run.newest = row
 
     def take(self, shown: Mapping[str, Any], time: float, now: float | None = None) -> None:
-        """Record a status snapshot at the wall-clock `time`. Durations use the monotonic `now` if it is given."""
+        """Record a status at the wall-clock `time`. Durations use the monotonic `now` if it is given."""
         passed_s = self._passed_s(time, now)
         self._count(shown, passed_s)
         row = [time, shown["tokens"], *self._figures(shown)]
@@ -197,7 +197,7 @@ class RunHistory:
         return max(0.0, self._all_work - done) * (now - since) / (done - before)
 
     def _passed_s(self, time: float, now: float | None) -> float:
-        """Return the time since the last snapshot, or 0 for the first."""
+        """Return the time since the last status, or 0 for the first."""
         before = self._now
         self._now = now
         if not self._lately:

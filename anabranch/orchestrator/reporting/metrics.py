@@ -1,7 +1,7 @@
 """Prometheus metrics (`/metrics`), listed in docs/reference/metrics.md.
 
-Gauges come from the current status snapshot, so they match the page and omit departed members. Durations are observed
-directly. Counters come from the last stored snapshot, about a second old, so they never fall on a change of leader.
+Gauges come from the current status, so they match the page and omit departed members. Durations are observed
+directly. Counters come from the last stored current, about a second old, so they never fall on a change of leader.
 After a rollback they stay flat until the run catches up.
 """
 
@@ -25,25 +25,25 @@ LAG_EVERY_S = 0.5
 _SECONDS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)
 _SHORT = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0)
 
-StatusSnapshot = Mapping[str, Any]
+RunStatus = Mapping[str, Any]
 Values = Mapping[tuple[str, ...], float | None]
 
 
 class Figure(NamedTuple):
-    """The definition of one Prometheus metric that is read from the run's status snapshot."""
+    """The definition of one Prometheus metric that is read from the run's status."""
 
     name: str  # without the prefix
     kind: Literal["gauge", "counter"]
     help: str
-    read: Callable[[StatusSnapshot], float | Values | None]  # None: not known now
+    read: Callable[[RunStatus], float | Values | None]  # None: not known now
     labels: tuple[str, ...] = ()
 
 
-def _count(shown: StatusSnapshot, key: str) -> Values:
+def _count(shown: RunStatus, key: str) -> Values:
     return {(name,): value for name, value in shown[key].items()}
 
 
-def _conditions(shown: StatusSnapshot) -> Values:
+def _conditions(shown: RunStatus) -> Values:
     found: dict[tuple[str, ...], float | None] = {}
     for member in shown["members"]:
         key = (member["role"], member["condition"])
@@ -51,9 +51,9 @@ def _conditions(shown: StatusSnapshot) -> Values:
     return found
 
 
-def _each(key: str, part: str | None = None) -> Callable[[StatusSnapshot], Values]:
+def _each(key: str, part: str | None = None) -> Callable[[RunStatus], Values]:
 
-    def read(shown: StatusSnapshot) -> Values:
+    def read(shown: RunStatus) -> Values:
         workers = [m for m in shown["members"] if m["role"] == "worker" and m["condition"] != "left"]
         workers.sort(key=lambda member: (not needs_attention(member), member["name"]))
         of = [(member["name"], member if part is None else member[part]) for member in workers[:MAX_MEMBERS]]
@@ -102,8 +102,8 @@ FIGURES = (
 class Metrics(Collector):
     def __init__(self) -> None:
         self.registry = CollectorRegistry()
-        self._shown: StatusSnapshot | None = None
-        self._stored: StatusSnapshot | None = None
+        self._shown: RunStatus | None = None
+        self._stored: RunStatus | None = None
         self._highest: dict[tuple[str, ...], float] = {}  # run counters' maxima, by name and labels
 
         def histogram(name: str, help_: str, buckets: tuple[float, ...] = _SECONDS) -> Histogram:
@@ -150,7 +150,7 @@ class Metrics(Collector):
             case "checkpoint":
                 self._saved = event["time"]
 
-    def stored(self, shown: StatusSnapshot) -> None:
+    def stored(self, shown: RunStatus) -> None:
         self._stored = shown
 
     async def watch_loop(self) -> None:
@@ -161,7 +161,7 @@ class Metrics(Collector):
             await asyncio.sleep(LAG_EVERY_S)
             self._lag.observe(max(0.0, loop.time() - due))
 
-    def text(self, shown: StatusSnapshot) -> bytes:
+    def text(self, shown: RunStatus) -> bytes:
         """Everything, in Prometheus' text format."""
         self._shown = shown
         return generate_latest(self.registry)
@@ -174,8 +174,8 @@ class Metrics(Collector):
             kind = GaugeMetricFamily if figure.kind == "gauge" else CounterMetricFamily
             family = kind(PREFIX + figure.name, figure.help, labels=figure.labels)
             counts = figure.kind == "counter"
-            snapshot = self._stored if counts and self._stored is not None else shown
-            found = figure.read(snapshot) if snapshot is not None else {}
+            current = self._stored if counts and self._stored is not None else shown
+            found = figure.read(current) if current is not None else {}
             for labels, value in (found if isinstance(found, Mapping) else {(): found}).items():
                 if value is not None:
                     of_run = counts and figure.labels != ("member",)  # Member counters reset per incarnation.

@@ -1,4 +1,4 @@
-"""The leader's status snapshot: the core's view, throughput, and findings from outside the core."""
+"""The leader's status: the core's view, throughput, and findings from outside the core."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from anabranch.orchestrator.reporting.replicas import Replicas
 from anabranch.orchestrator.reporting.tape import Tape
 
 
-def status_snapshot(
+def current_status(
     state: State, now: float, tape: Tape, history: RunHistory, replicas: Replicas, merging: Finding | None = None
 ) -> dict[str, Any]:
     """`now` is the core's clock, and `merging` is the finding about mergers or the speed of merges, if any."""

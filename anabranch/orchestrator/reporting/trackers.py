@@ -130,14 +130,14 @@ def parse_sink(text: str) -> tuple[str, str]:
     return kind, where
 
 
-async def fill(kind: str, where: str, snapshot: Callable[[], dict[str, Any]]) -> None:
+async def fill(kind: str, where: str, current: Callable[[], dict[str, Any]]) -> None:
     """Export metrics periodically while this process leads. Tracker errors are logged and never stop training."""
     filling = _Filling(kind, where)
     failing = False
     try:
         while True:
             await asyncio.sleep(EVERY_S)
-            shown = snapshot()
+            shown = current()
             if not shown["leader"] or shown["began"] is None:
                 continue
             try:

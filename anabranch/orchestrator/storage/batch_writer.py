@@ -19,7 +19,7 @@ from anabranch.orchestrator.housekeeping.retention import Retention
 from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.model.version import LEADERS, MEMBERS, Version
 from anabranch.orchestrator.reporting.history import RunHistory
-from anabranch.orchestrator.reporting.overview import status_snapshot
+from anabranch.orchestrator.reporting.overview import current_status
 from anabranch.orchestrator.reporting.replicas import Replicas
 from anabranch.orchestrator.reporting.tape import Event as TapeEvent
 from anabranch.orchestrator.reporting.tape import Tape, tape_event
@@ -63,7 +63,7 @@ class BatchWriter:
     replicas: Replicas = field(default_factory=Replicas)
     outages: Outages | None = None
     retention: Retention | None = None
-    shown: dict[str, Any] | None = None  # the latest status snapshot
+    shown: dict[str, Any] | None = None  # the latest status
     _records: RecordChanges = field(default_factory=lambda: RecordChanges(stored_state.pack_record), init=False)
     _decided: bool = field(default=False, init=False)  # whether anything was decided since the last full write
 
@@ -251,7 +251,7 @@ class BatchWriter:
         fields: dict[str, bytes | str | int] = {HEAD_FIELD: self._encode_for_members(announcements.head(state))}
         fields |= put(CORE_FIELD, stored_state.core_values(state, now), now, whole=decided)
         if batch.everything:
-            fields |= put(STATUS_FIELD, self._status_snapshot(transaction, now), now, whole=decided_lately)
+            fields |= put(STATUS_FIELD, self._current_status(transaction, now), now, whole=decided_lately)
             self._decided = False
         for number in sorted(state.members if batch.everything else batch.changed):
             member = state.members.get(number)
@@ -266,9 +266,9 @@ class BatchWriter:
     def _fields_of(self, gone: Iterable[int]) -> list[str]:
         return [name for i in gone for name in (*self._records.forget(member_field(i)), own_field(i))]
 
-    def _status_snapshot(self, transaction: Transaction, now: float) -> dict[str, Any]:
-        """Build the snapshot for `anabranch status`, and record it in the history."""
-        shown = status_snapshot(
+    def _current_status(self, transaction: Transaction, now: float) -> dict[str, Any]:
+        """Build the status for `anabranch status`, and record it in the history."""
+        shown = current_status(
             self.core.state, now, self.tape, self.history, self.replicas, self.global_model.trouble
         )
         self.history.take(shown, time.time(), time.monotonic())

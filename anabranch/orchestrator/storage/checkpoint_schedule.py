@@ -18,7 +18,7 @@ from anabranch.orchestrator.core.events import BestPublished, Event, Saved
 from anabranch.orchestrator.core.job import scores
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.model.global_model import GlobalModel
-from anabranch.orchestrator.storage.checkpoints import Checkpoints, RunSnapshot
+from anabranch.orchestrator.storage.checkpoints import Checkpoints, RunCopy
 from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol.keys import SYNCHRONIZER
 from anabranch.queue.protocol.messages import Claim, pack
@@ -49,7 +49,7 @@ def interval_s(spec: RunSpec, size: int, budget: float, pinned: frozenset[str]) 
 class CheckpointSchedule:
     context: Context
     events: asyncio.Queue[Event]
-    snapshot: Callable[[], RunSnapshot | None]  # captures the current state, or returns None without a model
+    run_copy: Callable[[], RunCopy | None]  # captures the current state, or returns None without a model
     global_model: GlobalModel
     _running: set[asyncio.Task[None]] = field(default_factory=set, init=False)
     _last_location: str | None = field(default=None, init=False)  # the last result; None: none yet
@@ -57,11 +57,11 @@ class CheckpointSchedule:
 
     def begin(self, command: str = "", *, last: bool = False) -> None:
         """Begin a checkpoint of this moment, if there is a model and a place for it. The core is told (`Saved`)."""
-        snapshot = self.snapshot()
+        run_copy = self.run_copy()
         needed: AbstractAsyncContextManager[None] = nullcontext()
-        if snapshot is not None and self.context.checkpoints is not None:
-            needed = self.global_model.store.reading(snapshot.versions)
-        self._track(self.context.spawn(self._save(snapshot, needed, command, last), "checkpoint"))
+        if run_copy is not None and self.context.checkpoints is not None:
+            needed = self.global_model.store.reading(run_copy.versions)
+        self._track(self.context.spawn(self._save(run_copy, needed, command, last), "checkpoint"))
 
     def score(self, tokens: int, loss: float | None, score: float | None) -> None:
         checkpoints = self.context.checkpoints
@@ -136,17 +136,17 @@ class CheckpointSchedule:
             self.begin()
 
     async def _save(
-        self, snapshot: RunSnapshot | None, needed: AbstractAsyncContextManager[None], command: str, last: bool
+        self, run_copy: RunCopy | None, needed: AbstractAsyncContextManager[None], command: str, last: bool
     ) -> None:
         checkpoints = self.context.checkpoints
         where = ""
-        reason = NO_MODEL if snapshot is None else NO_LOCATION
-        if checkpoints is None or snapshot is None:
+        reason = NO_MODEL if run_copy is None else NO_LOCATION
+        if checkpoints is None or run_copy is None:
             if not command and not last:
                 return  # Only requested checkpoints report this.
         else:
             where = await checkpoints.attempt(
-                _write(checkpoints, snapshot, needed)
+                _write(checkpoints, run_copy, needed)
             )  # A failure never stops training.
             reason = checkpoints.failure or reason
         if command or last or where != self._last_location:  # Report an unchanged checkpoint only once.
@@ -154,9 +154,9 @@ class CheckpointSchedule:
         self._last_location = where
 
 
-async def _write(checkpoints: Checkpoints, snapshot: RunSnapshot, needed: AbstractAsyncContextManager[None]) -> str:
+async def _write(checkpoints: Checkpoints, run_copy: RunCopy, needed: AbstractAsyncContextManager[None]) -> str:
     async with needed:
-        return str(await checkpoints.write(snapshot))
+        return str(await checkpoints.write(run_copy))
 
 
 async def publish_best(context: Context, blobs: RedisBlobs, answer: Callable[[BestPublished], None]) -> None:

@@ -29,15 +29,15 @@ from anabranch.merge.fragments import Layout
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.model.version import Version
 
-__all__ = ["FOLDER", "Checkpoints", "Restored", "RunSnapshot", "take_snapshot"]
+__all__ = ["FOLDER", "Checkpoints", "Restored", "RunCopy", "copy_run"]
 
-#: Equal in two snapshots: nothing was merged between them, and no operator changed anything.
+#: Equal in two copies: nothing was merged between them, and no operator changed anything.
 _SAME = ("format", "run", "timeline", "versions", "layout", "spec", "dropped", "paused")
 
 
 @dataclass(frozen=True)
-class RunSnapshot:
-    """A consistent snapshot of a run: versions are never changed in place, so holding them is enough."""
+class RunCopy:
+    """A consistent copy of a run: versions are never changed in place, so holding them is enough."""
 
     manifest: dict[str, Any]  # but for `files`, which is known once they are written
     layout: Layout
@@ -46,15 +46,15 @@ class RunSnapshot:
     bring: Callable[[int, Version], Version] | None = None  # fetches remote tensors; called in a thread
 
     @classmethod
-    def of(cls, copy: Restored) -> RunSnapshot:
+    def of(cls, copy: Restored) -> RunCopy:
         """The inverse of `restored`, for a copy that holds all of its tensors."""
         used = copy.manifest["spec"]["merge"]["outer_momentum"]
         tensors = zip(copy.thetas, copy.momenta, copy.layout.fragments, strict=True)
         versions = (Version(theta, momentum if used else None, {}, part.exact) for theta, momentum, part in tensors)
         return cls(copy.manifest, copy.layout, tuple(versions), copy.state)
 
-    def single_use(self) -> RunSnapshot:
-        """Return a snapshot that frees each fragment once it is written, as merges replace them meanwhile."""
+    def single_use(self) -> RunCopy:
+        """Return a copy that frees each fragment once it is written, as merges replace them meanwhile."""
         held = {i: replace(v, worker_weights=None) for i, v in enumerate(self.versions) if v.is_here}
         remote = self.bring
 
@@ -67,7 +67,7 @@ class RunSnapshot:
         return replace(self, versions=stubs, bring=bring)
 
     def restored(self, location: str) -> Restored:
-        """Return the snapshot as if it had been written and read back, sharing its arrays."""
+        """Return this copy as if it had been written and read back, sharing its arrays."""
         thetas = [version.theta for version in self.versions]
         momenta = [
             v.momentum if v.momentum is not None else np.zeros(v.theta.size, np.float32) for v in self.versions
@@ -77,14 +77,14 @@ class RunSnapshot:
         return Restored(location, self.manifest, self.layout, thetas, momenta, self.state, worker_weights, claims)
 
 
-def take_snapshot(
+def copy_run(
     state: State,
     layout: Layout,
     versions: Sequence[Version],
     stored: bytes = b"",
     description: Mapping[str, Any] | None = None,
     bring: Callable[[int, Version], Version] | None = None,
-) -> RunSnapshot:
+) -> RunCopy:
     """Capture a checkpoint's content synchronously, so that it is consistent."""
     manifest: dict[str, Any] = {
         "format": FORMAT,
@@ -100,7 +100,7 @@ def take_snapshot(
         **({"dropped": sorted(state.dropped)} if state.dropped else {}),
         **({"paused": True} if state.paused else {}),
     }
-    return RunSnapshot(manifest, layout, tuple(versions), stored, bring)
+    return RunCopy(manifest, layout, tuple(versions), stored, bring)
 
 
 class Checkpoints:
@@ -128,7 +128,7 @@ class Checkpoints:
         self.latest: str | None = None
         self.listed: list[listing.Listed] = []
 
-    async def write(self, snapshot: RunSnapshot) -> str:
+    async def write(self, run_copy: RunCopy) -> str:
         """Write a checkpoint in a thread and return its location. Reuse the newest if nothing was merged since.
 
         The thread does not hold up the end of the process: a save that is cut off is an incomplete one.
@@ -139,7 +139,7 @@ class Checkpoints:
 
         def work() -> str:
             try:
-                return self._write(snapshot)
+                return self._write(run_copy)
             finally:
                 idle.set()
 
@@ -234,28 +234,28 @@ class Checkpoints:
             return here
         return reading.newest_left_behind(self._directory, self._place, self._run, here) or here
 
-    def _write(self, snapshot: RunSnapshot) -> str:
-        unchanged = self._unchanged(snapshot)
+    def _write(self, run_copy: RunCopy) -> str:
+        unchanged = self._unchanged(run_copy)
         if unchanged is not None:
             return self._place.location(unchanged)
-        with self._place.saving(snapshot.manifest["timeline"]) as (name, create):
-            files = _put_tensors(create, snapshot)
-            files[STATE] = _put(create, STATE, snapshot.state)
+        with self._place.saving(run_copy.manifest["timeline"]) as (name, create):
+            files = _put_tensors(create, run_copy)
+            files[STATE] = _put(create, STATE, run_copy.state)
             fail_at("during checkpoint")
-            text = json.dumps({**snapshot.manifest, "files": files}, indent=1)
+            text = json.dumps({**run_copy.manifest, "files": files}, indent=1)
             _put(create, MANIFEST, text.encode("ascii"))
         self._known = name
         self._prune()
         return self._place.location(name)
 
-    def _unchanged(self, snapshot: RunSnapshot) -> str | None:
+    def _unchanged(self, run_copy: RunCopy) -> str | None:
         """The newest complete checkpoint if nothing was merged since. It is verified once per process."""
         name = next((n for n in reversed(self._place.names()) if reading.is_complete(self._place, n)), None)
         if name is None:
             return None
         try:
             manifest = reading.load_manifest(self._place, name)
-            if any(manifest.get(key) != snapshot.manifest.get(key) for key in _SAME):
+            if any(manifest.get(key) != run_copy.manifest.get(key) for key in _SAME):
                 return None
             if name != self._known:
                 reading.verify(self._place, name)
@@ -311,18 +311,18 @@ def _put(create: Create, file: str, data: bytes) -> dict[str, Any]:
     return _entry(sink)
 
 
-def _put_tensors(create: Create, snapshot: RunSnapshot) -> dict[str, dict[str, Any]]:
+def _put_tensors(create: Create, run_copy: RunCopy) -> dict[str, dict[str, Any]]:
     """Write the model and its momentum side by side, a fragment at a time; their entries in the manifest."""
     with ExitStack() as stack:
         sinks = {file: HashedSink(stack.enter_context(create(file))) for file in (THETA, MOMENTUM)}
         for sink in sinks.values():
-            begin_fragments(sink, snapshot.layout)
+            begin_fragments(sink, run_copy.layout)
         zeros = 0  # bytes of momentum, written as late as possible so that the model is freed sooner
-        for index, version in enumerate(snapshot.versions):
-            if version.is_here or snapshot.bring is None:
+        for index, version in enumerate(run_copy.versions):
+            if version.is_here or run_copy.bring is None:
                 here = version
             else:
-                here = snapshot.bring(index, version)
+                here = run_copy.bring(index, version)
             write_array(sinks[THETA], here.theta)
             if here.momentum is None:
                 zeros += here.theta.nbytes

@@ -52,7 +52,7 @@ def current_status(synchronizer: Synchronizer) -> dict[str, Any]:
     now = synchronizer.clock.now
     tape = synchronizer.tape
     replicas = synchronizer.replicas
-    shown = overview.status_snapshot(term.core.state, now, tape, term.history, replicas, term.global_model.trouble)
+    shown = overview.current_status(term.core.state, now, tape, term.history, replicas, term.global_model.trouble)
     if trouble is not None:
         findings.first(shown, trouble)
     if synchronizer.checkpoints is not None:
@@ -139,7 +139,7 @@ def select(shown: dict[str, Any], words: str = "", offset: int = 0, limit: int =
 
 
 def for_page(shown: dict[str, Any], price_per_hour: float | None = None) -> dict[str, Any]:
-    """Reduce a status snapshot for streaming: one page of members, plus aggregates over all of them."""
+    """Reduce a status for streaming: one page of members, plus aggregates over all of them."""
     if "members" not in shown:
         return shown
     members = select(shown)["members"]

@@ -39,11 +39,11 @@ from anabranch.queue.protocol.messages import LABEL_LIMIT
 if TYPE_CHECKING:
     from anabranch.orchestrator.synchronizer import Synchronizer
 
-REFRESH_S = 0.25  # at most four snapshots per second and page
-MAX_BUSY_SHARE = 0.05  # share of the event loop's time that snapshots may take
+REFRESH_S = 0.25  # at most four updates per second and page
+MAX_BUSY_SHARE = 0.05  # share of the event loop's time that building the status may take
 RETRY_MS = 1000  # how soon a page that lost its stream asks again
 MAX_STREAMS = 32  # held open at the same time
-MAX_ANSWERED = 4 * MAX_STREAMS  # including those that get one snapshot and reconnect
+MAX_ANSWERED = 4 * MAX_STREAMS  # including those that get one status and reconnect
 MAX_HERE = 5  # per address: a browser has six connections to a host and needs one for other requests
 CONTROL_S = 5.0  # a command that Redis does not take for so long fails
 MAX_LINE_BYTES = 64 * 1024  # bytes of a header's line or an address: cookies of everything on localhost come along
@@ -265,7 +265,7 @@ def _json(value: Any, status: int = 200) -> web.Response:
 
 
 class _Frames:
-    """The serialized status snapshot, cached for all pages."""
+    """The serialized status, cached for all pages."""
 
     def __init__(self, synchronizer: Synchronizer, price_per_hour: float | None) -> None:
         self._synchronizer = synchronizer
@@ -275,7 +275,7 @@ class _Frames:
         self._frame = b""
 
     def newest(self, now: float) -> bytes:
-        """Return the snapshot as JSON, rebuilt twice per refresh interval unless that exceeds `MAX_BUSY_SHARE`."""
+        """Return the status as JSON, rebuilt twice per refresh interval unless that exceeds `MAX_BUSY_SHARE`."""
         if now - self._made_at >= max(REFRESH_S / 2, self._took_s / MAX_BUSY_SHARE):
             began = time.perf_counter()
             self._frame = self.current()
@@ -288,9 +288,9 @@ class _Frames:
 
 
 async def _stream(request: web.Request) -> web.StreamResponse:
-    """Stream `status` snapshots, changed member `names` and new `tape` events, resuming by Last-Event-ID.
+    """Stream `status` objects, changed member `names` and new `tape` events, resuming by Last-Event-ID.
 
-    Streams beyond `MAX_HERE` would exhaust a browser's connections, so they end with `again` after one snapshot and
+    Streams beyond `MAX_HERE` would exhaust a browser's connections, so they end with `again` after one status and
     the page polls. So do those beyond `MAX_STREAMS`, because detecting a dead reader takes minutes. A page
     asks for this with `poll=1` if a proxy holds streams back.
     """

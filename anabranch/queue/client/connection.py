@@ -22,19 +22,8 @@ from redis.utils import str_if_bytes
 
 from anabranch._util import compat
 from anabranch.errors import CommandRefused, InvitationOver, ServerChanged, ServerUnreachable, WrongCertificate
+from anabranch.queue.client import internals
 from anabranch.queue.client.cluster import Slot, following, following_plainly, slot_of
-from anabranch.queue.client.internals import (
-    limited_parser,
-    replace_timeouts,
-    socket_of,
-    tls_of,
-    tunneled,
-    tunneled_blocking,
-    with_checked_writes,
-    with_shared_tls,
-    with_shared_tls_blocking,
-    without_library_name,
-)
 from anabranch.queue.client.server_errors import (
     is_passing,
     largest,
@@ -104,7 +93,7 @@ class _Guard:
             self.reached = True
             try:
                 if self._url.cert:
-                    self._check(tls_of(connection))
+                    self._check(internals.tls_of(connection))
                     self._known = True
                 await greet(connection)
             except (AuthenticationError, WrongCertificate) as error:
@@ -119,7 +108,7 @@ class _Guard:
         def guarded(connection: Any) -> None:
             if self._url.cert:
                 try:
-                    self._check(socket_of(connection))
+                    self._check(internals.socket_of(connection))
                 except WrongCertificate as error:
                     connection.disconnect()
                     raise RedisConnectionError(str(error)) from None
@@ -334,7 +323,7 @@ def connect(
         most_bytes: The reply size above which `ReplyTooLong` is raised.
         node: A fixed cluster node. By default, the client follows the owner of the run or of `payload_slot`.
     """
-    replace_timeouts()
+    internals.replace_timeouts()
     if node is not None:
         url = url.at(node)
     greet = _greet if instance is None else instance.greet
@@ -351,8 +340,8 @@ def connect(
         **({} if url.server.startswith("unix:") else {"socket_keepalive": True}),
         redis_connect_func=guard.wrap(greet),
         **guard.tls,
-        **without_library_name(),
-        **({} if most_bytes is None else {"parser_class": limited_parser(most_bytes)}),
+        **internals.without_library_name(),
+        **({} if most_bytes is None else {"parser_class": internals.limited_parser(most_bytes)}),
     )
     greet_plainly = guard.wrap_plainly(_greet_plainly if instance is None else instance.greet_plainly)
     wires = Wires(url, name, greet_plainly, CONNECT_S, guard.tls)
@@ -360,17 +349,17 @@ def connect(
         slot = slot_of(url, payload_slot)
     else:
         slot = None
-    pool.connection_class = with_checked_writes(pool.connection_class)
+    pool.connection_class = internals.with_checked_writes(pool.connection_class)
     if url.server.startswith("rediss:"):
         is_pinned = bool(url.cert)
-        pool.connection_class = with_shared_tls(pool.connection_class, is_pinned=is_pinned)
-        wires.derive(partial(with_shared_tls_blocking, is_pinned=is_pinned))
+        pool.connection_class = internals.with_shared_tls(pool.connection_class, is_pinned=is_pinned)
+        wires.derive(partial(internals.with_shared_tls_blocking, is_pinned=is_pinned))
     if url.gateway:
         from anabranch.queue.tunnel.client import open_tunnel  # aiohttp is slow to import
 
         opening = partial(open_tunnel, url.gateway + url.route)
-        pool.connection_class = tunneled(pool.connection_class, opening)
-        wires.derive(lambda kind: tunneled_blocking(kind, opening))
+        pool.connection_class = internals.tunneled(pool.connection_class, opening)
+        wires.derive(lambda kind: internals.tunneled_blocking(kind, opening))
     if slot is not None:
         pool.connection_class = following(pool.connection_class, slot, guard.wrap(_greet))
         wires.derive(lambda kind: following_plainly(kind, slot))

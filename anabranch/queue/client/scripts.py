@@ -192,8 +192,7 @@ class FencedWriter:
     async def acquire(self, lease_s: float) -> LeaseHolder | None:
         """Try to become leader in a new epoch. Returns None on success, or else the current holder."""
         answer = await self._acquire(
-            keys=[self._keys.lease, self._keys.epoch, self._keys.state],
-            args=[self._owner, int(lease_s * 1000)],
+            keys=[self._keys.lease, self._keys.epoch, self._keys.state], args=[self._owner, int(lease_s * 1000)]
         )
         if answer[0] != b"leader":
             return LeaseHolder(answer[1].decode(), max(0, int(answer[2])) / 1000)

@@ -21,14 +21,7 @@ from redis.exceptions import RedisError
 from anabranch._util import compat
 from anabranch._util.loops import INLINE_BYTES, off_loop, run_all
 from anabranch.errors import BlobCorrupt, BlobMissing, CommandRefused, ServerError
-from anabranch.queue.client.connection import (
-    MIN_BULK_BYTES,
-    at_once,
-    at_slot,
-    extra_slots_of,
-    value_limit,
-    wires_of,
-)
+from anabranch.queue.client.connection import MIN_BULK_BYTES, at_once, at_slot, extra_slots_of, value_limit, wires_of
 from anabranch.queue.client.scripts import chunk_keys
 from anabranch.queue.payloads import wire
 from anabranch.queue.protocol.keys import blob_slot, payload_id

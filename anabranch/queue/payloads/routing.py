@@ -91,6 +91,5 @@ class Payloads:
         self._again_at = time.monotonic() + AGAIN_S
         self._well = False
         self._outages.note(
-            "payloads",
-            f"the payload server (--payloads) cannot be used: {reason}; using the main server meanwhile",
+            "payloads", f"the payload server (--payloads) cannot be used: {reason}; using the main server meanwhile"
         )

@@ -46,7 +46,7 @@ Fields of `state`, and their readers:
 | `write`, `epoch` | the fenced write | number of the last write; of the last epoch |
 | `broadcast` | members | number of the last entry of `broadcast` |
 | `head`, `fragment:<p>`, `own:<n>` | members | messages `Head`, `FragmentHead`, `Own` |
-| `picture` | `anabranch status` | status snapshot, at most a second old |
+| `picture` | `anabranch status` | status, at most a second old |
 | `server` | the next leader | run_id of the server instance that the leader writes to |
 | `core`, `member:<n>` | the next leader | the core's record |
 | `new:<field>` | readers of `picture`, `core` or `member:<n>` | later changes (`record_changes.py`) |

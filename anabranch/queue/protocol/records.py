@@ -204,7 +204,7 @@ def read_event(fields: Mapping[bytes, bytes]) -> dict[str, Any] | None:
 
 
 def read_status(data: bytes) -> dict[str, Any]:
-    """Decode the stored status snapshot. Raises `MalformedMessage` if it is damaged."""
+    """Decode the stored status. Raises `MalformedMessage` if it is damaged."""
     status = unpack(data)
     if not isinstance(status, dict) or not {"phase", "members", "departed"} <= status.keys():
         raise MalformedMessage("the stored status is damaged: the leader stores another within a second")

@@ -38,7 +38,7 @@ class ShardedState:
         self._make_own = make_own
         self._made: OptimizerState | None = None
         self._asking = threading.Lock()
-        self._copied: deque[StateShards] = deque()  # rank 0's shards of the current snapshot
+        self._copied: deque[StateShards] = deque()  # rank 0's shards of the current copy
         self._giving: threading.Thread | None = None  # on ranks other than 0
         store.asked = self._do
 
@@ -55,7 +55,7 @@ class ShardedState:
         """Gather the next fragment."""
         with self._asking:
             if copied is not self._copied:
-                raise StateUnusable("this snapshot was released")
+                raise StateUnusable("this copy was released")
             shares = [copied.popleft()]
             self._ask(more=True)
             shares += [self._ranks.receive(rank, self._store.beside) for rank in self._store.givers[1:]]
@@ -66,7 +66,7 @@ class ShardedState:
             self._ranks.send(more, rank, self._store.beside)
 
     def release(self) -> None:
-        """Discard the unsent part of a snapshot. All ranks call this when closing."""
+        """Discard the unsent part of a copy. All ranks call this when closing."""
         if self._giving is not None:
             self._giving.join()
         with self._asking:
@@ -149,7 +149,7 @@ class ShardedState:
 
     def _begin_to_give(self, copied: deque[StateShards]) -> None:
         if self._giving is not None:
-            self._giving.join()  # rank 0 has consumed or released the previous snapshot
+            self._giving.join()  # rank 0 has consumed or released the previous copy
         if self._ranks.rank in self._store.givers:
             # Use a daemon: rank 0 may never request the rest, and a training error must still end the process.
             self._giving = threading.Thread(target=self._give, args=(copied,), name="anabranch state", daemon=True)

@@ -3,7 +3,7 @@
 Each rank has a `TorchStore` for its shard and that shard's base. Rank 0's session calls a `ShardedStore`, whose
 commands the other ranks execute while they wait (`Ranks.meanwhile`). Only fragments in transit are assembled, on rank
 0's host. Large transfers overlap with training: new versions are scattered into preallocated buffers on arrival
-(`expect`), and Δ is gathered after the step boundary (`snapshot`, `quantize`).
+(`expect`), and Δ is gathered after the step boundary (`copy_delta`, `quantize`).
 
 If every rank has a `PackedStore`, each quantizes on its own device and keeps its share of an update for error
 feedback. The payloads have the same bits as those of an unsharded model.
@@ -50,7 +50,7 @@ class _RankCommand(IntEnum):
     REBASE = 6
     RECOVER = 7
     FORGET = 8  # reset non-finite optimizer state
-    SNAPSHOT = 9  # Δ, gathered in the background
+    COPY_DELTA = 9  # Δ, gathered in the background
     ASK = 10  # an optimizer state request
     QUANTIZE = 11  # Δ in int4, gathered in the background
     LOAD_PACKED = 12
@@ -202,9 +202,9 @@ class ShardedStore(PackedParameters):
     def delta(self, fragment: int) -> Float32:
         return self._gather(_RankCommand.DELTA, fragment)
 
-    def snapshot(self, fragment: int) -> ComingDelta:
+    def copy_delta(self, fragment: int) -> ComingDelta:
         with self._turn:
-            self._order(_RankCommand.SNAPSHOT, fragment)
+            self._order(_RankCommand.COPY_DELTA, fragment)
             mine: Float32 = self._do(_RankCommand.DELTA, fragment, [], 0.0)
         whole = self._gather_later(fragment, lambda: mine, "fp32")
         return ComingDelta(self.layout.fragments[fragment].size, lambda: whole().view(np.float32))
@@ -268,7 +268,12 @@ class ShardedStore(PackedParameters):
             yield
 
     def _order(
-        self, what: _RankCommand, fragment: int = 0, vectors: int = 0, alpha: float = 0.0, sent: _Prefetch = _Prefetch.NOW
+        self,
+        what: _RankCommand,
+        fragment: int = 0,
+        vectors: int = 0,
+        alpha: float = 0.0,
+        sent: _Prefetch = _Prefetch.NOW,
     ) -> None:
         order = torch.tensor([what, fragment, vectors, sent, alpha], dtype=torch.float64)
         self._ranks.together(lambda: dist.broadcast(order, self._ranks.first, group=self._ranks.group))
@@ -320,7 +325,9 @@ class ShardedStore(PackedParameters):
             mine = self._distribute(what, fragment, [version.data, *version.differences])
             return bool(self._do_packed(what, fragment, mine, self._details(applied, version.digest, version.since)))
 
-    def _distribute(self, what: _RankCommand, fragment: int, vectors: Sequence[_Vector], alpha: float = 0.0) -> list[Bytes]:
+    def _distribute(
+        self, what: _RankCommand, fragment: int, vectors: Sequence[_Vector], alpha: float = 0.0
+    ) -> list[Bytes]:
         """Send a command and the other ranks' shares of its vectors. Returns rank 0's shares."""
         sent = self._sent(fragment, vectors)
         self._order(what, fragment, len(vectors), alpha, sent)
@@ -382,7 +389,9 @@ class ShardedStore(PackedParameters):
         self._ranks.together(lambda: dist.all_reduce(torch.from_numpy(total), group=self._ranks.group))
         return total[rows]
 
-    def _do_packed(self, what: _RankCommand, fragment: int, shares: list[Bytes], details: _Details | None = None) -> Any:
+    def _do_packed(
+        self, what: _RankCommand, fragment: int, shares: list[Bytes], details: _Details | None = None
+    ) -> Any:
         """Rank 0 supplies the `details`."""
         store = self._own
         numbers, needed, digest, since = self._ranks.broadcast_object(details)
@@ -436,7 +445,7 @@ class ShardedStore(PackedParameters):
                     self._forget()
                 case _RankCommand.ASK:
                     self.asked(fragment)
-                case _RankCommand.SNAPSHOT if gives:
+                case _RankCommand.COPY_DELTA if gives:
                     self._give_later(self._do(_RankCommand.DELTA, fragment, [], 0.0))
                 case _RankCommand.DELTA | _RankCommand.INITIAL if gives:
                     self._send(_bytes(self._do(what, fragment, [], 0.0)), 0)

@@ -245,7 +245,9 @@ class Incarnation:
                 await self._catch_up()
             case messages.Refused() if message.nonce == self.nonce:
                 raise await refusal(self._connection, self._layout, message)
-            case messages.Closed() if self.number in message.incarnations and self._stage is _MembershipStage.PARTICIPATING:
+            case messages.Closed() if (
+                self.number in message.incarnations and self._stage is _MembershipStage.PARTICIPATING
+            ):
                 raise IncarnationEnded(message.reason)
             case messages.Pause() | messages.Resume():
                 lasting.paused = isinstance(message, messages.Pause)

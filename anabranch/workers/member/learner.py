@@ -56,9 +56,9 @@ class Learner:
     this worker. For each downloaded version, it calls `expect` and then `offer`.
 
     The training thread does that work in `boundary`, between two steps. It adopts the queued versions, answers the
-    queued calls, and takes snapshots for the calls that it expects. When it leaves, it calls `farewell`.
+    queued calls, and prepares updates for the calls that it expects. When it leaves, it calls `farewell`.
 
-    The snapshots help a worker with long steps, which would otherwise answer late and lose the work done meanwhile:
+    Prepared updates help a worker with long steps, which would otherwise answer late and lose its work meanwhile:
     `call` answers from one at once, in the I/O thread.
 
     A worker in push mode (`distant`) has a link slower than the rounds and is not called. Whenever its link is idle,
@@ -90,7 +90,7 @@ class Learner:
         self._versions: dict[int, NewVersion] = {}  # newest per fragment
         self._adopting: dict[int, NewVersion] = {}  # versions that the current boundary is applying
         self._digests: dict[int, bytes] = {}
-        self._snapshots: dict[int, _PreparedUpdate] = {}
+        self._prepared: dict[int, _PreparedUpdate] = {}
         self._sent: dict[int, dict[int, EncodedDelta]] = {}  # by fragment and tokens, on its base: for `keeps` only
         self._pushes: dict[int, list[EncodedDelta]] = {}  # by fragment, while their work is in the parameters
         self._is_uplink_idle = True  # the uplink is idle
@@ -121,7 +121,7 @@ class Learner:
                 self._timeline = timeline
                 self._calls.clear()
                 self._versions.clear()
-                self._snapshots.clear()
+                self._prepared.clear()
 
     def holds(self, fragment: int, version: int, digest: bytes) -> bool:
         """Whether the fragment's base has exactly these bits."""
@@ -142,12 +142,12 @@ class Learner:
             return self._forecast.spacing_s
 
     def call(self, call: messages.Call) -> Outgoing | None:
-        """Answer a call at once from a snapshot, or leave it for the next step boundary (None)."""
+        """Answer a call at once from a prepared update, or leave it for the next step boundary (None)."""
         with self._lock:
-            snapshot = self._snapshots.pop(call.fragment, None)
+            prepared = self._prepared.pop(call.fragment, None)
             loss = self._loss
-        if snapshot is not None and snapshot.work.base == call.base and self._record_sent(call.fragment, snapshot):
-            return self._outgoing(call.fragment, call.round, snapshot, loss)
+        if prepared is not None and prepared.work.base == call.base and self._record_sent(call.fragment, prepared):
+            return self._outgoing(call.fragment, call.round, prepared, loss)
         with self._lock:
             self._calls.append(call)
         return None
@@ -227,7 +227,7 @@ class Learner:
     def awaited(self) -> list[int]:
         """List the fragments with a new version that is queued, or is likely to arrive before the next boundary."""
         with self._lock:
-            known = {*self._versions, *self._snapshots, *self._pushes}
+            known = {*self._versions, *self._prepared, *self._pushes}
         return [
             fragment
             for fragment in range(len(self.ledger))
@@ -237,7 +237,7 @@ class Learner:
     def boundary(
         self, loss: float | None, send: Callable[[Outgoing | DeclinedCall], None], step_s: float = 0.0
     ) -> list[int]:
-        """Adopt new versions, answer calls, and snapshot fragments due within `step_s`. Returns those changed."""
+        """Adopt new versions, answer calls, and prepare those due within `step_s`. Returns those changed."""
         with self._lock:
             calls = list(self._calls)
             versions = list(self._versions.values())
@@ -256,7 +256,7 @@ class Learner:
             answer = self._answer(call, loss)
             if answer is not None:
                 send(answer)
-        self._snapshot_due_fragments(step_s, missed=bool(calls))
+        self._prepare_due_fragments(step_s, missed=bool(calls))
         return adopted
 
     def _send_pushes(self, arrived: Collection[int], send: Callable[[Outgoing], None], step_s: float) -> None:
@@ -398,14 +398,14 @@ class Learner:
             return tokens, []
         return tokens, [encoded]
 
-    def _record_sent(self, fragment: int, snapshot: _PreparedUpdate) -> bool:
+    def _record_sent(self, fragment: int, prepared: _PreparedUpdate) -> bool:
         """Record a contribution as sent. Returns False if it is obsolete."""
-        if not self.ledger.send(fragment, snapshot.work):
+        if not self.ledger.send(fragment, prepared.work):
             return False
         if self._adoption.keeps:
             with self._lock:
                 sent = self._sent.setdefault(fragment, {})
-                sent[snapshot.work.tokens] = snapshot.encoded
+                sent[prepared.work.tokens] = prepared.encoded
                 if len(sent) > ANSWERS_KEPT:
                     del sent[min(sent)]
         return True
@@ -422,10 +422,10 @@ class Learner:
             return DeclinedCall(call, "its parameters were not finite, and its last contribution has no outcome yet")
         if self.ledger.tokens_since_base(call.fragment) == 0:
             return DeclinedCall(call, "no tokens since the fragment was adopted")
-        snapshot = self._take_snapshot(call.fragment)
-        if not self._record_sent(call.fragment, snapshot):
+        prepared = self._prepare_update(call.fragment)
+        if not self._record_sent(call.fragment, prepared):
             return None  # an earlier contribution on this base was merged meanwhile
-        return self._outgoing(call.fragment, call.round, snapshot, loss)
+        return self._outgoing(call.fragment, call.round, prepared, loss)
 
     def farewell(self) -> Iterator[Outgoing]:
         """Lazily yield a last contribution for each fragment that has tokens and nothing in flight."""
@@ -444,39 +444,39 @@ class Learner:
             return self._push(fragment)
         if not self._has_unsent_answer(fragment):
             return None
-        snapshot = self._take_snapshot(fragment)
-        if not self._record_sent(fragment, snapshot):
+        prepared = self._prepare_update(fragment)
+        if not self._record_sent(fragment, prepared):
             return None
-        return self._outgoing(fragment, 0, snapshot, self._loss)
+        return self._outgoing(fragment, 0, prepared, self._loss)
 
-    def _outgoing(self, fragment: int, round_number: int, snapshot: _PreparedUpdate, loss: float | None) -> Outgoing:
+    def _outgoing(self, fragment: int, round_number: int, prepared: _PreparedUpdate, loss: float | None) -> Outgoing:
         shape = self._shape(fragment)
         return Outgoing(
             fragment,
             round_number,
             self.timeline,
-            snapshot.base_digest,
-            snapshot.work,
+            prepared.base_digest,
+            prepared.work,
             loss,
-            snapshot.encoded,
+            prepared.encoded,
             needed_again=self._adoption.keeps,
             exact_weights=shape.weights - shape.rounded,
         )
 
-    def _take_snapshot(self, fragment: int) -> _PreparedUpdate:
+    def _prepare_update(self, fragment: int) -> _PreparedUpdate:
         if self.packed is not None:
             encoded = self.packed.quantize(fragment)
         else:
-            encoded = EncodedDelta(self._codec, self.store.snapshot(fragment), self._shape(fragment).exact)
-        snapshot = _PreparedUpdate(self.ledger.snapshot(fragment), self._digests[fragment], encoded)
-        self.note("copied", fragment, snapshot.base_digest, snapshot.work.tokens)
-        return snapshot
+            encoded = EncodedDelta(self._codec, self.store.copy_delta(fragment), self._shape(fragment).exact)
+        prepared = _PreparedUpdate(self.ledger.unmerged_work(fragment), self._digests[fragment], encoded)
+        self.note("copied", fragment, prepared.base_digest, prepared.work.tokens)
+        return prepared
 
-    def _is_current(self, fragment: int, snapshot: _PreparedUpdate) -> bool:
-        return (snapshot.work, snapshot.base_digest) == (self.ledger.snapshot(fragment), self._digests[fragment])
+    def _is_current(self, fragment: int, prepared: _PreparedUpdate) -> bool:
+        return (prepared.work, prepared.base_digest) == (self.ledger.unmerged_work(fragment), self._digests[fragment])
 
-    def _snapshot_due_fragments(self, step_s: float, *, missed: bool) -> None:
-        """Take snapshots for the calls expected within `step_s`. `missed` is true if a call has found none."""
+    def _prepare_due_fragments(self, step_s: float, *, missed: bool) -> None:
+        """Prepare updates for the calls expected within `step_s`. `missed` is true if a call has found none."""
         ledger = self.ledger
         with self._lock:
             self._forecast.boundary(missed=missed)
@@ -484,18 +484,18 @@ class Learner:
                 due = []
             else:
                 due = self._forecast.due(step_s, len(ledger), is_awaited=self.is_awaited)
-            # An idle worker passes many boundaries without a step, and its snapshots stay valid.
-            self._snapshots = {
-                fragment: snapshot
-                for fragment, snapshot in self._snapshots.items()
-                if fragment in due and self._is_current(fragment, snapshot)
+            # An idle worker passes many boundaries without a step, and its prepared updates stay valid.
+            self._prepared = {
+                fragment: prepared
+                for fragment, prepared in self._prepared.items()
+                if fragment in due and self._is_current(fragment, prepared)
             }
-            due = [fragment for fragment in due if fragment not in self._snapshots]
+            due = [fragment for fragment in due if fragment not in self._prepared]
         for fragment in due:
             if self._has_unsent_answer(fragment):
-                snapshot = self._take_snapshot(fragment)
+                prepared = self._prepare_update(fragment)
                 with self._lock:
-                    self._snapshots[fragment] = snapshot
+                    self._prepared[fragment] = prepared
 
     def _has_unsent_answer(self, fragment: int) -> bool:
         """Whether the fragment has a base and work on it, of which nothing was sent yet."""

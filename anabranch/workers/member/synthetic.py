@@ -44,7 +44,7 @@ class NumpyStore:
         delta: Float32 = self.base[fragment] - self.theta[fragment]
         return delta
 
-    def snapshot(self, fragment: int) -> Float32:
+    def copy_delta(self, fragment: int) -> Float32:
         return self.delta(fragment)
 
     def prefer_global_buffers(self, fragment: int) -> None:

@@ -49,7 +49,7 @@ StateShards = dict[str, StateShard]
 
 
 def copy_state(model: torch.nn.Module, optimizer: torch.optim.Optimizer | None) -> StateShards:
-    """Snapshot the local state at a step boundary. Raises `StateUnusable` if there is none."""
+    """Copy the local state at a step boundary. Raises `StateUnusable` if there is none."""
     optimizer = _required(optimizer)
     copied: StateShards = {}
     for name, parameter in trainable(model):
@@ -126,7 +126,7 @@ class OptimizerState:
         return (pack([copied.popleft()]) for _ in range(len(copied)))
 
     def shares(self) -> deque[StateShards]:
-        """Snapshot the local state, split by fragment."""
+        """Copy the local state, split by fragment."""
         copied = copy_state(self._model, self._optimizer)
         return deque({path: copied[path] for path in copied if parameter_of(path) in of} for of in self._fragments)
 
@@ -226,9 +226,7 @@ def exchange(
 
 
 def reset_non_finite(
-    optimizers: Optimizers,
-    copies: frozenset[str],
-    agree: Callable[[list[bool]], list[bool]] = list,
+    optimizers: Optimizers, copies: frozenset[str], agree: Callable[[list[bool]], list[bool]] = list
 ) -> int:
     """Reset non-finite optimizer state, which would corrupt every later step, and return the number of parameters
     affected. `agree` combines per-parameter flags across ranks."""

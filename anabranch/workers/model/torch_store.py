@@ -194,7 +194,7 @@ class TorchStore:
             else:  # A float64 parameter is rounded once, after the subtraction.
                 result[start:stop] = base - live
 
-    def snapshot(self, fragment: int) -> Float32:
+    def copy_delta(self, fragment: int) -> Float32:
         return self.delta(fragment)
 
     def pushing(self, fragment: int) -> None:

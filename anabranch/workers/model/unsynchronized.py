@@ -91,9 +91,7 @@ class Watch:
             f"change values in place (parameter.copy_), or {_ADVICE}",
         )
         self._warn(
-            "no longer in the model, but still synchronized",
-            [n for n in self._known if n not in there],
-            _ADVICE,
+            "no longer in the model, but still synchronized", [n for n in self._known if n not in there], _ADVICE
         )
         self._warn(
             "of another dtype than when the session joined: they are still synchronized, and half precision rounds",

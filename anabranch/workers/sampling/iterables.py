@@ -67,8 +67,8 @@ class Batches(IterableDataset[Any]):
             raise UsageError(f"the training data is a {name}, which counting its batches has used up: {_REMEDY}")
         if kept is not None:
             # Several workers may pass over the data more often than the script does.
-            replays = (map(pickle.loads, kept) for _ in (count() if self.is_single_pass else range(1)))
-            self._passes = chain(replays, self._passes)
+            repeats = (map(pickle.loads, kept) for _ in (count() if self.is_single_pass else range(1)))
+            self._passes = chain(repeats, self._passes)
         self._passes = (_of_size(batches, size, name) for batches in self._passes)
         return size
 

@@ -31,7 +31,7 @@ def set_epoch(sampler: Any, epoch: int) -> None:
 
 
 class SamplerState:
-    """A restorable snapshot of a sampler's attributes and containers, without its dataset."""
+    """A restorable copy of a sampler's attributes and containers, without its dataset."""
 
     def __init__(self, sampler: Any, dataset: object) -> None:
         self._sampler = sampler

@@ -209,10 +209,10 @@ class HFTask:
             # Recent transformers have renamed the method.
             enable = getattr(model, "activation_checkpointing_enable", None) or model.gradient_checkpointing_enable
             if device.type == "mps":
-                replay = {"context_fn": _replay_mps_rng}
+                options = {"context_fn": _repeat_mps_draws}
             else:
-                replay = {}
-            enable({"use_reentrant": False, **replay})
+                options = {}
+            enable({"use_reentrant": False, **options})
         return enabled
 
     @cached_property
@@ -481,7 +481,7 @@ def checksum_of(folder: Path) -> str:
     return digest.hexdigest()[:16]
 
 
-def _replay_mps_rng() -> tuple[AbstractContextManager[None], AbstractContextManager[None]]:
+def _repeat_mps_draws() -> tuple[AbstractContextManager[None], AbstractContextManager[None]]:
     """Return contexts for a checkpointed forward pass and its recomputation that give both the same dropout masks.
     Torch does this only for the generators of other devices."""
     return nullcontext(), _mps_rng_at(torch.mps.get_rng_state())

@@ -1,4 +1,4 @@
-"""Measure unchanged loops alone and on two, four and eight workers, and write their table in benchmarks/quality/README.md.
+"""Measure unchanged loops alone and on two, four and eight workers, and write their table in ../README.md.
 
 python -m benchmarks.quality.loops
 python -m benchmarks.quality.loops --only sgd prodigy

@@ -46,7 +46,7 @@ class Worker:
         self._ledger.step(1)
         if is_called:
             for fragment in range(FRAGMENTS):
-                self._ledger.send(fragment, self._ledger.snapshot(fragment))
+                self._ledger.send(fragment, self._ledger.unmerged_work(fragment))
         began = self._now
         is_merged = self._wait.wait(use, saving_s)
         return is_merged, round(self._now - began)

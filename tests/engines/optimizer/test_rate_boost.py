@@ -49,14 +49,14 @@ def test_an_update_has_the_mean_boost_of_its_own_steps():
     for boost in (1.0, 1.0, 2.0):
         ledger.boost(boost)
         ledger.step(1)
-    ledger.send(0, ledger.snapshot(0))
+    ledger.send(0, ledger.unmerged_work(0))
     ledger.record_outcome(Verdict(incarnation=1, fragment=0, base=0, applied=True, tokens=3))
     for boost in (2.0, 1.5):
         ledger.boost(boost)
         ledger.step(1)
     ledger.adopt(0, 1, keep=True)
     ledger.boost(1.1)  # of a step that has only begun
-    assert (ledger.snapshot(0).boost, ledger.take_push(1).boost) == (1.75, 1.5)
+    assert (ledger.unmerged_work(0).boost, ledger.take_push(1).boost) == (1.75, 1.5)
 
 
 @pytest.mark.parametrize("codec", ["int4", "int8", "bf16", "fp16", "fp32"])

@@ -149,7 +149,7 @@ def test_a_home_folder_is_no_project(root, monkeypatch):
 def test_the_snapshot_has_the_code_but_no_large_data(root, tmp_path):
     write(root, "large.bin", text="x" * (project.MAX_COPIED_FILE_BYTES + 1))
     found = file_choice.choose(root, ["python"])
-    found.take_snapshot(root, tmp_path / "snapshot")
+    found.copy_code(root, tmp_path / "snapshot")
     assert found.copied == USUAL
     write(root, "large.bin", "train.py", text="edited")
     assert (tmp_path / "snapshot/train.py").read_text() == "x"
@@ -223,7 +223,7 @@ def test_tracked_files_are_sent_but_not_tracked_keys(repository):
 def test_a_script_can_read_its_commit_and_gets_history_only_on_request(repository, tmp_path, has_history):
     found = file_choice.choose(repository, ["python"])
     before = found.defining_files()
-    found.take_snapshot(repository, copy := tmp_path / "copy")
+    found.copy_code(repository, copy := tmp_path / "copy")
     found.add_repository(repository, copy, has_history=has_history)
     assert found.defining_files() == before
     for question in (["rev-parse", "--short", "HEAD"], ["branch", "--show-current"], ["log", "-1", "--format=%s"]):

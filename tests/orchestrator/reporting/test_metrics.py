@@ -14,7 +14,7 @@ from anabranch.orchestrator.reporting import metrics as module
 from anabranch.orchestrator.reporting.history import RunHistory
 from anabranch.orchestrator.reporting.metrics import MAX_MEMBERS, PREFIX, Metrics
 from anabranch.queue.protocol import messages
-from anabranch.workers.member.metrics import _Worker
+from anabranch.workers.member.metrics import _WorkerMetricsCollector
 from tests.support.core.bench import Bench, make_spec
 from tests.support.core.metrics import scraped
 
@@ -165,7 +165,7 @@ def test_the_docs_list_each_metric_with_its_labels(bench: Bench) -> None:
     rows = re.findall(r"^\| `(\w+)` \| (\w+) \| (.*?) \| (.+) \|$", DOCS.read_text(), re.MULTILINE)
     metrics = Metrics()
     metrics._shown = shown(bench)
-    families = [*metrics.registry.collect(), *_Worker(dict).collect()]
+    families = [*metrics.registry.collect(), *_WorkerMetricsCollector(dict).collect()]
     told = {name: (kind, re.findall(r"`(\w+)`", labels), help_) for name, kind, labels, help_ in rows}
     for family in families:
         name = family.name + ("_total" if family.type == "counter" else "")

@@ -28,7 +28,7 @@ from anabranch.merge.fragments import Layout
 from anabranch.model import unflatten
 from anabranch.orchestrator.core.events import Event, Saved
 from anabranch.orchestrator.storage.checkpoint_schedule import NO_LOCATION, CheckpointSchedule
-from anabranch.orchestrator.storage.checkpoints import Checkpoints, RunSnapshot, take_snapshot
+from anabranch.orchestrator.storage.checkpoints import Checkpoints, RunCopy, copy_run
 from anabranch.orchestrator.web.answers import current_status
 from anabranch.queue.client.streams import send_command
 from anabranch.spec import parse_spec
@@ -135,7 +135,7 @@ async def test_nothing_new_is_not_written_again(where: str) -> None:
 async def test_a_changed_setting_is_written_though_nothing_was_merged(tmp_path: Path) -> None:
     for quorum in (1, 2):
         changed = state(1, SPEC.changed("rounds.quorum", quorum))
-        await Checkpoints(tmp_path, 3).write(take_snapshot(changed, LAYOUT, versions(1)))
+        await Checkpoints(tmp_path, 3).write(copy_run(changed, LAYOUT, versions(1)))
     assert read_checkpoint(tmp_path).manifest["spec"]["rounds"]["quorum"] == 2
 
 
@@ -304,13 +304,13 @@ def writing_with(write: Any) -> Checkpoints:
 
 
 async def test_a_slow_place_does_not_pile_up_models() -> None:
-    taken, done, tasks = list[RunSnapshot](), asyncio.Event(), list[asyncio.Task[None]]()
+    taken, done, tasks = list[RunCopy](), asyncio.Event(), list[asyncio.Task[None]]()
 
-    def take() -> RunSnapshot:
+    def take() -> RunCopy:
         taken.append(snapshot(1))
         return taken[-1]
 
-    async def write(moment: RunSnapshot) -> str:
+    async def write(moment: RunCopy) -> str:
         await done.wait()
         return "there"
 
@@ -335,7 +335,7 @@ async def test_whoever_asked_is_told_why_there_is_no_checkpoint(
 ) -> None:
     """Where one was due, and nobody asked, only trouble is said."""
 
-    async def write(moment: RunSnapshot) -> str:
+    async def write(moment: RunCopy) -> str:
         raise CommandRefused("no right") if missing == "right" else OSError("no room")
 
     why = {"model": "there is no model yet", "place": NO_LOCATION}.get(missing, f"no {missing}")

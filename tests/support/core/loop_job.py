@@ -4,13 +4,7 @@ from anabranch.orchestrator.core.instructions import Merge
 from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.core.rounds import job_share
 from anabranch.orchestrator.core.status.view import view
-from anabranch.queue.protocol.messages import (
-    ANY_DATASET,
-    Capacity,
-    JobRecipe,
-    RangeRequest,
-    ScriptPace,
-)
+from anabranch.queue.protocol.messages import ANY_DATASET, Capacity, JobRecipe, RangeRequest, ScriptPace
 from tests.support.core.bench import Bench, make_spec, only
 
 BATCH = 64

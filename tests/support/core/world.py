@@ -464,7 +464,7 @@ class World:
         self.say(life.name, msg.Decline.model_validate(said))
 
     def _contribute(self, life: Life, fragment: int, round_: int) -> None:
-        snapshot = life.books.snapshot(fragment)
+        snapshot = life.books.unmerged_work(fragment)
         if life.books.send(fragment, snapshot):
             said = self._contribution(life, fragment, snapshot.base, round_, snapshot.tokens)
             self._send(life, said.model_copy(update={"steps": snapshot.steps, "figures": snapshot.figures}))

@@ -159,6 +159,6 @@ def count_transfers(url, rank, *, packed):
                     (update := store.quantize(index)).data()
                     store.rebase_packed(index, version, [update])
                 else:
-                    store.rebase(index, theta, store.snapshot(index).wait())
+                    store.rebase(index, theta, store.copy_delta(index).wait())
     size = sum(local(parameter).numel() for parameter in model.parameters())
     return {"to host": standin.backend.to_host / size, "to device": standin.backend.to_device / size}

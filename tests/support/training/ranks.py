@@ -374,7 +374,7 @@ def adopt_shares(url: str, rank: int, *, replicas: int) -> Result:
             store.over(TorchStore(model, layout), layout)
     both("load", "vector")
     for what, arguments in (
-        ("delta", ()), ("rebase", ("vector", "vector")), ("snapshot", ()), ("load", ("vector",)),
+        ("delta", ()), ("rebase", ("vector", "vector")), ("copy_delta", ()), ("load", ("vector",)),
         ("rebase", ("vector", "vector")), ("rebase", ("vector", None)), ("blend", ("vector", 0.3)), ("recover", ()),
     ):  # fmt: skip
         train()

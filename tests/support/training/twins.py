@@ -84,7 +84,7 @@ class Worker:
             self.learner.call(Call(round=1, fragment=0, timeline="", base=self.version, called=[1]))
         [sent] = self.boundary()
         self.seen.append(bytes(sent.encoded.data()))
-        work = {"base": sent.snapshot.base, "tokens": sent.snapshot.tokens, "parcel": sent.snapshot.push}
+        work = {"base": sent.work.base, "tokens": sent.work.tokens, "parcel": sent.work.push}
         self.learner.ledger.record_outcome(Verdict(incarnation=1, fragment=0, applied=True, **work))
 
     def boundary(self):

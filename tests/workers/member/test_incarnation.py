@@ -119,7 +119,7 @@ async def test_no_heartbeat_reports_a_new_timeline_before_its_outcomes_are_settl
     life, ledger = bench.life, bench.life.ledger
     ledger.adopt(0, 2)
     ledger.step(4)
-    ledger.send(0, ledger.snapshot(0))
+    ledger.send(0, ledger.unmerged_work(0))
 
     async def snapshot():
         merged = messages.Verdict(incarnation=US, fragment=0, base=2, applied=True, tokens=4)

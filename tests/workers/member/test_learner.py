@@ -90,7 +90,7 @@ def test_a_call_is_answered_at_the_next_boundary_with_base_minus_theta(bench: Be
     [answer] = bench.sent
     assert isinstance(answer, Outgoing)
     np.testing.assert_array_equal(values(answer), np.full(3, 0.25, np.float32))
-    assert (answer.snapshot.base, answer.snapshot.tokens, answer.snapshot.steps) == (0, 10, 1)
+    assert (answer.work.base, answer.work.tokens, answer.work.steps) == (0, 10, 1)
     assert answer.base_digest == bytes(32)
     assert answer.loss == 1.5
     assert answer.encoded.codec == "fp32"
@@ -283,7 +283,7 @@ def test_a_slow_worker_answers_at_once_from_a_copy(bench: Bench) -> None:
     answer = bench.receive(1.0, call())
     assert answer is not None
     np.testing.assert_array_equal(values(answer), np.full(3, 0.25, np.float32))
-    assert answer.snapshot.tokens == 10, "what trained after the copy is not claimed"
+    assert answer.work.tokens == 10, "what trained after the copy is not claimed"
     assert answer.loss == 1.5
     assert not bench.ledger.has_outcome(0, 0)
 
@@ -403,7 +403,7 @@ def test_leaving_it_sends_what_was_trained_and_has_no_outcome_to_wait_for() -> N
     bench.learner.call(call())
     bench.offer(1, 2)
     bench.boundary()
-    assert [(item.fragment, item.snapshot.tokens) for item in bench.learner.farewell()] == [(1, 10)]
+    assert [(item.fragment, item.work.tokens) for item in bench.learner.farewell()] == [(1, 10)]
 
 
 # --- what a new timeline has of ours ----------------------------------------------------------------------
@@ -772,7 +772,7 @@ def distant():
 
 
 def outcome(bench, parcel, fragment=0, *, applied=True):
-    tokens = next(item.snapshot.tokens for item in bench.sent if item.snapshot.push == parcel)
+    tokens = next(item.work.tokens for item in bench.sent if item.work.push == parcel)
     verdict = {"incarnation": 1, "fragment": fragment, "base": 0, "applied": applied, "tokens": tokens}
     bench.ledger.record_outcome(Verdict(**verdict, parcel=parcel))
 
@@ -781,11 +781,11 @@ def test_a_distant_worker_sends_one_parcel_after_the_other_whenever_its_network_
     for _ in range(3):
         distant.train()
         distant.boundary()
-    assert [(item.fragment, item.snapshot.tokens) for item in distant.sent] == [(0, 10)]
+    assert [(item.fragment, item.work.tokens) for item in distant.sent] == [(0, 10)]
     distant.learner.network_free(None)
     distant.train()
     distant.boundary()
-    assert [(item.fragment, item.snapshot.tokens) for item in distant.sent] == [(0, 10), (1, 40)]
+    assert [(item.fragment, item.work.tokens) for item in distant.sent] == [(0, 10), (1, 40)]
     distant.learner.network_free(None)
     distant.boundary()
     assert len(distant.sent) == 2, "both are on their way"
@@ -804,7 +804,7 @@ def test_a_parcel_has_only_work_that_no_earlier_one_had(distant):
     distant.learner.network_free(None)
     distant.boundary()
     np.testing.assert_array_equal(values(distant.sent[2]), np.full(3, 0.5, np.float32))
-    assert [(s.snapshot.push, s.snapshot.tokens, s.snapshot.steps) for s in distant.sent[::2]] == [
+    assert [(s.work.push, s.work.tokens, s.work.steps) for s in distant.sent[::2]] == [
         (1, 10, 1),
         (2, 10, 1),
     ]
@@ -856,14 +856,14 @@ def test_who_is_called_again_declines_while_a_parcel_is_on_its_way(distant):
     distant.train()
     distant.learner.call(call(base=1, number=2))
     distant.boundary()
-    assert (distant.sent[-1].snapshot.push, distant.sent[-1].round) == (0, 2)
+    assert (distant.sent[-1].work.push, distant.sent[-1].round) == (0, 2)
 
 
 def test_leaving_it_sends_what_no_parcel_has(distant):
     distant.train()
     distant.boundary()
     distant.train()
-    assert [(item.fragment, item.snapshot.tokens) for item in distant.learner.farewell()] == [(1, 20)]
+    assert [(item.fragment, item.work.tokens) for item in distant.learner.farewell()] == [(1, 20)]
     [first, second] = distant.ledger.farewell()
     assert (first.discarded, first.pending) == (10, 10), "one at a time: the second step has no parcel"
     assert (second.discarded, second.pending) == (0, 20)

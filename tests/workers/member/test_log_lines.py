@@ -73,7 +73,7 @@ def test_how_training_goes_in_one_line(clock: Clock) -> None:
         ledger.adopt(fragment, 0)
     for _ in range(10):
         ledger.step(100)
-    assert ledger.send(0, ledger.snapshot(0))
+    assert ledger.send(0, ledger.unmerged_work(0))
     ledger.record_outcome(Verdict(incarnation=1, fragment=0, base=0, applied=True, tokens=1000))
     ledger.record_outcome(Verdict(incarnation=1, fragment=0, base=0, applied=True, tokens=1000))  # told again
     clock.now += 10.0

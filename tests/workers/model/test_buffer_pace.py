@@ -72,12 +72,12 @@ def train(roles, kind, momentum, delay):
                 worker.learner.call(Call(round=number + 1, fragment=0, timeline="t", base=number, called=[1]))
             for sent in worker.boundary():
                 parts.append(sent)
-                work = sent.snapshot
+                work = sent.work
                 fields = {"fragment": 0, "base": work.base, "tokens": work.tokens, "parcel": work.push}
                 worker.learner.ledger.record_outcome(Verdict.model_construct(applied=True, **fields))
         for group in [parts] if "answers" in roles else [[part] for part in parts]:
             deltas, weights = [part.encoded.as_sent() for part in group], [1.0] * len(group)
-            bases = [part.snapshot.base if part.snapshot.push else None for part in group]
+            bases = [part.work.base if part.work.push else None for part in group]
             for at, delta in history.restate(layout.fragments[0], number, theta, deltas, weights, bases).items():
                 deltas[at] = delta
             theta, number = merger_for(SPEC).advance(layout.fragments[0], theta, None, deltas, weights)[0], number + 1

@@ -65,7 +65,7 @@ class Worker:
         sent = []
         self.learner.call(Call(round=base + 1, fragment=0, timeline="t", base=base, called=[1]))
         self.learner.boundary(None, sent.append)
-        fields = {"fragment": 0, "base": base, "tokens": sent[0].snapshot.tokens, "parcel": 0}
+        fields = {"fragment": 0, "base": base, "tokens": sent[0].work.tokens, "parcel": 0}
         self.learner.ledger.record_outcome(Verdict.model_construct(applied=True, **fields))
         return sent[0].encoded.as_sent()
 

@@ -97,7 +97,7 @@ class EvaluationDivider:
         return not is_overdue and not self._controls.stopped()
 
     def expect(self, seconds: float) -> float:
-        """Return the time that a division would save. Until that is measured, the evaluation takes these `seconds`."""
+        """Return the time that a division would save. `seconds` is a guess at the evaluation's time."""
         if not (self._is_enabled and self._can_divide):
             return 0.0
         self._expected_s = self._divisible_s if self._costs is not None else self._undivided_s or seconds

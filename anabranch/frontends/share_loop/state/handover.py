@@ -49,7 +49,7 @@ class Handover:
 
     Attributes:
         gap: The most steps in a row that a moving holder may miss.
-        recorded: The step of the last point that this worker has passed or replayed.
+        recorded: The step of the last point that this worker has passed or applied.
     """
 
     def __init__(
@@ -92,7 +92,7 @@ class Handover:
             entry.missed = max(entry.missed, stop - first)
 
     def missed(self, holders: Iterable[Any], step: int) -> None:
-        """All ranks call this with the kept holders of a record that they replay, and whether each accumulates."""
+        """All ranks call this with the kept holders of a record that they apply, and whether each accumulates."""
         for path, accumulates in holders:
             self._is_waiting = True
             entry = self._entries.setdefault(self._revealed(path), VariableEntry())

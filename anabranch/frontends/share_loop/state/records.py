@@ -1,4 +1,4 @@
-"""The records that a worker leaves after each epoch and marked step, and that others replay instead of passing there.
+"""The records that a worker leaves after each epoch and marked step, and that others apply instead of passing there.
 
 A record is a list of the scheduler calls, the `state` dictionary, and a compressed description of all other effects.
 Records of earlier releases have only the first two.
@@ -45,7 +45,7 @@ class StepRecords:
     """Records how a script's state changes at each *point* of its loop, for the workers that skip that point.
 
     A point is an epoch, a step that `every` marks, or a step at a regular interval. A worker that passes a point
-    calls `record` after it. One that is behind the job asks `can_skip`, and then calls `replay`, or `pass_late` if
+    calls `record` after it. One that is behind the job asks `can_skip`, and then calls `apply`, or `pass_late` if
     its own script must run there after all.
     """
 
@@ -72,10 +72,10 @@ class StepRecords:
         self.handover = Handover(worker, inventory, variables, references, setup.steps)
         self._references = references
         self._warned = set[str]()
-        self._taken: dict[str, None] = {}  # the variables that replays have set since the last message
+        self._taken: dict[str, None] = {}  # the variables that records have set since the last message
         self._late: set[str] = set()  # the points that this worker is passing with later weights
         self._passes = 0  # through steps, since the values were noted
-        self._has_replayed = False
+        self._has_applied = False
         self._has_stepped = False  # in ordinary steps, since the last look
 
     def begin(self) -> int:
@@ -158,7 +158,7 @@ class StepRecords:
             self._late.remove(point)
             self.files.is_late = bool(self._late)
             self.handover.install_pending()
-            self._note_replays()
+            self._note_applied()
         elif not self._worker.handles_a_signal:  # The script's flag for that signal must not stop another worker.
             self._worker.propose(f"passed {point}", self._packed_record(calls, effects, declared))
 
@@ -213,7 +213,7 @@ class StepRecords:
         self._late.add(point)
         self.files.is_late = True
 
-    def replay(self, point: str, step: int, stop: int) -> None:
+    def apply(self, point: str, step: int, stop: int) -> None:
         """The point's scheduler calls come after `step` steps, and its end after `stop`."""
         record = self._worker.known(f"passed {point}")
         if record is not None:
@@ -226,10 +226,10 @@ class StepRecords:
 
     def _apply(self, record: list[Any], step: int) -> None:
         effects = _effects(record)
-        self._schedules.replay(record[0])
+        self._schedules.repeat_calls(record[0])
         if step < self._setup.steps:
             self._schedules.catch_up(step)
-        self._has_replayed = True
+        self._has_applied = True
         found = self._variables.find()
         changes = list(filter(None, map(self._references.revealed_change, effects.get("values", []))))
         self._taken |= dict.fromkeys(map(_variable, self._values.apply(found, changes)))
@@ -248,12 +248,12 @@ class StepRecords:
         """Call this before the script continues."""
         if not self._late:  # Otherwise the script may have yet to create the objects for what arrives.
             self.handover.receive()
-        self._note_replays()
+        self._note_applied()
 
-    def _note_replays(self) -> None:
-        if self._has_replayed:
+    def _note_applied(self) -> None:
+        if self._has_applied:
             self._values.note(self._variables.find())
-            self._has_replayed = False
+            self._has_applied = False
             self._passes = 0
             self._layout = self._settings.layout()
         names = [name for name in self._taken if name != "_"]

@@ -110,7 +110,7 @@ class LoopVariables:
                 search.start(("inner", name), value)
             inner_frame = inner_frame.f_back
         for owner in frames.values():
-            _drop_snapshot(owner)
+            _drop_copied_locals(owner)
         return search.found
 
     def assign(self, found: Found, path: Path, value: Any) -> bool:
@@ -124,7 +124,7 @@ class LoopVariables:
             if key not in (*frame.f_code.co_varnames, *frame.f_code.co_cellvars, *frame.f_code.co_freevars):
                 return False
             frame.f_locals[str(key)] = value
-            if sys.version_info < (3, 13):  # Until then, `f_locals` is a snapshot.
+            if sys.version_info < (3, 13):  # Until then, `f_locals` is a copy.
                 ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
         elif path[:-1] == ("global",) and (path in found or self._is_assigned(str(key))):
             self.frame.f_globals[str(key)] = value
@@ -163,13 +163,13 @@ def value_at(found: Found, path: Path) -> Any:
     return getattr_static(parent, str(path[-1]), None)
 
 
-def _drop_snapshot(frame: FrameType) -> None:
-    """Keep the snapshot of a function's variables from holding on to the device memory of their old values."""
-    snapshot = frame.f_locals
-    is_used = frame.f_trace is not None or any(value is snapshot for value in (frame.f_globals, *snapshot.values()))
+def _drop_copied_locals(frame: FrameType) -> None:
+    """Keep the copy of a function's variables from holding on to the device memory of their old values."""
+    copied = frame.f_locals
+    is_used = frame.f_trace is not None or any(value is copied for value in (frame.f_globals, *copied.values()))
     if sys.version_info < (3, 13) and not is_used:
         for name in frame.f_code.co_varnames:
-            snapshot.pop(name, None)
+            copied.pop(name, None)
 
 
 def path_text(path: Path) -> str:

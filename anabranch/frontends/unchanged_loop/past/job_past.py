@@ -23,7 +23,7 @@ LEVEL_BATCHES = 8  # A worker that trails the job by no more has caught up.
 
 
 class JobPast:
-    """Decides for each evaluation or save whether a worker is on time, replays earlier weights, or has missed it.
+    """Decides for each evaluation or save whether a worker is on time, takes earlier weights, or has missed it.
 
     Call `after_step` once the weights may change, `pause` at each trigger, and `resume` before the next step.
     """

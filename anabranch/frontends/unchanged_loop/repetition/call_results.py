@@ -44,7 +44,7 @@ class BeforeCall:
 
     def __init__(self, arguments: Any, tallies: list[ModuleAttribute]) -> None:
         self._keys = [(argument, set(argument)) for argument in dicts_in(arguments)]
-        self._tallies = [(tally, _snapshot(tally.value)) for tally in tallies if tally.value is not None]
+        self._tallies = [(tally, _copy_of(tally.value)) for tally in tallies if tally.value is not None]
 
     def result(self, output: Any) -> CallResult:
         """An entry without a graph may be a cache, which must not get another batch's values."""
@@ -52,7 +52,7 @@ class BeforeCall:
             {key: value for key, value in argument.items() if key not in keys and _has_graph(value)}
             for argument, keys in self._keys
         ]
-        increments = {tally.name: _snapshot(tally.value) - before for tally, before in self._tallies}
+        increments = {tally.name: _copy_of(tally.value) - before for tally, before in self._tallies}
         return CallResult(output, entries, increments)
 
 
@@ -75,5 +75,5 @@ def _has_graph(value: Any) -> bool:
     return any(tensor.grad_fn is not None for tensor in tensors_in(value))
 
 
-def _snapshot(value: Any) -> Any:
+def _copy_of(value: Any) -> Any:
     return value.detach().clone() if isinstance(value, torch.Tensor) else value

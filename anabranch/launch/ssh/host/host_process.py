@@ -26,12 +26,7 @@ from anabranch.launch.ssh.holdings import HOST_FOLDER, host_folder
 from anabranch.launch.ssh.host.routes import free_port
 from anabranch.launch.ssh.machines.environment import Installation
 from anabranch.launch.ssh.machines.machine import Machine
-from anabranch.launch.ssh.machines.remote_process import (
-    FailureCounter,
-    ProcessExit,
-    RemoteProcess,
-    StartRequest,
-)
+from anabranch.launch.ssh.machines.remote_process import FailureCounter, ProcessExit, RemoteProcess, StartRequest
 from anabranch.launch.ssh.remote import host_files, log_only
 from anabranch.queue.client.url import RunUrl
 

@@ -71,13 +71,7 @@ class DataDistribution:
         self._fills = 0  # that are running
 
     async def fill(
-        self,
-        machine: Machine,
-        place: str,
-        wanted: set[str],
-        needed: Collection[str],
-        bases: Bases,
-        subject: str,
+        self, machine: Machine, place: str, wanted: set[str], needed: Collection[str], bases: Bases, subject: str
     ) -> None:
         """Bring the `needed` files into a machine's store, which has the other `wanted` ones."""
         holder = _Holder(machine, place, wanted.difference(needed), set(needed), bases)

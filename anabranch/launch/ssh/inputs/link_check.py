@@ -87,7 +87,7 @@ class _Naming:
         self._project = launch.project
         self._all = {text: meant for text, meant in inputs.spellings.items() if is_within(meant, [path])}
         self._texts = [text for text in self._all if is_by_home in (None, not text.startswith("/"))]
-        self._code = "\n".join(text for _, text in launch.project.texts(launch.folder.snapshot, ".py"))
+        self._code = "\n".join(text for _, text in launch.project.texts(launch.folder.code_copy, ".py"))
         settings = map(settings_text.read, inputs.settings)
         replaceable = [*launch.record.command, *launch.variables().values(), *settings]
         self._replaceable = "\n".join(replaceable)

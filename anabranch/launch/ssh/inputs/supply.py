@@ -101,7 +101,7 @@ class Supply:
         programs = {os.path.basename(word) for word in record.command}
         if not record.setup and not any(_SHELL.fullmatch(program) for program in programs):
             return ""
-        wrappers = self._launch.project.texts(self._launch.folder.snapshot, ".sh", ".bash", "Makefile")
+        wrappers = self._launch.project.texts(self._launch.folder.code_copy, ".sh", ".bash", "Makefile")
         return "\n".join([record.setup, *record.command, *(text for _, text in wrappers)])
 
     def _plain_inputs(self, outside: list[str]) -> list[str]:

@@ -66,7 +66,7 @@ def _source_of(launch: LaunchContext, name: str) -> str:
     """Return the file as it was when the launch began. A mirrored result may since have taken its place."""
     project = launch.project
     if name in project.copied:
-        return str(launch.folder.snapshot / project.nested(name))
+        return str(launch.folder.code_copy / project.nested(name))
     path = os.path.join(launch.folder.root, name)
     if stamp(os.stat(path)) == project.files[name]:
         return path

@@ -297,16 +297,16 @@ class Retrieval:
         return held_back
 
     async def _fetch_originals(self, late: MachineHolding, results_offered: Mapping[str, FileVersion]) -> None:
-        """A replayed checkpoint lacks the optimizer's true state, so take its original from a worker that has it."""
-        replayed = {name: one for name, one in results_offered.items() if one.file.is_replayed and is_weights(name)}
+        """Fetch the originals of the checkpoints from catching up, which lack the optimizer's true state."""
+        retraced = {name: one for name, one in results_offered.items() if one.file.is_replayed and is_weights(name)}
         for holding in self._launch.held("files"):
-            lacking = arrivals.choose(arrivals.at_home(self._launch.folder, replayed), replayed, is_final=True).due
+            lacking = arrivals.choose(arrivals.at_home(self._launch.folder, retraced), retraced, is_final=True).due
             found = await self._take_inventory(holding, waits=False) if lacking and holding != late else None
             if found is None:
                 continue
             offered = {name: found.files[name] for name in lacking & found.files.keys()}
             offered = {
-                name: one for name, one in offered.items() if one.is_original_of(replayed[name], is_final=True)
+                name: one for name, one in offered.items() if one.is_original_of(retraced[name], is_final=True)
             }
             choice = await self._fetch_absent(holding, offered, is_final=False)
             if choice is not None:

@@ -59,7 +59,7 @@ class Project(BaseModel):
 
     @staticmethod
     def nested(name: str) -> str:
-        """Return a file's relative path within a folder such as the snapshot."""
+        """Return a file's relative path within a folder such as the copy of the code."""
         return f"{OUTSIDE}{name}" if name.startswith("/") else name
 
     def is_output(self, name: str) -> bool:
@@ -150,14 +150,12 @@ class Project(BaseModel):
     def _list(self, names: Sequence[str], limit: int = 5) -> str:
         return list_some([self.as_typed(name) for name in names], limit)
 
-    def take_snapshot(self, root: Path, to: Path) -> None:
+    def copy_code(self, root: Path, to: Path) -> None:
         """Copy the small files, code first. Data is only watched, because a copy could fill the disk."""
         total = 0
         settings = set(self.inputs.settings)
         names = self.files.keys() - self.placeholders
-        for name in sorted(
-            (name for name in names if name[0] != "/" or name in settings), key=self._rank_for_snapshot
-        ):
+        for name in sorted((name for name in names if name[0] != "/" or name in settings), key=self._rank_for_copy):
             size = self.files[name][0]
             has_room = total + size <= MAX_COPIED_BYTES and len(self.copied) < MAX_COPIED_FILES
             if name not in self.links and not (size <= MAX_COPIED_FILE_BYTES and has_room):
@@ -173,31 +171,31 @@ class Project(BaseModel):
             self.copied.add(name)
             total += size
 
-    def _rank_for_snapshot(self, name: str) -> tuple[bool, bool, bool, bool, str]:
+    def _rank_for_copy(self, name: str) -> tuple[bool, bool, bool, bool, str]:
         is_first = name in self.links or name.startswith("/")
         return not is_first, not name.endswith(CODE), name.endswith(".txt"), not self._is_in_subfolder(name), name
 
     def _is_in_subfolder(self, name: str) -> bool:
         return not self.subfolder or name.startswith(f"{self.subfolder}/")
 
-    def add_repository(self, root: Path, snapshot: Path, *, has_history: bool) -> None:
-        """Add a small `.git` to the snapshot.
+    def add_repository(self, root: Path, code_copy: Path, *, has_history: bool) -> None:
+        """Add a small `.git` to the copy of the code.
 
         The stamps depend on the content, so that a second launch does not send these files again.
         """
-        for name in git_files.write_repository(root, snapshot, has_history=has_history):
-            file = snapshot / name
+        for name in git_files.write_repository(root, code_copy, has_history=has_history):
+            file = code_copy / name
             is_named_by_content = "/objects/" in name
             checksum = 0 if is_named_by_content else zlib.crc32(file.read_bytes())
             self.files[name] = [file.stat().st_size, 0, checksum]
             self.copied.add(name)
             self.folders += [folder for folder in ancestry(name)[:-1] if folder not in self.folders]
 
-    def texts(self, snapshot: Path, *suffixes: str) -> Iterator[tuple[str, str]]:
+    def texts(self, code_copy: Path, *suffixes: str) -> Iterator[tuple[str, str]]:
         """Yield the copied files of these kinds, each with its content."""
         for name in sorted(self.copied - self.links.keys()):
             if name.endswith(suffixes):
-                yield name, (snapshot / self.nested(name)).read_text(errors="replace")
+                yield name, (code_copy / self.nested(name)).read_text(errors="replace")
 
     def variables_read(self, root: Path, environment: Mapping[str, str]) -> dict[str, str]:
         """Return the variables that are set here and that the project reads, each with a file that does."""

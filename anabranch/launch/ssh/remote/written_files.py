@@ -53,7 +53,7 @@ class WrittenFile:
     has_gap: bool = False  # The script had missed a pause by then.
     is_false: bool = False  # It is from such a pause, and so has the weights of another time.
     is_replayed: bool = False  # It has the weights of its own time, but not the optimizer's state.
-    is_behind: bool = False  # That replay has not ended, so the job has later versions.
+    is_behind: bool = False  # That catching up has not ended, so the job has later versions.
 
 
 class WriteHistory:
@@ -131,9 +131,9 @@ def _add_origin(name: str, file: WrittenFile, at_ns: int, history: WriteHistory)
     file.has_gap = history.before(marks.MISSED_PAUSES, at_ns) >= file.start_ns
     writes = sum(file.start_ns <= event.at_ns < end_ns for event in history.writes.get(name, ()))
     file.writes = writes if writes < MAX_EVENTS else 0
-    replay_ns = history.before(marks.CATCHING_UP, at_ns)
-    if replay_ns >= file.start_ns:
-        caught_up_ns = history.after(marks.CAUGHT_UP, replay_ns)
+    catching_up_ns = history.before(marks.CATCHING_UP, at_ns)
+    if catching_up_ns >= file.start_ns:
+        caught_up_ns = history.after(marks.CAUGHT_UP, catching_up_ns)
         file.is_replayed = at_ns <= caught_up_ns
         file.is_behind = caught_up_ns >= end_ns
     doubt_ns = history.before(timeline.DOUBTFUL, at_ns)

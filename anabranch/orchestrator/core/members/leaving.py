@@ -4,19 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from anabranch.orchestrator.core import ranges
+from anabranch.orchestrator.core import instructions, ranges
 from anabranch.orchestrator.core.events import Received
-from anabranch.orchestrator.core.instructions import (
-    NO_HINTS,
-    Book,
-    CloseBooks,
-    Consume,
-    Drop,
-    Instruction,
-    LogHints,
-    Note,
-    Send,
-)
 from anabranch.orchestrator.core.job import links
 from anabranch.orchestrator.core.ledger import COLUMNS, imbalance, weighted
 from anabranch.orchestrator.core.rounds import eligibility, link_waits
@@ -30,8 +19,8 @@ def who(member: Member) -> dict[str, object]:
     return {"incarnation": member.incarnation, "name": member.name}
 
 
-def leave(state: State, event: Received, message: messages.Farewell) -> Iterator[Instruction]:
-    yield Consume("farewell read", event.sender, (event.entry,))
+def leave(state: State, event: Received, message: messages.Farewell) -> Iterator[instructions.Instruction]:
+    yield instructions.Consume("farewell read", event.sender, (event.entry,))
     member = state.speaker(message.incarnation, event.sender)
     if member is None or member.left:
         return
@@ -43,7 +32,7 @@ def leave(state: State, event: Received, message: messages.Farewell) -> Iterator
         return
     member.left = True
     reason = f"{member.name} left" + (f": {message.reason}" if message.reason else "")
-    yield from go(state, member, reason, LogHints(departure="done" if message.reason == "done" else ""))
+    yield from go(state, member, reason, instructions.LogHints(departure="done" if message.reason == "done" else ""))
 
 
 def _is_expired(member: Member, state: State, now: float) -> bool:
@@ -71,17 +60,19 @@ def _may_have_a_full_link(member: Member, state: State) -> bool:
     return links.known_update_s(state, member.incarnation) >= links.VERY_SLOW_LINK_S
 
 
-def expire(state: State, now: float) -> Iterator[Instruction]:
+def expire(state: State, now: float) -> Iterator[instructions.Instruction]:
     """Mark members whose heartbeats stopped as gone. A heartbeat revives them until their ledger is closed."""
     if state.full:  # the server refuses heartbeats, too
         return
     for member in list(state.members.values()):
         if member.live and _is_expired(member, state, now):
             reason = f"{member.name}: no heartbeat for {now - member.seen_at:.1f} s"
-            yield from go(state, member, reason, LogHints(departure="silent"))
+            yield from go(state, member, reason, instructions.LogHints(departure="silent"))
 
 
-def go(state: State, member: Member, reason: str, hints: LogHints = NO_HINTS) -> Iterator[Instruction]:
+def go(
+    state: State, member: Member, reason: str, hints: instructions.LogHints = instructions.NO_HINTS
+) -> Iterator[instructions.Instruction]:
     """Mark a member as gone. Its buffered contributions stay valid."""
     member.live = False
     member.gone = reason[: messages.REASON_LIMIT]
@@ -90,11 +81,11 @@ def go(state: State, member: Member, reason: str, hints: LogHints = NO_HINTS) ->
     state.changed.add(member.incarnation)
     for round_ in state.rounds.values():
         round_.called.discard(member.incarnation)
-    yield Note(reason, "gone", {**who(member), "left": member.left}, hints)
+    yield instructions.Note(reason, "gone", {**who(member), "left": member.left}, hints)
     yield from ask_for_init(state)
 
 
-def ask_for_init(state: State) -> Iterator[Instruction]:
+def ask_for_init(state: State) -> Iterator[instructions.Instruction]:
     """Request the initial model from one worker, unless a request is outstanding or an offer is being verified.
     Older workers offer only once, so an offer that arrived during a verification would be lost."""
     asked = state.members.get(state.asked_init)
@@ -115,23 +106,23 @@ def init_candidates(state: State) -> list[Member]:
     return sorted(fitting, key=lambda member: (not member.register.beside, is_shared and member.capacity is None))
 
 
-def request_init(state: State, member: Member, helping: Member | None = None) -> Send:
+def request_init(state: State, member: Member, helping: Member | None = None) -> instructions.Send:
     state.asked_init = member.incarnation
     together = [helping.name, member.name] if helping else []
     message = messages.SendInit(incarnation=member.incarnation, together=together)
-    return Send(f"the initial model is requested from {member.name}", message, "init asked")
+    return instructions.Send(f"the initial model is requested from {member.name}", message, "init asked")
 
 
-def mismatch(state: State, member: Member, fragment: int, difference: int) -> Note:
+def mismatch(state: State, member: Member, fragment: int, difference: int) -> instructions.Note:
     state.count("ledger mismatches")
-    return Note(
+    return instructions.Note(
         f"ledger of {member.name}, fragment {fragment}: {difference} of {member.processed} tokens missing",
         "ledger mismatch",
         {**who(member), "fragment": fragment, "difference": difference},
     )
 
 
-def close_finished(state: State) -> Iterator[Instruction]:
+def close_finished(state: State) -> Iterator[instructions.Instruction]:
     """Close the ledgers of incarnations that are gone and whose contributions all have an outcome."""
     for member in list(state.members.values()):
         if member.live:
@@ -142,7 +133,7 @@ def close_finished(state: State) -> Iterator[Instruction]:
             yield from _close(state, member)
 
 
-def close_before_leasing(state: State) -> Iterator[Instruction]:
+def close_before_leasing(state: State) -> Iterator[instructions.Instruction]:
     """Take back the ranges of a job's workers that have left, or a successor would train later batches first."""
     if state.initialized and state.data is not None and state.data.in_order:
         for member in [member for member in state.members.values() if member.left and member.leases]:
@@ -150,14 +141,14 @@ def close_before_leasing(state: State) -> Iterator[Instruction]:
                 yield from _close(state, member)
 
 
-def _drop_contributions(state: State, member: Member) -> Iterator[Instruction]:
+def _drop_contributions(state: State, member: Member) -> Iterator[instructions.Instruction]:
     """Discard contributions that missed the run's last round."""
     for fragment in state.fragments:
         fragment.refused.pop(member.incarnation, None)
         offer = fragment.in_hand.pop(member.incarnation, None)
         if offer is not None:
-            yield Consume("the run is over", member.name, (offer.entry,))
-            yield Drop("the run is over", member.name, offer.entry)
+            yield instructions.Consume("the run is over", member.name, (offer.entry,))
+            yield instructions.Drop("the run is over", member.name, offer.entry)
 
 
 def _has_open_contribution(state: State, member: Member) -> bool:
@@ -165,7 +156,7 @@ def _has_open_contribution(state: State, member: Member) -> bool:
     return bool(member.fetching) or any(number in f.in_hand or number in f.refused for f in state.fragments)
 
 
-def _close(state: State, member: Member) -> Iterator[Instruction]:
+def _close(state: State, member: Member) -> Iterator[instructions.Instruction]:
     if member.report is None or member.report.timeline != state.timeline:
         _forget_lost_outcomes(member)
     anything_lost = not member.left
@@ -174,7 +165,7 @@ def _close(state: State, member: Member) -> Iterator[Instruction]:
         anything_lost = anything_lost or lost > 0
         if lost > 0:
             member.account.add("lost", index, lost)
-            yield Book("its incarnation ended", member.incarnation, index, "lost", lost)
+            yield instructions.Book("its incarnation ended", member.incarnation, index, "lost", lost)
         elif lost < 0:  # More tokens were recorded than it trained.
             yield mismatch(state, member, index, lost)
     yield from ranges.give_back(state, member, lost=anything_lost)
@@ -195,7 +186,7 @@ def _close(state: State, member: Member) -> Iterator[Instruction]:
     state.removed.add(member.incarnation)
     shared = any(m.name == member.name for m in state.members.values())
     reason = f"{member.name}'s token ledger is closed, {final.lost:.0f} tokens lost"
-    yield CloseBooks(
+    yield instructions.CloseBooks(
         reason,
         member.incarnation,
         member.name,
@@ -203,7 +194,7 @@ def _close(state: State, member: Member) -> Iterator[Instruction]:
         tuple(zip(account.applied, account.rejected, account.lost, strict=True)),
         not shared,
     )
-    yield Send(reason, messages.Closed(incarnations=[member.incarnation], reason=reason))
+    yield instructions.Send(reason, messages.Closed(incarnations=[member.incarnation], reason=reason))
 
 
 def _forget_lost_outcomes(member: Member) -> None:

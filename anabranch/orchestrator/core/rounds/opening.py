@@ -133,7 +133,7 @@ def _next_fragment(state: State, now: float) -> tuple[FragmentState, list[Member
         if fragment.index in in_flight:
             continue
         if short_interval.awaits_workers(fragment, state, now) or slow_adopters.are_awaited(fragment, state, now):
-            return None  # Workers take their snapshots in the order of the cycle.
+            return None  # Workers prepare their updates in the order of the cycle.
         if link_waits.awaits_downloads(fragment, state, now) or link_waits.awaits_spares(fragment, state, now):
             return None
         if link_waits.awaits_pause(fragment, state):

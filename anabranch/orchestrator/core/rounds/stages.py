@@ -34,10 +34,7 @@ TRANSITIONS: dict[Stage, dict[Stage, str]] = {
         "merging": "the quorum is back; refused work renews the version",
         "abandoned": "deadline; no called worker remains; a new timeline",
     },
-    "merging": {
-        "merged": "the new version is uploaded",
-        "abandoned": "the merge failed; a new timeline",
-    },
+    "merging": {"merged": "the new version is uploaded", "abandoned": "the merge failed; a new timeline"},
     "merged": {},
     "abandoned": {},
 }

@@ -1,4 +1,4 @@
-"""Measures the training time that a worker loses to snapshots and adoption, from the totals in its heartbeats."""
+"""Measures the training time that a worker loses to sending and adopting updates, from its heartbeats."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Read-only views of the state: the status snapshot, findings and goodput."""
+"""Read-only views of the state: the status, findings and goodput."""

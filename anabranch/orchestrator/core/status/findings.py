@@ -160,13 +160,13 @@ def lost_merger(names: Sequence[str], left: int) -> Finding:
 
 
 def first(shown: dict[str, Any], finding: Finding) -> None:
-    """Put a finding at the top of a status snapshot (`view.py`)."""
+    """Put a finding at the top of a status (`view.py`)."""
     shown["phase"] = finding.says
     shown["findings"] = [finding.plain(), *shown.get("findings", ())]
 
 
 def addressed(shown: dict[str, Any], address: str) -> dict[str, Any]:
-    """Return the status snapshot with the run's address in its remedies."""
+    """Return the status with the run's address in its remedies."""
     findings = [{**finding, "remedy": at(finding["remedy"], address)} for finding in shown["findings"]]
     return {**shown, "findings": findings}
 

@@ -1,4 +1,4 @@
-"""The status snapshot. The page, `/api/status` and `anabranch status` share it, so they cannot disagree."""
+"""The status of a run. The page, `/api/status` and `anabranch status` share it, so they cannot disagree."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _WORDS = {
 
 
 def view(state: State, now: float) -> dict[str, Any]:
-    """Return a JSON-serializable snapshot. Durations are in seconds, and tokens are parameter-weighted."""
+    """Return a JSON-serializable status. Durations are in seconds, and tokens are parameter-weighted."""
     longest_s = eligibility.longest_step_s(state, now)
     members = sorted(state.members.values(), key=lambda m: (m.role, m.name, m.incarnation))
     return {
@@ -313,15 +313,11 @@ def needs_attention(member: Mapping[str, Any]) -> bool:
     return member["condition"] not in _FINE or member["complaint"] is not None
 
 
-def ledger_rows(snapshot: dict[str, Any]) -> list[dict[str, Any]]:
+def ledger_rows(current: dict[str, Any]) -> list[dict[str, Any]]:
     """Sum the token ledger by worker name. Each row balances, up to `unexplained`."""
     rows: dict[str, dict[str, Any]] = {}
     columns = (*LEDGER, "unexplained")
-    for item in [
-        *snapshot["members"],
-        *snapshot["departed"],
-        *snapshot.get("earlier", ()),
-    ]:  # an older leader has none
+    for item in [*current["members"], *current["departed"], *current.get("earlier", ())]:  # an older leader has none
         if item["role"] == "worker":
             row = rows.setdefault(item["name"], {"name": item["name"], **dict.fromkeys(columns, 0.0)})
             for column in columns:

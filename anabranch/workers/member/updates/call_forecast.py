@@ -45,7 +45,7 @@ class CallForecast:
         self._calls += 1
 
     def boundary(self, *, missed: bool) -> None:
-        """Count a step's calls. If one `missed` its snapshot, it may have held up as many again."""
+        """Count a step's calls. If one `missed` its prepared update, it may have held up as many again."""
         self._per_step.append(self._calls * (2 if missed else 1))
         self._calls = 0
 
@@ -59,7 +59,7 @@ class CallForecast:
     def due(self, step_s: float, count: int, *, is_awaited: bool = False) -> list[int]:
         """Return the fragments likely to be called during the next step. Short steps need no forecast.
 
-        If the worker `is_awaited`, a missing snapshot only delays a round, and a needless one costs training time.
+        If the worker `is_awaited`, an unprepared update only delays a round, and a needless one costs training time.
         """
         if self._called_at is None or self._spacing_s is None or step_s <= LONG_STEP_SHARE * self._spacing_s:
             return []

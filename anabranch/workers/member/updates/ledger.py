@@ -167,7 +167,7 @@ class Ledger:
     Both threads may call any method. A fragment's tokens pass through them in this order:
 
     1. `step` counts them, after each inner step.
-    2. `snapshot` describes them when Δ is copied, and `send` marks them as in flight. In push mode, `take_push`
+    2. `unmerged_work` describes them when Δ is copied, and `send` marks them as in flight. In push mode, `take_push`
        does both.
     3. `record_outcome` notes the run's verdict, which arrives before the version that it led to.
     4. `adopt` moves to that version, and keeps or discards the tokens that it does not include.
@@ -256,7 +256,7 @@ class Ledger:
         with self._lock:
             return all(account.version >= 0 for account in self._accounts)
 
-    def snapshot(self, fragment: int) -> UnmergedWork:
+    def unmerged_work(self, fragment: int) -> UnmergedWork:
         """Capture the metadata for a Δ taken now."""
         with self._lock:
             account = self._accounts[fragment]
@@ -282,16 +282,16 @@ class Ledger:
             account = self._accounts[fragment]
             return list(account.push_outcomes if pushed else account.answer_outcomes)
 
-    def send(self, fragment: int, snapshot: UnmergedWork) -> bool:
-        """From now on the snapshot's tokens wait for an outcome; False if its base was overwritten meanwhile."""
+    def send(self, fragment: int, work: UnmergedWork) -> bool:
+        """From now on these tokens wait for an outcome; False if its base was overwritten meanwhile."""
         with self._lock:
             account = self._accounts[fragment]
-            if account.version != snapshot.base or account.settled is not None or account.closed or account.pushes:
+            if account.version != work.base or account.settled is not None or account.closed or account.pushes:
                 return False
-            if snapshot.figures.processed <= account.restarted:
-                return False  # the snapshot predates the reset
-            account.sent = snapshot.tokens
-            account.steps_sent[snapshot.tokens] = snapshot.steps
+            if work.figures.processed <= account.restarted:
+                return False  # this work predates the reset
+            account.sent = work.tokens
+            account.steps_sent[work.tokens] = work.steps
             return True
 
     def pushable_tokens(self, fragment: int) -> int:
@@ -374,7 +374,7 @@ class Ledger:
                 account.settled = tokens
                 account.applied = verdict.applied
             elif (sent := account.in_flight.pop(base, None)) is not None:
-                account.discarded += max(0, sent.tokens - tokens)  # a newer snapshot arrived too late to count
+                account.discarded += max(0, sent.tokens - tokens)  # a newer update arrived too late to count
             else:
                 return
             if verdict.parcel:

@@ -30,7 +30,7 @@ log = logging.getLogger("anabranch.worker")
 Post = Callable[[messages.Message], Awaitable[None]]
 
 
-class _SentContribution(NamedTuple):
+class _SentUpdate(NamedTuple):
     message: messages.Contribution
     payload: memoryview | None  # if it is kept for another upload
 
@@ -61,7 +61,9 @@ class Outbox:
     _under_way: tuple[int, int] | None = field(default=None, init=False)  # fragment and base of the current upload
     _posts: asyncio.Queue[Callable[[], Awaitable[None]]] = field(default_factory=asyncio.Queue, init=False)
     _unannounced: int = field(default=0, init=False)  # uploads whose message is not posted yet
-    _unsettled: dict[tuple[int, int, int], _SentContribution] = field(default_factory=dict, init=False)  # by contribution key
+    _unsettled: dict[tuple[int, int, int], _SentUpdate] = field(
+        default_factory=dict, init=False
+    )  # by contribution key
 
     def submit(self, item: Outgoing | DeclinedCall) -> None:
         """Queue an item from the learner. Must be called in the I/O thread."""
@@ -74,8 +76,8 @@ class Outbox:
         if earlier is None:
             self._queue.put_nowait(item.fragment)
         else:  # The new contribution takes the earlier one's place in the queue.
-            base = earlier.snapshot.base
-            if base != item.snapshot.base and not self._was_sent(item.fragment, base):
+            base = earlier.work.base
+            if base != item.work.base and not self._was_sent(item.fragment, base):
                 self.ledger.withdraw(item.fragment, base)
         self._waiting[item.fragment] = item
 
@@ -89,7 +91,7 @@ class Outbox:
                     self._posts.put_nowait(partial(self.post, item.message(self.incarnation)))
                 else:
                     outgoing = self._waiting.pop(item)
-                    self._under_way = (item, outgoing.snapshot.base)
+                    self._under_way = (item, outgoing.work.base)
                     await self._upload(outgoing)
                     del outgoing  # it may be large
                     self._under_way = None
@@ -123,7 +125,7 @@ class Outbox:
         await self._posts.join()
 
     async def _upload(self, item: Outgoing) -> None:
-        snapshot = item.snapshot
+        work = item.work
         fail_at("worker before upload")
         encoded = item.encoded
         if encoded.packed:  # Even a small one may have to wait for its device, which must not block the event loop.
@@ -136,16 +138,16 @@ class Outbox:
         fail_at("worker after upload")
         await self._posts.join()  # Otherwise the updates would pile up behind a post that stalls.
         # An earlier answer on the same base may have been merged during the upload.
-        if self.ledger.has_outcome(item.fragment, snapshot.base, snapshot.push):
+        if self.ledger.has_outcome(item.fragment, work.base, work.push):
             await self._discard(claim)
             return
         message = item.message(self.incarnation, claim)
         earlier = self._unsettled.get(message.key)
-        self._unsettled[message.key] = _SentContribution(message, data if item.kept else None)
+        self._unsettled[message.key] = _SentUpdate(message, data if item.kept else None)
         self._unannounced += 1
         self._posts.put_nowait(partial(self._announce, item, message, earlier))
 
-    async def _announce(self, item: Outgoing, message: messages.Contribution, earlier: _SentContribution | None) -> None:
+    async def _announce(self, item: Outgoing, message: messages.Contribution, earlier: _SentUpdate | None) -> None:
         encoded = item.encoded
         await self.post(message)
         self._unannounced -= 1

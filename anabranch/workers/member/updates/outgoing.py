@@ -86,7 +86,7 @@ class Outgoing:
     round: int
     timeline: str
     base_digest: bytes
-    snapshot: UnmergedWork
+    work: UnmergedWork
     loss: float | None
     encoded: EncodedDelta
     needed_again: bool
@@ -96,14 +96,14 @@ class Outgoing:
     def payload(self) -> memoryview:
         """Return Δ without its steps' rate boost. The worker still subtracts all of Δ when it adopts the merge."""
         encoded = self.encoded
-        boost = self.snapshot.boost
+        boost = self.work.boost
         data = encoded.data()
         if boost == 1:
             return data
         return scaled(encoded.codec, data, encoded.size, encoded.exact, 1 / boost, self.exact_weights)
 
     def message(self, incarnation: int, claim: messages.Claim) -> messages.Contribution:
-        done = self.snapshot
+        done = self.work
         return messages.Contribution(
             incarnation=incarnation,
             fragment=self.fragment,

@@ -49,7 +49,7 @@ class ParameterStore(Protocol):
     def delta(self, fragment: int) -> Float32:
         """Δ = Θ_base − θ as a new vector. For copied buffers it has θ itself."""
 
-    def snapshot(self, fragment: int) -> Float32 | ComingDelta:
+    def copy_delta(self, fragment: int) -> Float32 | ComingDelta:
         """Like `delta`, but the result may be gathered asynchronously."""
 
     def pushing(self, fragment: int) -> None:

@@ -49,7 +49,7 @@ class StateStore(Protocol):
     """Access to a session's possibly sharded optimizer state, at step boundaries."""
 
     def parts(self) -> Parts:
-        """Snapshot the state. Another thread serializes the parts lazily. Raises `StateUnusable`."""
+        """Copy the state. Another thread serializes the parts lazily. Raises `StateUnusable`."""
 
     def take(self, part: StateFragment) -> int | None:
         """Accept a part. The last one loads the state and returns the number of parameters covered. Raises
@@ -74,7 +74,7 @@ class WarmStart:
         self._connection = connection
         self._incarnation = incarnation
         self._post = post
-        self.wanted = False  # the next boundary must snapshot the local state
+        self.wanted = False  # the next boundary must copy the local state
         self.arrived: StateFragment | None = None  # the next boundary must load this part
         self.over = not wished  # nothing will arrive any more
         self.discard_parts = False  # the next boundary must drop the parts received so far
@@ -173,7 +173,7 @@ class WarmStart:
     # --- as a peer ----------------------------------------------------------------------------------------
 
     def _wish_of(self, joiner: int) -> None:
-        """Register a request. Concurrent requests share one snapshot."""
+        """Register a request. Concurrent requests share one copy."""
         self._for.add(joiner)
         if self._busy:
             return
@@ -185,7 +185,7 @@ class WarmStart:
             self._on_change()
 
     def give(self, state: Parts | str) -> None:
-        """Queue a state snapshot for upload, or the reason why there is none."""
+        """Queue a copy of the state for upload, or the reason why there is none."""
         self._work.put_nowait(state)
 
     async def serve(self) -> None:

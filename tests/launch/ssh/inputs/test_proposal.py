@@ -221,7 +221,7 @@ def test_the_settings_of_ultralytics_lead_to_its_dataset_and_travel_without_the_
         ".config/Ultralytics/settings.json",
     }
     project = file_choice.choose(home / "lab", ["yolo"], inputs=inputs)
-    project.take_snapshot(home / "lab", home / "snapshot")
+    project.copy_code(home / "lab", home / "snapshot")
     [copy] = (home / "snapshot").rglob("settings.json")
     assert json.loads(copy.read_text()) == settings | {"api_key": ""}
 

@@ -16,7 +16,7 @@ from anabranch.orchestrator.core.state import LeasedRange
 from anabranch.orchestrator.core.status import diagnosis, findings, goodput
 from anabranch.orchestrator.core.status.findings import KINDS, Finding
 from anabranch.orchestrator.reporting.history import RunHistory
-from anabranch.orchestrator.reporting.overview import status_snapshot
+from anabranch.orchestrator.reporting.overview import current_status
 from anabranch.orchestrator.reporting.replicas import Replicas
 from anabranch.orchestrator.reporting.tape import Tape
 from tests.support.core.bench import Bench, make_spec, one, only
@@ -732,7 +732,7 @@ def test_a_finding_is_plain_for_json() -> None:
 def test_what_the_core_cannot_see_stands_before_what_is_only_worth_knowing() -> None:
     bench = pair()
     bench.state.counts["all arrived"] = diagnosis.MERGES_UNTIL_EVALUATION
-    shown = status_snapshot(
+    shown = current_status(
         bench.state, bench.now, Tape(None), RunHistory(), Replicas(), findings.lost_merger(["box"], 1)
     )
     assert [finding["kind"] for finding in shown["findings"]] == ["lost merger", "no evaluator"]

@@ -52,7 +52,7 @@ class BooksMachine(RuleBasedStateMachine):
 
     @rule(target=copies, fragment=fragments)
     def snapshot(self, fragment: int) -> tuple[int, UnmergedWork]:
-        snapshot = self.ledger.snapshot(fragment)
+        snapshot = self.ledger.unmerged_work(fragment)
         assert snapshot.base == self.pages[fragment].version
         assert snapshot.figures.processed == self.processed
         return fragment, snapshot
@@ -155,7 +155,7 @@ def ledger() -> Ledger:
 
 
 def send(ledger: Ledger, fragment: int = 0) -> UnmergedWork:
-    snapshot = ledger.snapshot(fragment)
+    snapshot = ledger.unmerged_work(fragment)
     assert ledger.send(fragment, snapshot)
     return snapshot
 
@@ -224,7 +224,7 @@ def test_a_newer_contribution_that_came_too_late_is_discarded(ledger: Ledger) ->
 
 def test_a_copy_of_an_overwritten_base_is_not_sent(ledger: Ledger) -> None:
     ledger.step(10)
-    copy = ledger.snapshot(0)
+    copy = ledger.unmerged_work(0)
     ledger.adopt(0, 1)
     assert not ledger.send(0, copy)
     assert figures(ledger) == (10, 10, 0)
@@ -235,7 +235,7 @@ def test_nothing_more_is_sent_on_a_base_that_has_its_outcome(ledger: Ledger) -> 
     send(ledger)
     ledger.record_outcome(verdict(0, 10))
     ledger.step(1)
-    assert not ledger.send(0, ledger.snapshot(0))
+    assert not ledger.send(0, ledger.unmerged_work(0))
 
 
 def test_reports_carry_the_newest_broadcast_number(ledger: Ledger) -> None:
@@ -274,7 +274,7 @@ def test_after_it_came_late_everything_is_pending_again(ledger: Ledger) -> None:
     assert not ledger.was_refused(0)
     assert ledger.adopt(0, 1, keep=True) == 0
     assert figures(ledger) == (100, 0, 100)
-    assert (ledger.snapshot(0).tokens, ledger.snapshot(0).steps) == (100, 1)
+    assert (ledger.unmerged_work(0).tokens, ledger.unmerged_work(0).steps) == (100, 1)
 
 
 def test_of_an_applied_contribution_only_what_came_after_is_kept(ledger: Ledger) -> None:
@@ -286,7 +286,7 @@ def test_of_an_applied_contribution_only_what_came_after_is_kept(ledger: Ledger)
     assert ledger.merged_tokens(0) == 100
     ledger.adopt(0, 1, keep=True)
     assert figures(ledger) == (140, 0, 40)
-    assert (ledger.snapshot(0).tokens, ledger.snapshot(0).steps) == (40, 2)
+    assert (ledger.unmerged_work(0).tokens, ledger.unmerged_work(0).steps) == (40, 2)
 
 
 def test_of_two_contributions_on_a_base_the_applied_one_counts(ledger: Ledger) -> None:
@@ -296,7 +296,7 @@ def test_of_two_contributions_on_a_base_the_applied_one_counts(ledger: Ledger) -
     send(ledger)
     ledger.record_outcome(verdict(0, 100))
     ledger.adopt(0, 1, keep=True)
-    assert (ledger.snapshot(0).tokens, ledger.snapshot(0).steps) == (20, 1)
+    assert (ledger.unmerged_work(0).tokens, ledger.unmerged_work(0).steps) == (20, 1)
 
 
 def test_a_contribution_that_comes_too_late_is_not_counted_twice(ledger: Ledger) -> None:
@@ -422,7 +422,7 @@ class KeepingMachine(RuleBasedStateMachine):
 
     @rule()
     def send(self) -> None:
-        snapshot = self.ledger.snapshot(0)
+        snapshot = self.ledger.unmerged_work(0)
         if snapshot.tokens and self.ledger.send(0, snapshot):
             self.sent.append(snapshot)
 
@@ -463,12 +463,12 @@ TestKeepingMachine.settings = settings(max_examples=60, stateful_step_count=40, 
 
 def test_only_what_was_applied_counts_as_merged(ledger: Ledger) -> None:
     ledger.step(10)
-    assert ledger.send(0, ledger.snapshot(0))
+    assert ledger.send(0, ledger.unmerged_work(0))
     ledger.record_outcome(Verdict(incarnation=1, fragment=0, base=0, applied=False, tokens=10))
     assert ledger.merged == [0]
     ledger.adopt(0, 1)
     ledger.step(4)
-    assert ledger.send(0, ledger.snapshot(0))
+    assert ledger.send(0, ledger.unmerged_work(0))
     ledger.record_outcome(Verdict(incarnation=1, fragment=0, base=1, applied=True, tokens=4))
     assert ledger.merged == [4]
 
@@ -525,7 +525,7 @@ def test_data_of_a_parcel_is_settled_with_its_outcome(ledger: Ledger) -> None:
     for version in (1, 2):
         assert held(ledger) == [RangeProgress(number=1, delivered=6, settled=0)]
         ledger.adopt(0, version, keep=True)
-    assert (ledger.snapshot(0).tokens, ledger.snapshot(0).steps) == (50, 1), "the rest is on its way"
+    assert (ledger.unmerged_work(0).tokens, ledger.unmerged_work(0).steps) == (50, 1), "the rest is on its way"
     assert ledger.final_range_progress() == [RangeProgress(number=1, delivered=6, settled=6)], (
         "once everything has its outcome"
     )

@@ -84,7 +84,7 @@ class Desk:
 
     def contribute(self, *, kept: bool = True) -> EncodedDelta:
         self.ledger.step(10)
-        snapshot = self.ledger.snapshot(0)
+        snapshot = self.ledger.unmerged_work(0)
         assert self.ledger.send(0, snapshot)
         encoded = EncodedDelta("fp32", np.zeros(4, np.float32))
         self.outbox.submit(Outgoing(0, 1, "0-x", b"d" * 32, snapshot, 1.5, encoded, True, kept))
