@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -17,10 +18,11 @@ MODEL = "HuggingFaceTB/SmolLM2-135M"
 ADAPTER = "adapter"
 PREDICTIONS = "predictions.pt"
 PAUSES = 3  # Each has an evaluation and a save.
+_CALCULATION = re.compile("<<.*?>>")  # GSM8K repeats each one for a calculator.
 _OPTIONS = (
     f"--model_name_or_path {MODEL} --dataset_name problems --output_dir {ADAPTER} --use_peft --lora_r 64 "
-    "--lora_target_modules all-linear --learning_rate 2e-4 --eval_strategy steps --save_total_limit 1 "
-    "--use_cpu --bf16 false --dtype float32 --gradient_checkpointing false"
+    "--lora_target_modules all-linear --lora_dropout 0 --learning_rate 2e-4 --eval_strategy steps "
+    "--save_total_limit 1 --use_cpu --bf16 false --dtype float32 --gradient_checkpointing false"
 )
 
 
@@ -41,7 +43,7 @@ def options(case: Case) -> list[str]:
 def _shortest_problems(path: Path, count: int) -> list[dict[str, str]]:
     """Short ones spare the cores. They keep the file's order."""
     problems = [json.loads(line) for line in path.read_text(encoding="utf-8-sig").splitlines()]
-    rows = [{"prompt": problem["question"] + "\n", "completion": problem["answer"]} for problem in problems]
+    rows = [{"prompt": one["question"] + "\n", "completion": _CALCULATION.sub("", one["answer"])} for one in problems]
     by_length = sorted(range(len(rows)), key=lambda index: sum(map(len, rows[index].values())))
     return [rows[index] for index in sorted(by_length[:count])]
 

@@ -15,6 +15,7 @@ from benchmarks.full_size.cases import SEEDS, Case, whole_plan
 from benchmarks.full_size.script import recipe, reports
 from benchmarks.full_size.script.jobs import JOBS
 from benchmarks.full_size.script.noise_model import SHAPES
+from benchmarks.full_size.script.paced_trl import Pace
 
 RESNET = Case("launch", "resnet", JOBS["resnet"].epochs, mbit=100, speeds=(1.0, 1.0))
 HEALTHY = {
@@ -60,6 +61,24 @@ def test_a_batch_reaches_every_tensor_and_takes_the_time_of_its_machine(job, sha
     assert time.monotonic() - began >= 2 * JOBS[job].seconds_for(8)
     assert all(one.grad is not None for one in model.parameters())
     assert [event["examples"] for event in reports.Reader(tmp_path, "m1").events("batch")] == [8]
+
+
+@pytest.mark.slow
+def test_a_micro_batch_of_trl_takes_its_time_whichever_loss_the_trainer_computes(tmp_path, monkeypatch):
+    from peft import LoraConfig, PeftModelForCausalLM, get_peft_model
+    from transformers.models.llama.modeling_llama import LlamaConfig, LlamaDecoderLayer, LlamaForCausalLM
+
+    monkeypatch.setenv("MACHINE_NAME", "m1")
+    (tmp_path / "m1.speed").write_text("0.5")
+    for kind in (PeftModelForCausalLM, LlamaDecoderLayer):
+        monkeypatch.setattr(kind, "forward", kind.forward)
+    Pace(JOBS["trl-sft"], 0.2, tmp_path).pad(PeftModelForCausalLM, LlamaDecoderLayer)
+    config = LlamaConfig(vocab_size=8, hidden_size=8, intermediate_size=8, num_hidden_layers=2, num_attention_heads=2)
+    model = get_peft_model(LlamaForCausalLM(config), LoraConfig(task_type="CAUSAL_LM"))
+    began = time.monotonic()
+    model(input_ids=torch.ones(1, 4, dtype=torch.long)).logits.sum().backward()
+    assert time.monotonic() - began >= 0.4 * JOBS["trl-sft"].batch_s
+    assert [event["examples"] for event in reports.Reader(tmp_path, "m1").events("batch")] == [1]
 
 
 def test_every_planned_job_takes_ten_minutes_alone():

@@ -29,8 +29,7 @@ class Pace:
         self._stretch = stretch
         self._folder = folder
         self._examples = 0
-        self._backward_s = 0.0
-        self._backward_began = 0.0
+        self._deadline = 0.0  # of the current micro-batch
 
     def pad(self, model_class: Any, layer_class: Any) -> None:
         forward = model_class.forward
@@ -40,7 +39,7 @@ class Pace:
         def padded_forward(model: Any, *arguments: Any, **named: Any) -> Any:
             began = time.monotonic()
             result = forward(model, *arguments, **named)
-            self._end_forward(began, len(named["input_ids"]), result.loss)
+            self._end_forward(began, len(named["input_ids"]))
             return result
 
         @functools.wraps(layer_forward)
@@ -53,20 +52,15 @@ class Pace:
         model_class.forward = padded_forward
         layer_class.forward = watched_forward
 
-    def _end_forward(self, began: float, examples: int, loss: Any) -> None:
+    def _end_forward(self, began: float, examples: int) -> None:
         both_s = self._stretch * self._job.seconds_for(examples) / reports.speed(self._folder)
         time.sleep(max(0.0, began + FORWARD_SHARE * both_s - time.monotonic()))
         self._examples = examples
-        self._backward_s = both_s - (time.monotonic() - began)  # A late forward pass shortens this.
-        if loss.requires_grad:
-            loss.register_hook(self._begin_backward)
-
-    def _begin_backward(self, _gradient: object) -> None:
-        self._backward_began = time.monotonic()
+        self._deadline = began + both_s
 
     def _end_backward(self, _gradient: object) -> None:
         reports.report(self._folder, "batch", examples=self._examples)
-        time.sleep(max(0.0, self._backward_began + self._backward_s - time.monotonic()))
+        time.sleep(max(0.0, self._deadline - time.monotonic()))
 
 
 def _report_training(trainer_class: Any, folder: Path) -> None:
@@ -131,6 +125,9 @@ class _Finder:
         from peft import PeftModelForCausalLM
         from transformers.models.llama.modeling_llama import LlamaDecoderLayer
 
+        from benchmarks.full_size.script.recipe import keep_freed_memory
+
+        keep_freed_memory()
         self._pace.pad(PeftModelForCausalLM, LlamaDecoderLayer)
         if self._compression:
             _compress_under_ddp(self._compression, self._folder)

@@ -26,7 +26,7 @@ _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
 
 
-def _keep_freed_memory() -> None:
+def keep_freed_memory() -> None:
     """As a GPU's allocator does. Each batch would otherwise pay for the page faults of its gradients."""
     if platform.libc_ver()[0] == "glibc":
         mallopt = ctypes.CDLL(None).mallopt
@@ -45,7 +45,7 @@ def start() -> argparse.Namespace:
     parser.add_argument("--data", type=Path)
     parser.add_argument("--compression", help="of DDP's gradients")
     options = parser.parse_args()
-    _keep_freed_memory()
+    keep_freed_memory()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # Adam's moments of rare words decay to numbers on which a CPU is slow.
     torch.manual_seed(options.seed)
