@@ -69,6 +69,8 @@ def _report_training(trainer_class: Any, folder: Path) -> None:
     @functools.wraps(trainer_class.train)
     def train(trainer: Any, *arguments: Any, **named: Any) -> Any:
         download_probe.install(folder)
+        # Workers that load this on the same cores all at once would miss their heartbeats.
+        importlib.import_module("numba")
         reports.begin_together(folder)
         return super(trainer_class, trainer).train(*arguments, **named)
 
