@@ -24,7 +24,7 @@ from pathlib import Path
 
 from benchmarks.common.checkout import ROOT, warm_up
 from benchmarks.common.tables import rewrite
-from benchmarks.full_size import baselines, fleet, launched, report, results
+from benchmarks.full_size import baselines, fleet, launched, report, results, trl_job
 from benchmarks.full_size.cases import COMPRESSIONS, LAPTOP_MBIT, SEEDS, Case, Folders, stretch_of, whole_plan
 from benchmarks.full_size.script.jobs import JOBS
 
@@ -141,6 +141,16 @@ def _measure(case: Case, options: argparse.Namespace) -> results.Row:
     return results.row_for(case, measured)
 
 
+def _compare_models(options: argparse.Namespace) -> None:
+    """Compare each launch of `trl sft` with the seeds alone, as soon as the logs have all of their predictions."""
+    rows = results.latest(row for row in results.read(options.results) if "figures" in row and "logs" in row)
+    for case, row in rows.items():
+        name = case.definition.seeds_of or case.job
+        alone = [rows.get(Case("unpadded", name, case.epochs, seed)) for seed in SEEDS]
+        if case.method == "launch" and "misses" not in row and all(alone):
+            results.append(options.results, row | trl_job.compare(row, alone, options.logs))
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = _parser()
     options = parser.parse_args(arguments)
@@ -159,6 +169,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             results.append(options.results, row)
             sys.stderr.write(json.dumps(row) + "\n")
             status = max(status, int("error" in row))
+    if options.logs:
+        _compare_models(options)
     if options.command in ("all", "launch", "report"):
         rows = results.read(options.results)
         if options.command == "launch":

@@ -46,12 +46,14 @@ def _seconds_alone(case: Case, finished: Mapping[Case, Row]) -> tuple[float, boo
 
 
 def _seconds_under_ddp(case: Case, finished: Mapping[Case, Row]) -> float | None:
-    """The Trainer's job and the loop have the same model, and so the same result."""
+    """The Trainer's job and the loop have the same model, and so the same result. The faster compression counts."""
     wanted = ("ddp", case.definition.model, case.mbit, case.speeds)
-    for one, row in finished.items():
-        if (one.method, one.definition.model, one.mbit, one.speeds) == wanted and not case.kill_in_epoch:
-            return row["seconds"] * case.epochs / one.epochs
-    return None
+    times_s = [
+        row["seconds"] * case.epochs / one.epochs
+        for one, row in finished.items()
+        if (one.method, one.definition.model, one.mbit, one.speeds) == wanted and not case.kill_in_epoch
+    ]
+    return min(times_s, default=None)
 
 
 def _accuracies_alone(case: Case, finished: Mapping[Case, Row]) -> list[float]:
@@ -106,6 +108,7 @@ def incidents(row: Row) -> list[str]:
         found.append("a worker was quarantined")
     if row["case"]["kill_in_epoch"] and not row.get("was_killed_in_pause"):
         found.append("the kill missed the pause")
+    found += [f"its {name} lies outside the tolerance" for name in row.get("misses", ())]
     if row.get("replay_difference"):
         found.append("the journal did not replay")
     return found

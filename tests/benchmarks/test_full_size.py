@@ -4,13 +4,14 @@ import json
 import math
 import time
 from dataclasses import asdict, replace
+from types import SimpleNamespace
 
 import pytest
 import torch
 
 from benchmarks.common import machine
-from benchmarks.full_size import report, results
-from benchmarks.full_size.__main__ import README, RESULTS, SPEED_PAGE
+from benchmarks.full_size import report, results, trl_job
+from benchmarks.full_size.__main__ import README, RESULTS, SPEED_PAGE, _compare_models
 from benchmarks.full_size.cases import SEEDS, Case, whole_plan
 from benchmarks.full_size.script import recipe, reports
 from benchmarks.full_size.script.jobs import JOBS
@@ -96,6 +97,28 @@ def test_the_report_compares_the_latest_launch_with_the_script_alone():
     assert first_line(rows)[3:] == ["**1.28×**", "1.5×", "0.10×", "**86.0**", "86.5 to 88.5"]
     rows.append(row(RESNET, seconds=320, accuracy=89.0, **HEALTHY))
     assert first_line(rows)[3:] == ["2.00×", "1.5×", "0.10×", "89.0", "86.5 to 88.5"]
+
+
+def test_the_faster_of_ddps_compressions_counts():
+    rows = [row(Case("alone", "resnet", RESNET.epochs), seconds=640), row(RESNET, seconds=320, **HEALTHY)]
+    for compression, seconds in (("bf16", 6400), ("powersgd", 1280)):
+        rows.append(row(replace(RESNET, method="ddp", compression=compression), seconds=seconds))
+    assert first_line(rows)[5] == "0.50×"
+
+
+def test_a_launch_of_trl_is_compared_once_all_seeds_are_there(tmp_path):
+    def add(case, loss):
+        logs = tmp_path / f"{case.method}-{case.seed}"
+        logs.mkdir()
+        torch.save(torch.full((1, 2), case.seed / 100), logs / trl_job.PREDICTIONS)
+        results.append(tmp_path / "rows", row(case, logs=logs.name, figures={"held-out loss": loss}))
+        _compare_models(SimpleNamespace(results=tmp_path / "rows", logs=tmp_path))
+
+    add(Case("launch", "trl-sft", 1, 3), 0.5)
+    for seed in SEEDS:
+        assert not any("misses" in one for one in results.read(tmp_path / "rows"))
+        add(Case("unpadded", "trl-sft", 1, seed), 1.0)
+    assert results.read(tmp_path / "rows")[-1]["misses"] == ["held-out loss"]
 
 
 def test_a_launch_is_compared_with_the_time_alone_on_its_own_processor():
