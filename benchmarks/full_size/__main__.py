@@ -72,13 +72,12 @@ def _parser() -> argparse.ArgumentParser:
 
 def _chosen_cases(options: argparse.Namespace, job: str) -> Iterator[Case]:
     epochs = options.epochs or JOBS[job].epochs
-    stretch = options.stretch or 1.0
     if options.command == "seeds":
         yield from (Case("unpadded", job, epochs, seed) for seed in options.seed or SEEDS)
         return
     seeds = options.seed or [1]
     if options.command == "alone":
-        yield from (Case("alone", job, epochs, seed, stretch=stretch) for seed in seeds)
+        yield from (Case("alone", job, epochs, seed, stretch=options.stretch or 1.0) for seed in seeds)
         return
     fleets = [tuple(options.speeds)] if options.speeds else [(1.0,) * count for count in options.workers]
     extras = {}
@@ -90,8 +89,7 @@ def _chosen_cases(options: argparse.Namespace, job: str) -> Iterator[Case]:
             "kill_in_epoch": options.kill,
         }
     for seed, mbit, speeds in itertools.product(seeds, options.mbit, fleets):
-        if options.command == "launch":
-            stretch = options.stretch or stretch_of(job, mbit, len(speeds))
+        stretch = options.stretch or stretch_of(job, mbit, len(speeds))
         for compression in COMPRESSIONS if options.command == "ddp" else [""]:
             yield Case(options.command, job, epochs, seed, mbit, speeds, stretch, compression=compression, **extras)
 

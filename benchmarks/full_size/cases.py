@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from benchmarks.full_size.script.jobs import JOBS, LEAST_JOB_S, Job
+from benchmarks.full_size.script.jobs import JOBS, Job
 
 #: `unpadded` is the script alone without its sleeps, which gives the accuracy of a seed in less time.
 Method = Literal["launch", "alone", "unpadded", "ddp"]
@@ -77,30 +76,25 @@ class Folders(NamedTuple):
 
 _TWO = (1.0,) * 2
 _FOUR = (1.0,) * 4
+_EIGHT = (1.0,) * 8
+_UNEQUAL = (1.0, 0.6, 0.3)
 
-#: The launches of `all` by job, Mbit/s and the workers' speeds, each with its least speed-up if it has one.
+#: The launches of `all` by job, Mbit/s and the workers' speeds, each with its least speed-up.
 TARGETS = {
-    ("sdxl-lora", 100, _TWO): None,
-    ("sdxl-lora", 100, _FOUR): None,
-    ("qlora", 100, _FOUR): 3.3,
-    ("qlora", 100, (1.0, 0.6, 0.3)): 1.6,
-    ("resnet", 100, _TWO): 1.5,
-    ("resnet", 100, _FOUR): 1.5,
+    ("trl-sft", 100, _FOUR): 3.5,
+    ("trl-sft", 100, _UNEQUAL): 1.7,
+    ("trl-sft", 100, _EIGHT): 6.0,
+    ("trl-sft-cpu", 100, _TWO): 1.75,
     ("resnet", 20, _FOUR): 0.97,
-    ("bert-trainer", 100, _FOUR): 1.36,
-    ("bert-lightning", 1000, _TWO): 1.5,
-    ("detector", 1000, _TWO): None,
-    ("detector", 1000, (1.0, 0.5)): 1.25,
-    ("detector", 1000, (1.0, 0.5, 0.25)): 1.33,
 }
 
 #: The README's rows, in words for a first reading.
 EXAMPLES = {
-    ("qlora", 100, _FOUR): "QLoRA of an 8B model, on four equal machines",
-    ("qlora", 100, (1.0, 0.6, 0.3)): "the same on three, with speeds of 1, 0.6 and 0.3",
-    ("sdxl-lora", 100, _TWO): "an SDXL LoRA, on two machines",
-    ("resnet", 100, _FOUR): "all weights of a ResNet-50, on four machines",
-    ("resnet", 20, _FOUR): "the same on slow links",
+    ("trl-sft", 100, _FOUR): "a LoRA with `trl sft`, on four equal machines",
+    ("trl-sft", 100, _EIGHT): "the same on eight",
+    ("trl-sft", 100, _UNEQUAL): "the same on three, with speeds of 1, 0.6 and 0.3",
+    ("trl-sft-cpu", 100, _TWO): "the same without sleeps, on two cores instead of one",
+    ("resnet", 20, _FOUR): "all weights of a ResNet-50, on four machines with slow links",
 }
 
 #: These launches would otherwise keep two Xeon cores too busy. They are given by job, Mbit/s and number of workers.
@@ -131,14 +125,6 @@ def stretch_of(job: str, mbit: int, workers: int) -> float:
     return STRETCHES.get((job, mbit, workers), 1.0)
 
 
-def epochs_of(name: str, stretch: float) -> int:
-    """Return the epochs that a row of the manual needs. Ten stretched minutes suffice for an unplanned noise job."""
-    job = JOBS[name]
-    if job.learns or any(planned == name for planned, _, _ in TARGETS):
-        return job.epochs
-    return math.ceil(LEAST_JOB_S / (stretch * job.epoch_s))
-
-
 def target_of(case: Case) -> float | None:
     if case.kill_in_epoch:
         return None
@@ -147,12 +133,13 @@ def target_of(case: Case) -> float | None:
 
 def whole_plan() -> list[Case]:
     """The seeds come first, so that their range is fixed before any launch is seen."""
-    seeded = [name for name, job in JOBS.items() if job.learns and not job.seeds_of]
+    seeded = [JOBS[name].seeds_of or name for name, _, _ in TARGETS]
     cases = [Case("unpadded", name, JOBS[name].epochs, seed) for name in seeded for seed in SEEDS]
     for name, mbit, speeds in TARGETS:
         job = JOBS[name]
-        stretch = stretch_of(name, mbit, len(speeds))
-        cases.append(Case("alone", name, job.epochs, stretch=stretch))
-        cases.append(Case("launch", name, job.epochs, mbit=mbit, speeds=speeds, stretch=stretch))
-        cases.append(Case("ddp", job.seeds_of or name, job.epochs, mbit=mbit, speeds=speeds))
+        launch = Case("launch", name, job.epochs, 1, mbit, speeds, stretch_of(name, mbit, len(speeds)))
+        if job.script != "trl":  # Its padding or its seeds tell its time alone, which saves hours.
+            cases.append(Case("alone", name, job.epochs, stretch=launch.stretch))
+        cases.append(launch)
+        cases += [replace(launch, method="ddp", compression=compression) for compression in COMPRESSIONS]
     return list(dict.fromkeys(cases))

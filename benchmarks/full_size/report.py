@@ -7,16 +7,17 @@ from dataclasses import replace
 
 from benchmarks.common.tables import markdown
 from benchmarks.full_size import results
-from benchmarks.full_size.cases import EXAMPLES, SEEDS, TARGETS, Case, epochs_of, target_of
+from benchmarks.full_size.cases import EXAMPLES, SEEDS, Case, target_of
 from benchmarks.full_size.results import Row
 from benchmarks.full_size.script.jobs import JOBS
 
 NOTHING = "–"
 MAX_BUSY = 0.7  # Busier cores slow the job down.
 
-_SPEED = ["job", "Mbit/s", "workers", "sooner by", "target", "DDP", "accuracy, %", "five seeds alone"]
-_HEADLINE = ["job", "Mbit/s", "workers", "training", "whole command", "DDP", "accuracy, %", "five seeds alone"]
-_EXAMPLES = ["job", "Mbit/s", "training", "whole command", "training with DDP"]
+_LOSSES = ["held-out loss", "five seeds alone"]
+_SPEED = ["job", "Mbit/s", "workers", "sooner by", "target", "DDP", "accuracy, %", "five seeds alone", *_LOSSES]
+_HEADLINE = ["job", "Mbit/s", "workers", "training", "reported", "whole command", "DDP", *_LOSSES]
+_EXAMPLES = ["job", "Mbit/s", "training", "whole command", "training with DDP", *_LOSSES]
 _HOSTS = ["job", "Mbit/s", "workers", "CPU seconds", "cores at the real pace", "memory, MB"]
 _DETAILS = [
     "job", "Mbit/s", "workers", "commit", "seconds", "whole command", "shares, %", "host on", "its link, MB out / in",
@@ -35,8 +36,15 @@ def _baselines(rows: Sequence[Row], launch: Row) -> dict[Case, Row]:
     return results.latest(row for row in usable if "seconds" in row)
 
 
+def _seeds(case: Case, finished: Mapping[Case, Row]) -> list[Row]:
+    seeds = (Case("unpadded", case.definition.seeds_of or case.job, case.epochs, seed) for seed in SEEDS)
+    return [finished[one] for one in seeds if one in finished]
+
+
 def _seconds_alone(case: Case, finished: Mapping[Case, Row]) -> tuple[float, bool]:
     """Return the time of one worker of speed 1, and whether that was measured for the whole job."""
+    if not case.definition.is_padded and (seeds := _seeds(case, finished)):
+        return min(seed["seconds"] for seed in seeds), True
     wanted = ("alone", case.job, case.stretch)
     runs = {one.epochs: row for one, row in finished.items() if (one.method, one.job, one.stretch) == wanted}
     if not runs:
@@ -54,11 +62,6 @@ def _seconds_under_ddp(case: Case, finished: Mapping[Case, Row]) -> float | None
         if (one.method, one.definition.model, one.mbit, one.speeds) == wanted and not case.kill_in_epoch
     ]
     return min(times_s, default=None)
-
-
-def _accuracies_alone(case: Case, finished: Mapping[Case, Row]) -> list[float]:
-    seeds = (Case("unpadded", case.definition.seeds_of or case.job, case.epochs, seed) for seed in SEEDS)
-    return [finished[one]["accuracy"] for one in seeds if one in finished]
 
 
 def _marked(text: str, *, is_missed: bool) -> str:
@@ -80,15 +83,26 @@ def _speed_cells(case: Case, row: Row, finished: Mapping[Case, Row]) -> list[str
     return [sooner, f"{target:g}×" if target else NOTHING, f"{alone_s / ddp_s:.2f}×" if ddp_s else NOTHING]
 
 
+def _range(values: Sequence[float], digits: int) -> str:
+    if not values:
+        return NOTHING
+    remark = "" if len(values) == len(SEEDS) else f" (only {len(values)})"
+    return f"{min(values):.{digits}f} to {max(values):.{digits}f}{remark}"
+
+
+def _loss_cells(case: Case, row: Row, finished: Mapping[Case, Row]) -> list[str]:
+    if "loss" not in row:
+        return [NOTHING, NOTHING]
+    loss = _marked(f"{row['loss']:.3f}", is_missed=bool(row.get("misses")))
+    return [loss, _range([seed["loss"] for seed in _seeds(case, finished)], 3)]
+
+
 def _accuracy_cells(case: Case, row: Row, finished: Mapping[Case, Row]) -> list[str]:
     if "accuracy" not in row:
         return [NOTHING, NOTHING]
-    alone = _accuracies_alone(case, finished)
+    alone = [seed["accuracy"] for seed in _seeds(case, finished)]
     accuracy = _marked(f"{row['accuracy']:.1f}", is_missed=row["accuracy"] < min(alone, default=0.0))
-    if not alone:
-        return [accuracy, NOTHING]
-    remark = "" if len(alone) == len(SEEDS) else f" (only {len(alone)})"
-    return [accuracy, f"{min(alone):.1f} to {max(alone):.1f}{remark}"]
+    return [accuracy, _range(alone, 1)]
 
 
 def incidents(row: Row) -> list[str]:
@@ -139,38 +153,36 @@ def _order(case: Case) -> tuple[object, ...]:
 def _whole_command(case: Case, row: Row, finished: Mapping[Case, Row]) -> str:
     """A scale model's files come back over an unscaled link, so its whole command would look too fast."""
     runs = [one for alone, one in finished.items() if (alone.method, alone.job) == ("alone", case.job)]
-    if case.definition.learns or not runs:
+    runs += _seeds(case, finished)
+    if case.definition.scale > 1 or not runs:
         return NOTHING
     alone_s, _ = _seconds_alone(case, finished)
-    start_and_end_s = runs[-1]["command_s"] - runs[-1]["case"]["stretch"] * runs[-1]["seconds"]
+    start_and_end_s = min(run["command_s"] - run["case"]["stretch"] * run["seconds"] for run in runs)
     command_s = row["command_s"] - (case.stretch - 1) * row["seconds"]  # Only the training is stretched.
     return f"{(alone_s + start_and_end_s) / command_s:.2f}×"
 
 
 def _planned_launches(rows: Sequence[Row]) -> list[tuple[Case, Row]]:
-    """Return the latest launch of each job on equal workers or a planned fleet, with the defaults and any stretch."""
+    """Return the latest launch of each planned fleet, with the defaults and any stretch."""
     latest = {}
     for row in rows:
         case = results.case_of(row)
-        usual = replace(case, epochs=case.definition.epochs, stretch=1.0)
-        is_long_enough = case.epochs >= epochs_of(case.job, case.stretch)
-        variation = replace(usual, speeds=(1.0,)).variation if target_of(case) else usual.variation
-        if case.method == "launch" and "seconds" in row and is_long_enough and not variation:
+        usual = Case("launch", case.job, case.definition.epochs, mbit=case.mbit, speeds=case.speeds)
+        if target_of(case) and replace(case, stretch=1.0) == usual and "seconds" in row:
             latest[usual] = (case, row)
     return [latest[usual] for usual in sorted(latest, key=_order)]
 
 
 def headline(rows: Sequence[Row]) -> str:
-    """Make the manual's table of speeds and accuracies."""
+    """Make the manual's table of speeds and losses."""
     lines = [_HEADLINE]
     for case, row in _planned_launches(rows):
-        if (case.job, case.mbit, case.speeds) not in TARGETS:
-            continue
         finished = _baselines(rows, row)
         sooner, _, ddp = _speed_cells(case, row, finished)
         mark = " †" if row["cores_busy"] > MAX_BUSY else ""
-        speeds = [sooner.strip("*") + mark, _whole_command(case, row, finished), ddp]
-        lines.append([*_label(case), *speeds, *_accuracy_cells(case, row, finished)])
+        reported = f"{row['reported']:.2f}×" if row.get("reported") else NOTHING
+        speeds = [sooner.strip("*") + mark, reported, _whole_command(case, row, finished), ddp]
+        lines.append([*_label(case), *speeds, *_loss_cells(case, row, finished)])
     return markdown(lines)
 
 
@@ -183,7 +195,8 @@ def examples(rows: Sequence[Row]) -> str:
             case, row = launches[key]
             finished = _baselines(rows, row)
             sooner, _, ddp = _speed_cells(case, row, finished)
-            lines.append([words, f"{case.mbit:,}", sooner.strip("*≈"), _whole_command(case, row, finished), ddp])
+            speeds = [sooner.strip("*≈"), _whole_command(case, row, finished), ddp]
+            lines.append([words, f"{case.mbit:,}", *speeds, *_loss_cells(case, row, finished)])
     return markdown(lines)
 
 
@@ -191,7 +204,7 @@ def hosts(rows: Sequence[Row]) -> str:
     """Make the manual's table of what the host needs for a model of full size."""
     lines = [_HOSTS]
     for case, row in _planned_launches(rows):
-        if not case.definition.learns:
+        if case.definition.scale == 1:
             cpu_s = row["host_cpu_s"]
             lines.append([*_label(case), f"{cpu_s:.0f}", f"{cpu_s / row['seconds']:.1f}", f"{row['host_peak_mb']:,}"])
     return markdown(lines)
@@ -204,6 +217,7 @@ def tables(rows: Sequence[Row]) -> str:
     for case in sorted((case for case in latest if case.method == "launch"), key=_order):
         row = latest[case]
         finished = _baselines(rows, row)
-        speed.append([*_label(case), *_speed_cells(case, row, finished), *_accuracy_cells(case, row, finished)])
+        quality = [*_accuracy_cells(case, row, finished), *_loss_cells(case, row, finished)]
+        speed.append([*_label(case), *_speed_cells(case, row, finished), *quality])
         details.append([*_label(case), *_detail_cells(row)])
     return "\n\n".join([markdown(speed), _LEGEND, markdown(details)])

@@ -25,10 +25,10 @@ class _Process(NamedTuple):
 
 
 def _core_ticks() -> tuple[int, int]:
-    """Return the busy ticks of all cores, and all their ticks."""
+    """Return the busy ticks of all cores, and all their ticks. Work with a lowered priority gives way to a launch."""
     ticks = [int(word) for word in Path("/proc/stat").read_text().split()[1:9]]
-    idle, waiting = ticks[3:5]
-    return sum(ticks) - idle - waiting, sum(ticks)
+    _, lowered, _, idle, waiting = ticks[:5]
+    return sum(ticks) - lowered - idle - waiting, sum(ticks)
 
 
 def _name(words: list[bytes]) -> str:
@@ -91,7 +91,7 @@ class Usage:
         return "".join(f"{self._cpu_s[pid]:8.1f} {pid:8} {self._names[pid]!r}\n" for pid in ranked)
 
     def row(self) -> Row:
-        """The cores' busy share includes whatever else has run on them."""
+        """The cores' busy share includes whatever else has run on them with the usual priority."""
         busy, total = (last - first for first, last in zip(self._first_ticks, self._last_ticks, strict=True))
         cpu_s = sum(self._cpu_s.values())
         return {

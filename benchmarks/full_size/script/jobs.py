@@ -58,7 +58,9 @@ _TRL = Job("SmolLM2's LoRA", "smollm2", 1, 1.75, 1200, 144, accumulation=8, scri
 
 JOBS = {
     "trl-sft": _TRL,
-    "trl-sft-cpu": replace(_TRL, label="SmolLM2's LoRA without sleeps", is_padded=False, seeds_of="trl-sft"),
+    "trl-sft-cpu": replace(
+        _TRL, label="SmolLM2's LoRA without sleeps", batch_s=1.1, is_padded=False, seeds_of="trl-sft"
+    ),
     "sdxl-lora": Job("SDXL LoRA", "sdxl-lora", 1, 1.0, 100),
     "qlora": Job("QLoRA of an 8B model", "qlora", 2, 1.75, 320, accumulation=8),
     "resnet": Job("ResNet-50's scale model", "small-resnet", 64, 0.15, 200, 50, scale=28.0),
