@@ -20,8 +20,8 @@ from anabranch.workers.member.synthetic import NumpyStore
 from benchmarks.common import machine
 
 RESULTS = Path(__file__).parents[2] / "docs" / "results" / "starvation.json"
-SLOWER = (1, 2, 6, 13, 16, 20, 23, 32, 64, 128)
-STEPS = ((8, 1), (8, 8), (8, 24), (24, 1), (24, 8), (24, 24), (4, 1), (4, 8), (4, 24))  # H, P
+SLOWER = (2, 16, 128)
+STEPS = ((24, 8),)  # H, P
 ADOPTIONS = (("overwrite", 0.0), ("rebase", 0.0), ("rebase", 0.1))
 TOKENS = 128
 LEAST = 600.0  # steps of the fast worker

@@ -29,7 +29,8 @@ STORMS: tuple[tuple[tuple[Kind, ...], float], ...] = (  # kinds, and how many in
     (("partition", "slow", "nan"), 700.0),
     (OF_OTHERS, 400.0),
 )
-DRAWN = 1  # of which every look at the run is kept
+DRAWN = 1  # the storm that the plot shows
+ONLY_DRAWN = ("samples", "samples_fault_free", "away")
 
 
 def table(results: Sequence[dict[str, Any]]) -> str:
@@ -104,8 +105,7 @@ async def _all(folder: Path, workers: int, minutes: float, seed: int) -> list[di
     calm, results = await left_alone(options, _say), []
     for number, (kinds, rate) in enumerate(STORMS):
         here = replace(options, directory=folder / str(number), faults=kinds, faults_per_hour=rate)
-        found = summary(calm, await under_faults(here, _say))
-        results.append(found if number == DRAWN else {k: v for k, v in found.items() if not k.startswith("samples")})
+        results.append(summary(calm, await under_faults(here, _say)))
     return results
 
 
@@ -123,7 +123,8 @@ def main() -> None:
         results = run_async(_all(Path(folder), given.workers, given.minutes, given.seed))
     labels = {"processor": machine.processor(), "cores": machine.cores(), "commit": machine.commit()}
     results = [{**labels, **found} for found in results]
-    (DOCS / "results" / "chaos.json").write_text(json.dumps(results, indent=1) + "\n")
+    kept = [{key: value for key, value in found.items() if key not in ONLY_DRAWN} for found in results]
+    (DOCS / "results" / "chaos.json").write_text("[\n" + ",\n".join(map(json.dumps, kept)) + "\n]\n")
     (DOCS / "chaos.svg").write_text(draw(results[DRAWN]))
     rewrite(DOCS / "design/speed.md", table(results), "chaos")
     sys.stdout.write(table(results) + "\n")

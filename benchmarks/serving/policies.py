@@ -39,7 +39,10 @@ TRACES = Path(__file__).parent / "traces"
 DOCS = Path(__file__).parents[2] / "docs"
 RESULTS = DOCS / "results" / "serving.json"
 NOTES = Path(__file__).with_name("README.md")
-SAID = ("tier", "trace", "policy", "seed", "block", "violations_pct", "sync_violations_pct", "syncs_per_min")
+SAID = ("tier", "trace", "policy", "block", "violations_pct", "sync_violations_pct", "syncs_per_min")
+FIGURES = (
+    "violations_pct", "sync_violations_pct", "p50_ms", "p95_ms", "p99_ms", "tokens", "syncs_per_min", "bytes_per_min",
+)  # fmt: skip
 POLICIES = ("no training", "no sync", "always", "fixed", "gate", "random", "workload-aware", "schedule")
 MAIN = ("no sync", "random", "workload-aware")  # what tier 2 compares
 
@@ -75,7 +78,7 @@ def load(trace: str) -> list[InferenceRequest]:
 
 
 def row(
-    tier: int, trace: str, policy: str, seed: int, block: int, first_s: Sequence[float], calm: Sequence[float],
+    tier: int, trace: str, policy: str, block: int, first_s: Sequence[float], calm: Sequence[float],
     objective_s: float, *, tokens: int, syncs: float, moved: float, seconds: float,
     felt: Sequence[bool] | None = None,
 ) -> Row:  # fmt: skip
@@ -88,7 +91,7 @@ def row(
         because = met * (because - because[~met].mean())
     p50, p95, p99 = (1000 * float(value) for value in np.percentile(first_s, [50, 95, 99]))
     return {
-        "tier": tier, "trace": trace, "policy": policy, "seed": seed, "block": block, "requests": len(first_s),
+        "tier": tier, "trace": trace, "policy": policy, "block": block, "requests": len(first_s),
         "violations_pct": round(100 * float(late.mean()), 3),
         "sync_violations_pct": round(100 * float(because.mean()), 3),
         "p50_ms": round(p50, 1), "p95_ms": round(p95, 1), "p99_ms": round(p99, 1), "tokens": tokens,
@@ -188,22 +191,30 @@ def tier_1(trace: str, seeds: Sequence[int], policies: Sequence[str], done: Call
     objective_s = float(np.percentile([took_s for _, took_s in alone.first_token_s], LATE))
     calm = _alone(requests, speed, TRAINING).first_token_s
     schedule = known_load(requests, speed) if "schedule" in policies else []
+    without = _blocks(calm)
+
+    def rows_of(policy: str, played: Played) -> Iterator[Row]:
+        for block, taken in _blocks(played.first_token_s).items():
+            syncs = sum(int(at / BLOCK_S) == block for at in played.merges) / FRAGMENTS
+            yield row(
+                1, trace, policy, block, taken, without[block], objective_s,
+                tokens=round(played.tokens * BLOCK_S / HOUR_S), syncs=syncs, seconds=BLOCK_S,
+                moved=syncs * 2 * FRAGMENTS * MOVE_S * LINE,
+            )  # fmt: skip
+
     for policy in policies:
-        for seed in [seeds[0]] if policy.startswith("no ") else seeds:
-            if done(tier=1, trace=trace, policy=policy, seed=seed):
-                continue
-            if policy.startswith("no "):
-                played = Played(alone.first_token_s if policy == "no training" else calm, [], 0)
-            else:
-                played = simulated(trace, policy, seed, schedule, objective_s)
-            without = _blocks(calm)
-            for block, taken in _blocks(played.first_token_s).items():
-                syncs = sum(int(at / BLOCK_S) == block for at in played.merges) / FRAGMENTS
-                yield row(
-                    1, trace, policy, seed, block, taken, without[block], objective_s,
-                    tokens=round(played.tokens * BLOCK_S / HOUR_S), syncs=syncs, seconds=BLOCK_S,
-                    moved=syncs * 2 * FRAGMENTS * MOVE_S * LINE,
-                )  # fmt: skip
+        if done(tier=1, trace=trace, policy=policy):
+            continue
+        if policy.startswith("no "):
+            hours = [Played(alone.first_token_s if policy == "no training" else calm, [], 0)]
+        else:
+            hours = [simulated(trace, policy, seed, schedule, objective_s) for seed in seeds]
+        yield from map(mean_over_seeds, zip(*(rows_of(policy, played) for played in hours), strict=True))
+
+
+def mean_over_seeds(rows: Sequence[Row]) -> Row:
+    """Return one row for those of one policy and block."""
+    return rows[0] | {key: round(fmean(each[key] for each in rows), 4) for key in FIGURES}
 
 
 # --- tier 2 -----------------------------------------------------------------------------------------------
@@ -270,7 +281,7 @@ def _row_of(
 ) -> Row:
     felt = [any(begun <= r.at <= over + FELT_S for begun, over in seen.windows) for r in requests]
     return row(
-        2, trace, policy, 0, block, seen.first_s, calm.first_s, objective_s, felt=felt,
+        2, trace, policy, block, seen.first_s, calm.first_s, objective_s, felt=felt,
         tokens=seen.tokens, syncs=seen.synchronizations, moved=seen.bytes_moved, seconds=seen.seconds,
     )  # fmt: skip
 
@@ -279,9 +290,7 @@ def _row_of(
 
 
 def by_block(rows: Sequence[Row], policy: str, key: str = "sync_violations_pct") -> dict[int, float]:
-    """Mean over seeds."""
-    blocks = sorted({r["block"] for r in rows if r["policy"] == policy})
-    return {b: fmean(r[key] for r in rows if r["policy"] == policy and r["block"] == b) for b in blocks}
+    return {r["block"]: r[key] for r in rows if r["policy"] == policy}
 
 
 class Compared(NamedTuple):
@@ -295,13 +304,12 @@ class Compared(NamedTuple):
 
 
 def _per_block(rows: Sequence[Row], policy: str) -> dict[int, tuple[float, float]]:
-    """Requests late because of synchronizations, and how many of these there were; means over seeds."""
-    found: dict[int, list[tuple[float, float]]] = {}
-    for each in rows:
-        if each["policy"] == policy:
-            late = each["sync_violations_pct"] / 100 * each["requests"]
-            found.setdefault(each["block"], []).append((late, each["syncs_per_min"]))
-    return {block: (fmean(a for a, _ in seen), fmean(b for _, b in seen)) for block, seen in found.items()}
+    """Return the requests that are late because of synchronizations, and how many of these there were."""
+    return {
+        each["block"]: (each["sync_violations_pct"] / 100 * each["requests"], each["syncs_per_min"])
+        for each in rows
+        if each["policy"] == policy
+    }
 
 
 def compare(rows: Sequence[Row], policy: str, other: str, draws: int = 20_000) -> Compared | None:
@@ -356,18 +364,7 @@ def table(rows: Sequence[Row]) -> str:
         ]
         length_min = (BLOCK_S if tier == 1 else BLOCK_2_S) / 60
         for policy in [policy for policy in POLICIES if by_block(group, policy)]:
-            mean = {
-                key: fmean(by_block(group, policy, key).values())
-                for key in (
-                    "violations_pct",
-                    "p50_ms",
-                    "p95_ms",
-                    "p99_ms",
-                    "tokens",
-                    "syncs_per_min",
-                    "bytes_per_min",
-                )
-            }
+            mean = {key: fmean(by_block(group, policy, key).values()) for key in FIGURES}
             because = "–" if policy == "no training" else spread(list(by_block(group, policy).values()), 2)
             lines.append(
                 f"| {policy} | {len(by_block(group, policy))} | {mean['violations_pct']:.2f} | {because} "

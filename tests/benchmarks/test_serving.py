@@ -13,7 +13,7 @@ from benchmarks.serving import policies as serving
 from benchmarks.serving.blocks import random_times
 
 KEYS = {
-    *("tier", "trace", "policy", "seed", "block", "violations_pct", "sync_violations_pct", "p50_ms", "p95_ms"),
+    *("tier", "trace", "policy", "block", "violations_pct", "sync_violations_pct", "p50_ms", "p95_ms"),
     *("p99_ms", "tokens", "syncs_per_min", "bytes_per_min"),
 }
 
