@@ -139,7 +139,10 @@ async def test_rounds_members_and_heldout_loss_move(browser: Browser, run_url: s
         assert shown.complaints == []
 
 
-async def test_a_scripts_curves_are_drawn_over_its_steps(browser: Browser, run_url: str, run_name: str) -> None:
+async def test_a_scripts_curves_and_checkpoints_are_shown_by_step(browser, run_url, run_name, monkeypatch) -> None:
+    listed = {"checkpoints": [{"name": "000007", "tokens": 1, "loss": 3.5, "best": False}]}
+    status = answers.current_status
+    monkeypatch.setattr(answers, "current_status", lambda *given: status(*given) | listed)
     run = {name: [0, 1, 2] for name in ("tokens", "trained", "participating", "live", "goodput")}
     run |= {"time": [1e9, 1e9 + 60, 1e9 + 120], "done": [None, 0.1, 0.2], "loss": [None, 3, 2]}
     async with (
@@ -151,6 +154,8 @@ async def test_a_scripts_curves_are_drawn_over_its_steps(browser: Browser, run_u
         await shown.page.route("**/api/history", lambda route: route.fulfill(json=told))
         await shown.page.reload()
         await shown.until("#losses .values", "step 40")
+        await shown.until("#checkpoints", "7203.500")
+        assert await shown.page.is_visible("#checkpoints-step")
         assert (await shown.rows("#speed .values li"))[1] == "steps 20"
         await (plot := shown.page.get_by_role("slider", name="Loss over steps")).press("ArrowLeft")
         assert await plot.get_attribute("aria-valuetext") == "step 20: held out 3.500, workers' own 3.000"

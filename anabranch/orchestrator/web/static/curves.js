@@ -2,6 +2,7 @@
 
 import { fromZero, share } from "./axes.js";
 import { Lines, rates } from "./charts.js";
+import { setCheckpointSteps } from "./checkpoints.js";
 import { $ } from "./dom.js";
 import { count, duration, loss, percent } from "./format.js";
 import { known } from "./known.js";
@@ -38,10 +39,11 @@ export async function followHistory() {
 export function restartHistory() {
   for (const chart of [losses, speed, workers, useful]) chart.clear();
   $("losses-empty").hidden = false;
+  setCheckpointSteps(null);
   followHistory();
 }
 
-/** A held-out loss is stored with the tokens that were merged by then. */
+/** A held-out loss or a checkpoint is stored with the tokens that were merged by then. */
 function stepAt(merged, tokens, steps) {
   const row = tokens.findIndex((reached) => reached >= merged);
   return steps.at(row);
@@ -61,6 +63,7 @@ function draw({ run, heldout, steps: length, script_curves: scriptCurves }) {
   bySteps = length && run.loss.every((value, at) => value === null || run.done[at] !== null); // Older releases stored none.
   const steps = bySteps && run.done.map((share) => Math.round((share ?? 0) * length));
   const places = heldout.map(([at]) => (bySteps ? stepAt(at, run.tokens, steps) : at));
+  setCheckpointSteps(bySteps ? (merged) => stepAt(merged, run.tokens, steps) : null);
   nameCharts();
   losses.draw([places, heldout.map(([, value]) => value)], [bySteps ? steps : run.tokens, run.loss]);
   $("losses-empty").hidden = !$("losses").hidden;

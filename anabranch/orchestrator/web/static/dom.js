@@ -53,3 +53,8 @@ export function announce(line) {
   clearTimeout(saying);
   saying = setTimeout(() => text($("announce"), line), 1500);
 }
+
+/** Set the texts of a node's children. */
+export function fill(node, values) {
+  values.forEach((value, at) => text(node.children[at], value));
+}
