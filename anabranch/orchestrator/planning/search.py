@@ -104,7 +104,8 @@ def with_best_interval(situation: Situation, candidate: CandidatePlan) -> PlanFo
         return cost.forecast(situation.job.fixed_inner_steps)
     best = cost.forecast(_least_interval(cost, max(cost.steps_s) / 2, cost.period_s))
     if best.drift > 1 or best.discount < 1:  # Rounds with less time to spare may allow a longer stride.
-        tight = cost.forecast(_least_interval(cost, 0.0, MARGIN * cost.exchange_s))
+        rounding_s = min(cost.steps_s) / 2  # Whole steps already leave so much time, on average.
+        tight = cost.forecast(_least_interval(cost, 0.0, max(cost.exchange_s, MARGIN * cost.exchange_s - rounding_s)))
         best = min(best, tight, key=rank)
     while best.seconds["synchronization"] > NEGLIGIBLE * best.batch_s:
         steps = min(math.ceil(TOLERANCE**2 * best.inner_steps), _longest_interval(cost))

@@ -66,6 +66,16 @@ def test_fewer_workers_train_on_a_slower_link_and_the_others_rest_if_that_helps(
     assert 0 in plan.shares
 
 
+@pytest.mark.parametrize(("exchange_steps", "training"), [(3.0, 8), (3.7, 8), (4.1, 7)])
+def test_the_spare_time_of_a_round_is_not_rounded_up_to_a_whole_step(exchange_steps, training):
+    """Eight workers of a short job may merge at most every four steps."""
+    step_s = 14.0 / 8
+    fleet = situation([0.2 / 14.0] * 8, TRAINER, exchange_steps * step_s / 7, steps=150, pause_batches=0)
+    plan = best_plan(replace(fleet, job=replace(fleet.job, exact_epochs=True)))
+    assert len(plan.candidate.shares) == training
+    assert plan.drift <= 1
+
+
 @both_front_ends
 @pytest.mark.parametrize(("inner_steps", "training"), [(8, 4), (16, 3), (32, 2), (128, 1)])
 def test_a_fixed_interval_limits_the_workers_of_a_short_job(recipe, inner_steps, training):
