@@ -133,7 +133,7 @@ bench-data: $(STAMP)  ## what 2 GB in 100,000 files cost a first and a second la
 	$(BIN)/python -m benchmarks.speed.data_transfer
 
 bench-full-size: $(STAMP)  ## jobs with real models' bytes under `launch --on`, beside DDP (DATA=folder; six hours, resumable, as root)
-	$(BIN)/python -m benchmarks.full_size all --data '$(or $(DATA),data)' $(if $(FASHION_MNIST),--fashion-mnist '$(FASHION_MNIST)') $(if $(LOGS),--logs '$(LOGS)')
+	$(BIN)/python -m benchmarks.full_size all --data '$(or $(DATA),data)' $(if $(FASHION_MNIST),--fashion-mnist '$(FASHION_MNIST)') --logs '$(or $(LOGS),runs/full-size)'
 
 bench-planning: $(STAMP)  ## the planner on 200 simulated fleets (6 minutes); writes benchmarks/planning/README.md
 	$(BIN)/python -m benchmarks.planning

@@ -139,9 +139,18 @@ def _measure(case: Case, options: argparse.Namespace) -> results.Row:
     return results.row_for(case, measured)
 
 
+def _usable_rows(options: argparse.Namespace) -> list[results.Row]:
+    """Leave out the runs of `trl sft` whose predictions the logs lack, because no model can be compared with them."""
+
+    def lacks_predictions(row: results.Row) -> bool:
+        return "figures" in row and not (options.logs / row.get("logs", "") / trl_job.PREDICTIONS).exists()
+
+    return [row for row in results.read(options.results) if not (options.logs and lacks_predictions(row))]
+
+
 def _compare_models(options: argparse.Namespace) -> None:
     """Compare each launch of `trl sft` with the seeds alone, as soon as the logs have all of their predictions."""
-    rows = results.latest(row for row in results.read(options.results) if "figures" in row and "logs" in row)
+    rows = results.latest(row for row in _usable_rows(options) if "figures" in row)
     for case, row in rows.items():
         name = case.definition.seeds_of or case.job
         alone = [rows.get(Case("unpadded", name, case.epochs, seed)) for seed in SEEDS]
@@ -162,7 +171,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         warm_up(ROOT)
     status = 0
     for case in cases:
-        if options.again or not results.is_measured(case, results.read(options.results)):
+        if options.again or not results.is_measured(case, _usable_rows(options)):
             row = _measure(case, options)
             results.append(options.results, row)
             sys.stderr.write(json.dumps(row) + "\n")

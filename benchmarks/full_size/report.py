@@ -118,6 +118,8 @@ def incidents(row: Row) -> list[str]:
     found += [f"{name} was called hung" for name in row.get("hung", ()) if name != killed]
     found += [f"{name} was in push mode" for name in row.get("push_mode", ())]
     found += [f"{name} downloaded {downloads[name]} whole fragments" for name in workers if downloads.get(name)]
+    if not killed and row.get("events", {}).get("joined", 0) > len(workers):
+        found.append("a worker was dropped, and joined again")
     if row.get("events", {}).get("set aside"):
         found.append("a worker was quarantined")
     if row["case"]["kill_in_epoch"] and not row.get("was_killed_in_pause"):

@@ -18,7 +18,7 @@ from benchmarks.full_size.script.jobs import JOBS
 from benchmarks.full_size.script.noise_model import SHAPES
 from benchmarks.full_size.script.paced_trl import Pace
 
-RESNET = Case("launch", "resnet", JOBS["resnet"].epochs, mbit=100, speeds=(1.0, 1.0))
+RESNET = Case("launch", "resnet", JOBS["resnet"].epochs, mbit=20, speeds=(1.0,) * 4)
 HEALTHY = {
     "status": 0, "command_s": 450.0, "host_on": "m1", "host_sent_mb": 50.0, "host_received_mb": 40.0,
     "host_cpu_s": 30.0, "host_peak_mb": 250, "own_cores": 0.5, "cores_busy": 0.3, "hung": [], "push_mode": [],
@@ -89,14 +89,15 @@ def test_every_planned_job_takes_ten_minutes_alone():
 
 def test_the_report_compares_the_latest_launch_with_the_script_alone():
     rows = [
-        row(Case("unpadded", "resnet", RESNET.epochs, seed), seconds=60, accuracy=86 + seed / 2) for seed in SEEDS
+        row(Case("unpadded", "resnet", RESNET.epochs, seed), loss=0.3, seconds=60, accuracy=86 + seed / 2)
+        for seed in SEEDS
     ]
     rows.append(row(Case("alone", "resnet", RESNET.epochs), seconds=640))
     rows.append(row(replace(RESNET, method="ddp"), seconds=6400))
-    rows.append(row(RESNET, seconds=500, accuracy=86.0, **HEALTHY))
-    assert first_line(rows)[3:] == ["**1.28×**", "1.5×", "0.10×", "**86.0**", "86.5 to 88.5"]
+    rows.append(row(RESNET, seconds=800, accuracy=86.0, **HEALTHY))
+    assert first_line(rows)[3:8] == ["**0.80×**", "0.97×", "0.10×", "**86.0**", "86.5 to 88.5"]
     rows.append(row(RESNET, seconds=320, accuracy=89.0, **HEALTHY))
-    assert first_line(rows)[3:] == ["2.00×", "1.5×", "0.10×", "89.0", "86.5 to 88.5"]
+    assert first_line(rows)[3:8] == ["2.00×", "0.97×", "0.10×", "89.0", "86.5 to 88.5"]
 
 
 def test_the_faster_of_ddps_compressions_counts():
@@ -114,6 +115,8 @@ def test_a_launch_of_trl_is_compared_once_all_seeds_are_there(tmp_path):
         results.append(tmp_path / "rows", row(case, logs=logs.name, figures={"held-out loss": loss}))
         _compare_models(SimpleNamespace(results=tmp_path / "rows", logs=tmp_path))
 
+    for seed in SEEDS:  # A clone has the recorded rows, but not their logs.
+        results.append(tmp_path / "rows", row(Case("unpadded", "trl-sft", 1, seed), logs="gone", figures={}))
     add(Case("launch", "trl-sft", 1, 3), 0.5)
     for seed in SEEDS:
         assert not any("misses" in one for one in results.read(tmp_path / "rows"))
@@ -149,14 +152,30 @@ def test_the_manual_has_one_row_for_a_fleet_and_marks_busy_cores():
         row(replace(RESNET, epochs=2), seconds=50, **HEALTHY),
     ]
     [line] = report.headline(rows).splitlines()[2:]
-    assert "stretched 2 times | 100 | 2 | ≈1.90× † |" in line
+    assert "stretched 2 times | 20 | 4 | ≈1.90× † |" in line
 
 
 def test_the_manual_shows_unequal_workers_only_in_a_planned_fleet():
-    planned = Case("launch", "qlora", JOBS["qlora"].epochs, mbit=100, speeds=(1.0, 0.6, 0.3))
-    rows = [row(case, seconds=700, **HEALTHY) for case in (planned, replace(planned, speeds=(1.0, 0.1)))]
+    planned = Case("launch", "trl-sft", 1, mbit=100, speeds=(1.0, 0.6, 0.3))
+    rows = [row(case, seconds=1365, **HEALTHY) for case in (planned, replace(planned, speeds=(1.0, 0.1)))]
     [line] = report.headline(rows).splitlines()[2:]
     assert "speeds 1 and 0.6 and 0.3 | 100 | 3 | ≈1.60× |" in line
+
+
+@pytest.mark.parametrize(
+    ("job", "workers", "stretch", "speeds"),
+    [("trl-sft", 4, 2.5, "4.00× | 3.00×"), ("trl-sft-cpu", 2, 1.0, "2.00× | 1.50×")],
+)
+def test_the_readme_compares_the_whole_command_and_the_loss_with_the_seeds(job, workers, stretch, speeds):
+    """Alone, the padded job takes 2,184 s, and the fastest seed takes 1,092 s and 18 s more for its start."""
+    rows = [
+        row(Case("unpadded", "trl-sft", 1, seed), seconds=1092 * seed, command_s=1110 * seed, loss=seed / 10)
+        for seed in SEEDS
+    ]
+    command_s = {"trl-sft": 546 * 2.5 + 188, "trl-sft-cpu": 740}[job]
+    launch = Case("launch", job, 1, mbit=100, speeds=(1.0,) * workers, stretch=stretch)
+    rows.append(row(launch, seconds=546, loss=0.9, misses=["held-out loss"], **HEALTHY | {"command_s": command_s}))
+    assert report.examples(rows).endswith(f"| {speeds} | – | **0.900** | 0.100 to 0.500 |")
 
 
 def test_the_qlora_job_has_the_adapters_of_rank_8():
@@ -169,6 +188,9 @@ def test_only_a_healthy_workers_trouble_is_an_incident():
     found = row(replace(RESNET, kill_in_epoch=1), workers=workers, hung=["m2"], whole_downloads={"m1": 3}, **killed)
     assert report.incidents(found) == ["m1 exited with 75", "m1 downloaded 3 whole fragments"]
     assert report.incidents(row(RESNET, events={"set aside": 2})) == ["a worker was quarantined"]
+    assert report.incidents(row(RESNET, events={"joined": 3}, **HEALTHY)) == [
+        "a worker was dropped, and joined again"
+    ]
 
 
 def test_only_a_launch_is_measured_again_at_another_commit(tmp_path, monkeypatch):

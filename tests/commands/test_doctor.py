@@ -62,13 +62,24 @@ def test_a_whole_host_needs_no_more_than_is_said():
         assert said / 2 < row["value"] * case[1] < said, row["name"]
 
 
-def test_the_host_of_an_unchanged_loop_needs_no_more_than_the_estimate_with_a_float32_base():
-    rows = [row for row in results.read(FULL_SIZE) if "host_peak_mb" in row and row["case"]["job"] in SHAPES]
+def test_the_host_of_a_real_launch_needs_no_more_than_the_estimate():
+    rows = [row for row in results.read(FULL_SIZE) if "host_peak_mb" in row and row["case"]["job"] == "trl-sft"]
     assert len(rows) >= 3
     for row in rows:
-        case = RunSpec(), sum(map(math.prod, SHAPES[row["case"]["job"]])), len(row["workers"])
-        said = memory_needed(*case, base="fp32") + doctor.merging_needed(*case, base="fp32") + doctor.PROCESS_BYTES
+        case = RunSpec(), 19_537_920, len(row["workers"])  # the parameters of its adapter
+        said = memory_needed(*case) + doctor.merging_needed(*case) + doctor.PROCESS_BYTES
         assert said / 3 < 1e6 * row["host_peak_mb"] < said, row["case"]
+
+
+@pytest.mark.parametrize(
+    ("job", "workers", "peak_mb"),
+    [("detector", 2, 326), ("qlora", 4, 986), ("sdxl-lora", 4, 1483), ("robot-policy", 2, 1705)],
+)
+def test_the_host_of_an_unchanged_loop_needs_no_more_than_the_estimate_with_a_float32_base(job, workers, peak_mb):
+    """`python -m benchmarks.full_size launch JOB` has measured these peaks."""
+    case = RunSpec(), sum(map(math.prod, SHAPES[job])), workers
+    said = memory_needed(*case, base="fp32") + doctor.merging_needed(*case, base="fp32") + doctor.PROCESS_BYTES
+    assert said / 3 < 1e6 * peak_mb < said
 
 
 async def test_a_run_that_goes_on(server_factory: ServerFactory, run_name: str, tmp_path: Path) -> None:
