@@ -154,7 +154,7 @@ async def test_a_scripts_curves_and_checkpoints_are_shown_by_step(browser, run_u
         await shown.page.route("**/api/history", lambda route: route.fulfill(json=told))
         await shown.page.reload()
         await shown.until("#losses .values", "step 40")
-        await shown.until("#checkpoints", "7203.500")
+        await shown.until("#checkpoints", "7 20 3.500")
         assert await shown.page.is_visible("#checkpoints-step")
         assert (await shown.rows("#speed .values li"))[1] == "steps 20"
         await (plot := shown.page.get_by_role("slider", name="Loss over steps")).press("ArrowLeft")
