@@ -104,7 +104,7 @@ def with_best_interval(situation: Situation, candidate: CandidatePlan) -> PlanFo
         return cost.forecast(situation.job.fixed_inner_steps)
     best = cost.forecast(_least_interval(cost, max(cost.steps_s) / 2, cost.period_s))
     if best.drift > 1 or best.discount < 1:  # Rounds with less time to spare may allow a longer stride.
-        rounding_s = min(cost.steps_s) / 2  # Whole steps already leave so much time, on average.
+        rounding_s = min(cost.steps_s) / 2  # On average, rounding H up already adds this spare time.
         tight = cost.forecast(_least_interval(cost, 0.0, max(cost.exchange_s, MARGIN * cost.exchange_s - rounding_s)))
         best = min(best, tight, key=rank)
     while best.seconds["synchronization"] > NEGLIGIBLE * best.batch_s:
