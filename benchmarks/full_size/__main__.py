@@ -139,23 +139,14 @@ def _measure(case: Case, options: argparse.Namespace) -> results.Row:
     return results.row_for(case, measured)
 
 
-def _usable_rows(options: argparse.Namespace) -> list[results.Row]:
-    """Leave out the runs of `trl sft` whose predictions the logs lack, because no model can be compared with them."""
-
-    def lacks_predictions(row: results.Row) -> bool:
-        return "figures" in row and not (options.logs / row.get("logs", "") / trl_job.PREDICTIONS).exists()
-
-    return [row for row in results.read(options.results) if not (options.logs and lacks_predictions(row))]
-
-
-def _compare_models(options: argparse.Namespace) -> None:
-    """Compare each launch of `trl sft` with the seeds alone, as soon as the logs have all of their predictions."""
-    rows = results.latest(row for row in _usable_rows(options) if "figures" in row)
+def _compare_models(path: Path) -> None:
+    """Compare each launch of `trl sft` with the seeds alone, as soon as the file of results has all of them."""
+    rows = results.latest(row for row in results.read(path) if "sketch" in row)
     for case, row in rows.items():
         name = case.definition.seeds_of or case.job
         alone = [rows.get(Case("unpadded", name, case.epochs, seed)) for seed in SEEDS]
         if case.method == "launch" and "misses" not in row and all(alone):
-            results.append(options.results, row | trl_job.compare(row, alone, options.logs))
+            results.append(path, row | trl_job.compare(row, alone))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -171,13 +162,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         warm_up(ROOT)
     status = 0
     for case in cases:
-        if options.again or not results.is_measured(case, _usable_rows(options)):
+        if options.again or not results.is_measured(case, results.read(options.results)):
             row = _measure(case, options)
             results.append(options.results, row)
-            sys.stderr.write(json.dumps(row) + "\n")
+            sys.stderr.write(json.dumps({key: row[key] for key in row if key != "sketch"}) + "\n")
             status = max(status, int("error" in row))
-    if options.logs:
-        _compare_models(options)
+    _compare_models(options.results)
     if options.command in ("all", "launch", "report"):
         rows = results.read(options.results)
         if options.command == "launch":

@@ -79,9 +79,7 @@ def score(project: Path, case: Case, folders: Folders) -> Row:
 
 
 def _score_adapter(project: Path, case: Case, folders: Folders) -> Row:
-    """The predictions are too large for the results, so they stay with the logs."""
-    import torch
+    from benchmarks.full_size import sketches  # It loads torch.
 
-    result = trl_job.judge(project, case, folders.data)
-    torch.save(result.predictions, folders.logs / trl_job.PREDICTIONS)
-    return {"loss": round(result.figures["held-out loss"], 4), "figures": result.figures}
+    figures, predictions = trl_job.judge(project, case, folders.data)
+    return {"loss": round(figures["held-out loss"], 4), "figures": figures, "sketch": sketches.encode(predictions)}

@@ -16,7 +16,6 @@ if TYPE_CHECKING:
 
 MODEL = "HuggingFaceTB/SmolLM2-135M"
 ADAPTER = "adapter"
-PREDICTIONS = "predictions.pt"
 PAUSES = 3  # Each has an evaluation and a save.
 _CALCULATION = re.compile("<<.*?>>")  # GSM8K repeats each one for a calculator.
 _OPTIONS = (
@@ -70,16 +69,12 @@ def judge(project: Path, case: Case, data: Path) -> Result:
     return trl_sft.losses_and_chances(*trl_sft.load(project / ADAPTER), sets)
 
 
-def compare(launch: Row, alone: Sequence[Row], logs: Path) -> Row:
+def compare(launch: Row, alone: Sequence[Row]) -> Row:
     """Return the figures of a launch, their tolerances and the names of those that miss them."""
-    import torch
-
+    from benchmarks.full_size import sketches  # Both load torch.
     from benchmarks.quality.same_model import comparison
 
-    launched, *seeds = (
-        comparison.Result(row["figures"], torch.load(logs / row["logs"] / PREDICTIONS, weights_only=True))
-        for row in (launch, *alone)
-    )
+    launched, *seeds = (comparison.Result(row["figures"], sketches.decode(row["sketch"])) for row in (launch, *alone))
     figures = comparison.figures_of(launched, seeds)
     tolerances = comparison.tolerances_of(seeds)
     return {"figures": figures, "tolerances": tolerances, "misses": comparison.misses(figures, tolerances)}

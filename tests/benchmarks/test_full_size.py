@@ -4,19 +4,19 @@ import json
 import math
 import time
 from dataclasses import asdict, replace
-from types import SimpleNamespace
 
 import pytest
 import torch
 
 from benchmarks.common import machine
-from benchmarks.full_size import report, results, trl_job
+from benchmarks.full_size import report, results, sketches
 from benchmarks.full_size.__main__ import README, RESULTS, SPEED_PAGE, _compare_models
 from benchmarks.full_size.cases import SEEDS, Case, whole_plan
 from benchmarks.full_size.script import recipe, reports
 from benchmarks.full_size.script.jobs import JOBS
 from benchmarks.full_size.script.noise_model import SHAPES
 from benchmarks.full_size.script.paced_trl import Pace
+from benchmarks.quality.same_model.comparison import Result, distance
 
 RESNET = Case("launch", "resnet", JOBS["resnet"].epochs, mbit=20, speeds=(1.0,) * 4)
 HEALTHY = {
@@ -109,19 +109,25 @@ def test_the_faster_of_ddps_compressions_counts():
 
 def test_a_launch_of_trl_is_compared_once_all_seeds_are_there(tmp_path):
     def add(case, loss):
-        logs = tmp_path / f"{case.method}-{case.seed}"
-        logs.mkdir()
-        torch.save(torch.full((1, 2), case.seed / 100), logs / trl_job.PREDICTIONS)
-        results.append(tmp_path / "rows", row(case, logs=logs.name, figures={"held-out loss": loss}))
-        _compare_models(SimpleNamespace(results=tmp_path / "rows", logs=tmp_path))
+        sketch = sketches.encode(torch.full((1, 2), case.seed / 100))
+        results.append(tmp_path / "rows", row(case, sketch=sketch, figures={"held-out loss": loss}))
+        _compare_models(tmp_path / "rows")
 
-    for seed in SEEDS:  # A clone has the recorded rows, but not their logs.
-        results.append(tmp_path / "rows", row(Case("unpadded", "trl-sft", 1, seed), logs="gone", figures={}))
     add(Case("launch", "trl-sft", 1, 3), 0.5)
     for seed in SEEDS:
         assert not any("misses" in one for one in results.read(tmp_path / "rows"))
         add(Case("unpadded", "trl-sft", 1, seed), 1.0)
     assert results.read(tmp_path / "rows")[-1]["misses"] == ["held-out loss"]
+
+
+@pytest.mark.parametrize("noise", [0.01, 0.1, 1.0])
+def test_sketches_keep_the_distance_between_two_models(noise):
+    generator = torch.Generator().manual_seed(0)
+    logits = 4 * torch.randn(192, 500, generator=generator)
+    other = logits + noise * torch.randn(192, 500, generator=generator)
+    whole = [Result({}, one.softmax(1).sqrt()) for one in (logits, other)]
+    sketched = [Result({}, sketches.decode(sketches.encode(one.predictions))) for one in whole]
+    assert distance(*sketched) == pytest.approx(distance(*whole), rel=0.1)
 
 
 def test_a_launch_is_compared_with_the_time_alone_on_its_own_processor():
