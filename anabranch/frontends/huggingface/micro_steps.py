@@ -105,6 +105,7 @@ class MicroSteps:
         self._count_alone = worker.script.accumulation  # the step's micro-batches when the script runs alone
         self._count_begun = 0
         self._count_padded = 0
+        self._operations_per_token = 0
         self._padding: _Padding | None = None
         self._gradient_norm: Any = None
         self._early: _EarlyGradient | None = None
@@ -251,8 +252,15 @@ class MicroSteps:
         return losses[-1]
 
     def _count_operations(self, original: Callable[..., int], inputs: Any) -> int:
-        """The Trainer would pass over all parameters twice, only to find that padding has no tokens."""
-        return 0 if isinstance(inputs, _Padding) else original(inputs)
+        """The Trainer would count the model's parameters for each micro-batch, even for padding."""
+        if isinstance(inputs, _Padding):
+            return 0
+        name = getattr(self._trainer.model, "main_input_name", "input_ids")
+        tokens = inputs.get(name) if isinstance(inputs, Mapping) else None
+        if original.__module__ != "transformers.trainer" or not isinstance(tokens, torch.Tensor):
+            return original(inputs)
+        self._operations_per_token = self._operations_per_token or original(inputs) // max(1, tokens.numel())
+        return self._operations_per_token * tokens.numel()
 
     def _clip_grad_norm(self, original: Callable[..., Any], *args: Any, **named: Any) -> Any:
         """A skipped step has no gradient, and repeats the last own norm for the log."""

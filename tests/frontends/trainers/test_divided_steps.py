@@ -1,6 +1,7 @@
 """The Trainer and Lightning on a real worker that the run gives only a part of the batch."""
 
 import asyncio
+import itertools
 from types import SimpleNamespace
 
 import pytest
@@ -128,6 +129,21 @@ async def test_the_trainer_counts_the_operations_of_own_micro_batches_only(in_jo
 
     await in_job(train, part=4)
     assert set(counted) == {4}
+
+
+async def test_the_trainer_counts_the_parameters_once_and_gets_the_same_total(in_job, trainer_of):
+    def train(url):
+        model, counts, lengths = Line(), [], itertools.cycle([3, 1, 2, 5])
+        model.main_input_name = "x"
+        model.num_parameters = lambda **_: counts.append(1) or 7
+        trainer = trainer_of(url, model, lambda rows: {"x": torch.ones(len(rows), next(lengths), 1)})
+        if url is None:
+            trainer.remove_callback(huggingface.AnabranchCallback)
+        trainer.train()
+        return trainer.state.total_flos, len(counts)
+
+    assert train(None) == (6 * 7 * 32 * 11 / 4, 8)
+    assert await in_job(train, part=4) == (6 * 7 * 32 * 11 / 4, 1)
 
 
 async def test_an_overflow_does_not_delay_the_trainers_schedule(in_job, trainer_of):
