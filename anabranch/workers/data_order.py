@@ -121,16 +121,28 @@ def _depends_on_seed(sampler: Any, dataset: object) -> bool:
     return len(orders) > 1
 
 
+def global_states() -> tuple[Any, Any, Any]:
+    """Return the states of the global generators of Python, NumPy and torch on the CPU."""
+    return random.getstate(), np.random.get_state(), torch.get_rng_state()
+
+
+def set_global_states(states: tuple[Any, Any, Any]) -> None:
+    of_python, of_numpy, of_torch = states
+    if isinstance(of_numpy, tuple):  # NumPy reads the 624 words one by one, which is much faster from a list.
+        of_numpy = (of_numpy[0], of_numpy[1].tolist(), *of_numpy[2:])
+    random.setstate(of_python)
+    np.random.set_state(of_numpy)
+    torch.set_rng_state(of_torch)
+
+
 @contextmanager
 def restored_globals() -> Iterator[None]:
     """Undo the block's use of the global generators on the host."""
-    states = random.getstate(), np.random.get_state(), torch.get_rng_state()
+    states = global_states()
     try:
         yield
     finally:
-        random.setstate(states[0])
-        np.random.set_state(states[1])
-        torch.set_rng_state(states[2])
+        set_global_states(states)
 
 
 def _samplers(outer: object) -> Iterator[Any]:

@@ -11,6 +11,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from anabranch.workers.data_order import global_states, set_global_states
+
 
 def is_generator(value: object) -> bool:
     """Whether it is a generator that can be seeded. `random.SystemRandom` is not."""
@@ -56,7 +58,7 @@ class PrivateGenerators:
 
     def __init__(self, seed: int, further: Mapping[Any, int] | None = None) -> None:
         """`further` maps each of those generators to its own seed."""
-        self._globals = _global_states(seed)
+        self._globals = _seeded_states(seed)
         self._further: dict[Any, Any] = {}
         for generator, own_seed in (further or {}).items():
             usual = state_of(generator)
@@ -76,23 +78,15 @@ class PrivateGenerators:
         # A further generator may be a global one too, so all states are read before any is written.
         states = self._globals
         further = self._further
-        self._globals = random.getstate(), np.random.get_state(), torch.get_rng_state()
+        self._globals = global_states()
         self._further = {generator: state_of(generator) for generator in further}
-        random.setstate(states[0])
-        _set_numpy_state(states[1])
-        torch.set_rng_state(states[2])
+        set_global_states(states)
         for generator, state in further.items():
             set_state(generator, state)
 
 
-def _set_numpy_state(state: Any) -> None:
-    if isinstance(state, tuple):  # NumPy reads the 624 words one by one, which is much faster from a list.
-        state = (state[0], state[1].tolist(), *state[2:])
-    np.random.set_state(state)
-
-
 @lru_cache(maxsize=16)  # A few seeds recur, and their states are only read.
-def _global_states(seed: int) -> Any:
+def _seeded_states(seed: int) -> Any:
     torch_state = torch.Generator().manual_seed(seed).get_state()
     return random.Random(seed).getstate(), np.random.RandomState(seed).get_state(), torch_state
 

@@ -7,15 +7,13 @@ While a worker repeats a batch, it *borrows* the state that it had then, and aft
 
 from __future__ import annotations
 
-import random
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 
-from anabranch.workers.data_order import derive_seed, reseed_globals
+from anabranch.workers.data_order import derive_seed, global_states, reseed_globals, set_global_states
 from anabranch.workers.sampling.generators import PrivateGenerators
 from anabranch.workers.session.generators import training_draws
 
@@ -23,9 +21,7 @@ from anabranch.workers.session.generators import training_draws
 class RandomState(NamedTuple):
     """The states of the global generators, and of those of the model's accelerators."""
 
-    python: Any
-    numpy: Any
-    torch: Any
+    cpu: tuple[Any, Any, Any]
     accelerators: list[Any]
 
 
@@ -40,8 +36,8 @@ class RandomStates:
         self._lent: RandomState | None = None  # the own state, while another is borrowed
         self._other = PrivateGenerators(derive_seed(common_seed, "common"))
         self._is_own = True
-        self._last_states = (random.getstate(), np.random.get_state(), torch.get_rng_state())
-        stack.callback(self._continue_in_common)
+        self._last_common_states = global_states()
+        stack.callback(lambda: set_global_states(self._last_common_states))
         stack.enter_context(training_draws(data_seed))
         stack.callback(self._keep_common_state)
 
@@ -71,7 +67,7 @@ class RandomStates:
     def state(self) -> RandomState:
         """Reading an accelerator's state does not wait for it."""
         accelerators = [module.get_rng_state(device) for module, device in self._accelerators]
-        return RandomState(random.getstate(), np.random.get_state(), torch.get_rng_state(), accelerators)
+        return RandomState(global_states(), accelerators)
 
     @contextmanager
     def undone(self) -> Iterator[None]:
@@ -100,9 +96,7 @@ class RandomStates:
             self._lent = None
 
     def _set(self, state: RandomState) -> None:
-        random.setstate(state.python)
-        np.random.set_state(state.numpy)
-        torch.set_rng_state(state.torch)
+        set_global_states(state.cpu)
         for (module, device), of_device in zip(self._accelerators, state.accelerators, strict=True):
             module.set_rng_state(of_device, device)
 
@@ -113,10 +107,4 @@ class RandomStates:
 
     def _keep_common_state(self) -> None:
         self.use_common()
-        self._last_states = (random.getstate(), np.random.get_state(), torch.get_rng_state())
-
-    def _continue_in_common(self) -> None:
-        python_state, numpy_state, torch_state = self._last_states
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)
-        torch.set_rng_state(torch_state)
+        self._last_common_states = global_states()

@@ -1,8 +1,4 @@
-"""Gives the script gradients to look at after another worker's batch. No optimizer ever applies them.
-
-A gradient scaler refuses a step without gradients, and many scripts log their norm or adapt a limit to it. Each
-stand-in is therefore a constant tensor with the norm of that parameter's last real gradient.
-"""
+"""The gradients that a script sees after a backward pass of another worker's batch."""
 
 from __future__ import annotations
 
@@ -17,6 +13,8 @@ import torch
 class StandInGradients:
     """Gives a script gradients to inspect after another worker's batch. No optimizer applies them.
 
+    A gradient scaler refuses a step without gradients, and many scripts log their norm or adapt a limit to it. Each
+    stand-in is therefore a constant tensor with the norm of that parameter's last real gradient.
     Call `after_real_pass` or else `vacancies` and `fill` for each pass, and `remove` before any real work.
     """
 
