@@ -144,7 +144,7 @@ bench-quality: $(STAMP)  ## model quality compared with one machine and FedAvg (
 	$(BIN)/python -m benchmarks.quality.loops.long_runs
 	$(BIN)/python -m benchmarks.quality.same_model $(if $(DATA),--data '$(DATA)')
 
-chaos: $(STAMP)  ## a real fleet under kill -9 and SIGSTOP, compared with barriers (15 minutes); writes docs/design/speed.md
+chaos: $(STAMP)  ## a real fleet under kill -9 and SIGSTOP, compared with barriers (15 minutes); writes benchmarks/resilience/README.md
 	$(BIN)/python -m benchmarks.resilience.chaos
 
 simulate: $(STAMP)  ## goodput, bandwidth and uneven fleets compared with the paper; writes benchmarks/resilience/README.md

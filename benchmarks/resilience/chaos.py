@@ -126,7 +126,7 @@ def main() -> None:
     kept = [{key: value for key, value in found.items() if key not in ONLY_DRAWN} for found in results]
     (DOCS / "results" / "chaos.json").write_text("[\n" + ",\n".join(map(json.dumps, kept)) + "\n]\n")
     (DOCS / "chaos.svg").write_text(draw(results[DRAWN]))
-    rewrite(DOCS / "design/speed.md", table(results), "chaos")
+    rewrite(Path(__file__).with_name("README.md"), table(results), "chaos")
     sys.stdout.write(table(results) + "\n")
 
 

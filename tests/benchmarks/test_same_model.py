@@ -10,7 +10,7 @@ import torch
 from anabranch.engines.optimizer.step_norm import StepNorm
 from anabranch.merge.average import MergeRules
 from benchmarks.quality.same_model import comparison, report, runs
-from benchmarks.quality.same_model.__main__ import PAGE, RESULTS
+from benchmarks.quality.same_model.__main__ import PAGES, RESULTS
 from benchmarks.quality.same_model.fine_tunings import RareClass
 from benchmarks.quality.workloads import Folders
 
@@ -37,7 +37,7 @@ def test_a_figure_may_be_neither_too_high_nor_too_low(run, expected):
 def test_the_page_shows_all_recorded_runs():
     records = json.loads(RESULTS.read_text())
     assert len(records) == len(runs.JOBS) * len(runs.FLEETS) * len(runs.SEEDS)
-    assert all(table in PAGE.read_text() for table in report.tables(records).values())
+    assert all(table in PAGES[name].read_text() for name, table in report.tables(records).items())
 
 
 def misses_on_four_workers(job, alone):

@@ -24,7 +24,7 @@ from benchmarks.quality.same_model import comparison, report, runs
 from benchmarks.quality.same_model.launch import ROOT, launch
 from benchmarks.quality.workloads import Folders
 
-PAGE = ROOT / "docs/design/quality.md"
+PAGES = {"same model": ROOT / "docs/design/quality.md", "misses": ROOT / "benchmarks/quality/README.md"}
 RESULTS = ROOT / "docs/results/same_model.json"
 
 
@@ -47,7 +47,7 @@ def store(record: Record) -> None:
     records = [by_run[key] for key in sorted(by_run)]
     RESULTS.write_text("[\n" + ",\n".join(map(json.dumps, records)) + "\n]\n")
     for name, table in report.tables(records).items():
-        rewrite(PAGE, table, name)
+        rewrite(PAGES[name], table, name)
 
 
 def main() -> int:

@@ -1,4 +1,4 @@
-"""The tables that docs/design/quality.md shows of the comparison's records."""
+"""The tables that the manual and the benchmark's notes show of the comparison's records."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from benchmarks.quality.same_model.runs import FLEETS, JOBS
 
 
 def tables(records: list[Record]) -> dict[str, str]:
-    """Return each table by the name of its place on the page."""
+    """Return each table by the name of its place on a page."""
     return {"same model": _overview(records), "misses": _misses(records)}
 
 
