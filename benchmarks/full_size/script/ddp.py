@@ -15,6 +15,7 @@ from benchmarks.full_size.script import recipe, reports
 from benchmarks.full_size.script.jobs import JOBS
 
 POWER_SGD_RANK = 4
+POWER_SGD_BUCKET_MB = 1000  # With Gloo, its hook can deadlock if the model has several buckets.
 
 
 def compress(model: DistributedDataParallel, compression: str) -> None:
@@ -30,7 +31,8 @@ def main() -> None:
     job = JOBS[options.job]
     torch.distributed.init_process_group("gloo")
     batch, accumulation = job.part_of_a_step(torch.distributed.get_world_size())
-    model = DistributedDataParallel(recipe.model_for(job, options.stretch, options.reports))
+    bucket_mb = POWER_SGD_BUCKET_MB if options.compression == "powersgd" else None
+    model = DistributedDataParallel(recipe.model_for(job, options.stretch, options.reports), bucket_cap_mb=bucket_mb)
     compress(model, options.compression)
     training, _ = recipe.data_for(job, options.data)
     loader = DataLoader(training, batch, sampler=DistributedSampler(training), drop_last=True)
