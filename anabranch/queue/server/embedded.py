@@ -554,11 +554,12 @@ def _lock(directory: Path, timeout_s: float) -> int:
 
 
 async def wait_until_saved(directory: Path) -> None:
-    """Wait for the server of a killed owner, which holds its port and folder until it has saved its snapshot."""
-    deadline = time.monotonic() + SAVE_S
+    """Wait for the server of a killed owner, which holds its port and folder until it has saved its data."""
+    limit_s = SAVE_S if (directory / snapshot.MARKER).exists() else LOCK_TIMEOUT_S
+    deadline = time.monotonic() + limit_s
     log_at = 0.0
-    while (directory / snapshot.MARKER).exists() and (now := time.monotonic()) < deadline:
-        with contextlib.suppress(ServerError):
+    while directory.is_dir() and (now := time.monotonic()) < deadline:
+        with contextlib.suppress(ServerError, OSError):  # The start reports either.
             os.close(_lock(directory, 0.0))
             return
         if now >= log_at:

@@ -64,9 +64,11 @@ def test_a_resumed_server_survives_a_kill(server_factory):
     assert count(server) == 3
 
 
-async def test_a_start_waits_for_the_previous_server(server_factory):
+@pytest.mark.parametrize("is_suspended", [True, False])
+async def test_a_start_waits_for_the_previous_server(server_factory, is_suspended):
     server = server_factory()
-    await asyncio.to_thread(server.suspend_appending)
+    if is_suspended:
+        await asyncio.to_thread(server.suspend_appending)
     waiting = asyncio.create_task(embedded.wait_until_saved(server.options.directory))
     await asyncio.sleep(0)
     assert not waiting.done()
