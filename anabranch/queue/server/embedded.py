@@ -558,7 +558,7 @@ async def wait_until_saved(directory: Path) -> None:
     limit_s = SAVE_S if (directory / snapshot.MARKER).exists() else LOCK_TIMEOUT_S
     deadline = time.monotonic() + limit_s
     log_at = 0.0
-    while directory.is_dir() and (now := time.monotonic()) < deadline:
+    while (directory / "valkey.lock").exists() and (now := time.monotonic()) < deadline:
         with contextlib.suppress(ServerError, OSError):  # The start reports either.
             os.close(_lock(directory, 0.0))
             return
