@@ -171,10 +171,8 @@ async def _start_servers(
 
     async def start(options: ServerOptions) -> EmbeddedServer:
         if encrypted:
-            there = replace(options, host=LOOPBACK, port=None)
-        else:
-            there = options
-        return await stack.enter_async_context(EmbeddedServer(there))
+            options = replace(options, host=LOOPBACK, port=None)
+        return await stack.enter_async_context(EmbeddedServer(options))
 
     servers = [await start(main_options)]
     if options.payloads == MEMORY:

@@ -252,7 +252,7 @@ class MicroSteps:
         return losses[-1]
 
     def _count_operations(self, original: Callable[..., int], inputs: Any) -> int:
-        """The Trainer would count the model's parameters for each micro-batch, even for padding."""
+        """Return a micro-batch's floating-point operations, without counting the model's parameters each time."""
         if isinstance(inputs, _Padding):
             return 0
         name = getattr(self._trainer.model, "main_input_name", "input_ids")

@@ -119,10 +119,9 @@ class RunDirectory:
     def stored_port(self, name: str = "port") -> int | None:
         """Return a previously used port, or None with a warning if it is now taken."""
         path = self.path / name
-        if path.exists():
-            text = path.read_text(encoding="utf-8").strip()
-        else:
-            text = ""
+        if not path.exists():
+            return None
+        text = path.read_text(encoding="utf-8").strip()
         if not text.isdecimal():
             return None
         with socket.socket() as probe, suppress(OSError):

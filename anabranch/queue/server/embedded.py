@@ -50,6 +50,7 @@ REPORT_AFTER_S = 3.0  # delay before progress is logged
 REPORT_AGAIN_S = 10.0
 STOP_TIMEOUT_S = 10.0
 LOCK_TIMEOUT_S = 5.0  # longer than the watchdog takes to kill an orphaned server
+_LOCK_FILE = "valkey.lock"
 PORT_ATTEMPTS = 5
 LOG_NAME = "valkey.log"
 _POLL_S = 0.01
@@ -544,7 +545,7 @@ def _lock(directory: Path, timeout_s: float) -> int:
     Waits for a predecessor that is just dying with its owner; ServerError after `timeout_s` seconds.
     """
     deadline = time.monotonic() + timeout_s
-    lock = os.open(directory / "valkey.lock", os.O_RDWR | os.O_CREAT, 0o600)
+    lock = os.open(directory / _LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o600)
     while not locks.take_if_there(lock, directory):
         if time.monotonic() >= deadline:
             os.close(lock)
@@ -558,7 +559,7 @@ async def wait_until_saved(directory: Path) -> None:
     limit_s = SAVE_S if (directory / snapshot.MARKER).exists() else LOCK_TIMEOUT_S
     deadline = time.monotonic() + limit_s
     log_at = 0.0
-    while (directory / "valkey.lock").exists() and (now := time.monotonic()) < deadline:
+    while (directory / _LOCK_FILE).exists() and (now := time.monotonic()) < deadline:
         with contextlib.suppress(ServerError, OSError):  # The start reports either.
             os.close(_lock(directory, 0.0))
             return
