@@ -94,7 +94,7 @@ EXAMPLES = {
     ("trl-sft", 100, _EIGHT): "the same on eight",
     ("trl-sft", 100, _UNEQUAL): "the same on three, with speeds of 1, 0.6 and 0.3",
     ("trl-sft-cpu", 100, _TWO): "the same without sleeps, on two cores instead of one",
-    ("resnet", 20, _FOUR): "all weights of a ResNet-50, on four machines with slow links",
+    ("resnet", 20, _FOUR): "all weights of a scale model of ResNet-50, on four machines with slow links",
 }
 
 #: These launches would otherwise keep two Xeon cores too busy. They are given by job, Mbit/s and number of workers.
