@@ -30,6 +30,7 @@ from benchmarks.common.tables import markdown, rewrite
 STEPS = {130: 50, 30: 100, 10: 200}  # by milliseconds, in this order
 WARM_UP = 15  # steps at each pace
 TENSORS = 64
+WIDTH = 64  # A much smaller model would stay in float32, and so take another path than real models.
 RARELY = ["--set", "rounds.inner_steps=128"]  # By default, nearly every step synchronizes one of eight fragments.
 PAGE = Path(__file__).with_name("README.md")
 
@@ -39,7 +40,8 @@ class Model(torch.nn.Module):
 
     def __init__(self, step):
         super().__init__()
-        self.weights, self._step = torch.nn.ParameterList(torch.randn(16, 16) for _ in range(TENSORS)), step
+        self.weights = torch.nn.ParameterList(torch.randn(WIDTH, WIDTH) for _ in range(TENSORS))
+        self._step = step
 
     def forward(self, input_ids, labels):
         if torch.is_grad_enabled():
@@ -88,7 +90,7 @@ def script(kind, device):
     torch.manual_seed(0)
     model = Model(step).to(device)
     SCRIPTS[kind](
-        model, torch.optim.AdamW(model.parameters()), examples(len(paces) * BATCH, 16), torch.device(device)
+        model, torch.optim.AdamW(model.parameters()), examples(len(paces) * BATCH, WIDTH), torch.device(device)
     )
     steps = list(zip(paces, np.diff(marks, axis=0).tolist(), strict=False))
     save_result({str(ms): [one for pace, one in steps if pace == ms][WARM_UP:] for ms in STEPS})
