@@ -107,7 +107,7 @@ def table(record: dict[str, Any]) -> str:
     lines = [
         f"{rows[0]['parameters'] / 1e6:.0f} million parameters, {rows[0]['workers']} workers, bfloat16; "
         f"{record['processor']}, {record['cores']} cores for everything.",
-        f"Other programs used them, too: the load average was {record['load_before']} before it began.",
+        f"The load average was {record['load_before']} before the benchmark began.",
         "Each was measured once."
         if record["turns"] == 1
         else f"Each was measured {record['turns']} times, in turns.",
