@@ -21,7 +21,8 @@ def make_project(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Copy the example, and make its default model a folder of the project."""
     project = shutil.copytree(ROOT / "examples/qlora", folder / "project")
     monkeypatch.syspath_prepend(ROOT / "examples")
-    import_module("hf_trainer").make_tiny_model(project / MODEL, (project / "finetune.py").read_text())
+    # On a CPU with AVX512-BF16, bitsandbytes cannot evaluate a layer that is narrower than its blocks of 64 weights.
+    import_module("hf_trainer").make_tiny_model(project / MODEL, (project / "finetune.py").read_text(), width=64)
     return project
 
 
