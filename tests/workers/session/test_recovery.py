@@ -13,6 +13,7 @@ from anabranch.queue.protocol.messages import JobRecipe, JobStatus
 from anabranch.workers.session.boundary import Recovery
 from tests.support.harness import bench
 from tests.support.training.sessions import spec_of
+from tests.support.wait import wait_until_sync
 
 
 def status(step=0, setbacks=0):
@@ -41,14 +42,14 @@ def train(url, gradient, after_step):
                 parameter.grad = torch.full_like(parameter, gradient)
             optimizer.step()
             session.step(1)
-            after_step(optimizer.state[model[0]]["momentum_buffer"][0].item())
+            after_step(session, optimizer.state[model[0]]["momentum_buffer"][0].item())
 
 
 @pytest.mark.slow
 async def test_a_job_whose_gradients_are_not_finite_raises_an_error(run_url, run_name):
     async with bench(run_url, spec_of(run_name)) as run:
         with pytest.raises(UsageError, match="has diverged"):
-            await asyncio.to_thread(train, run.url, math.nan, lambda _: None)
+            await asyncio.to_thread(train, run.url, math.nan, lambda *_: None)
         assert run.state.job.stage != "trained"
 
 
@@ -56,10 +57,13 @@ async def test_a_job_whose_gradients_are_not_finite_raises_an_error(run_url, run
 async def test_a_setback_clears_the_momentum_once_and_the_job_finishes(run_url, run_name):
     momenta = []
 
-    def after_step(momentum):
+    def after_step(session, momentum):
         momenta.append(momentum)
         if len(momenta) == 20:
             run.state.job.stability.stride.set_back()
+        # The host announces the setback with the next progress, and a fast machine would finish the job before that.
+        if len(momenta) == 21:
+            wait_until_sync(lambda: session._membership.client.job.setbacks, "the worker hears of the setback")
 
     async with bench(run_url, spec_of(run_name, merge={"matrix": "auto"})) as run:
         await asyncio.to_thread(train, run.url, 1.0, after_step)
