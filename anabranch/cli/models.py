@@ -153,13 +153,13 @@ def _current(where: str, folder: Path, scratch: Path) -> str | Path:
 
     try:
         url = common.running_url(where)
-    except AnabranchError as error:
+        return run_async(model_source.current(url, common.located(where), scratch))
+    except AnabranchError as error:  # The server has ended, perhaps only after it was found running.
         log.info("%s", error)
-        run = run_in(folder)
-        if run is None:
-            return folder
-        return run_async(model_source.current_at_rest(folder, run, scratch))
-    return run_async(model_source.current(url, common.located(where), scratch))
+    run = run_in(folder)
+    if run is None:
+        return folder
+    return run_async(model_source.current_at_rest(folder, run, scratch))
 
 
 @common.app.command()

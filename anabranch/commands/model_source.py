@@ -15,6 +15,7 @@ from anabranch.admin.remote_checkpoints import download_checkpoint, list_remote
 from anabranch.checkpoints.listing import Listed, best_of, list_checkpoints
 from anabranch.checkpoints.reading import FORMAT
 from anabranch.errors import AnabranchError, CheckpointError, UsageError
+from anabranch.host.run_setup.run_directory import has_begun
 from anabranch.host.up import at_rest
 from anabranch.orchestrator.core.timelines import number_of
 from anabranch.orchestrator.model.version import Version
@@ -63,11 +64,7 @@ async def download(url: RunUrl, scratch: Path, *, use_best: bool) -> Path:
 
 async def current(url: RunUrl, directory: str, scratch: Path) -> str | Path:
     """Return the current model of a run directory whose server is at `url`, from a new checkpoint if possible."""
-    try:
-        shown = await status(url)
-    except AnabranchError as error:
-        log.info("using the newest existing checkpoint: %s", error)
-        return directory
+    shown = await status(url)
     if not shown.get("tokens") and (not shown["leader"] or shown["phase"] == "starting"):
         return directory
     try:
@@ -88,12 +85,16 @@ async def current_at_rest(folder: Path, run: str, scratch: Path) -> str | Path:
     merged = _last_merge(folder)
     if merged is None or _saved(str(folder)) >= merged:
         return folder
-    log.warning("the run merged %s tokens, more than any checkpoint has: opening the server's data", f"{merged[1]:,}")
+    problem = f"the run merged {merged[1]:,} tokens, more than any checkpoint has"
+    remedy = "to export an older model, name one of `anabranch checkpoints`"
+    if not has_begun(folder):  # Its server is not an embedded one.
+        raise CheckpointError(f"{problem}, and its server cannot be read. Start that server; {remedy}")
+    log.warning("%s: opening the server's data", problem)
     try:
         async with at_rest(folder, run) as url:
             downloaded = await _from_server(url, scratch)
     except (AnabranchError, OSError) as error:
-        raise CheckpointError(f"{error}; to export an older model, name one of `anabranch checkpoints`") from None
+        raise CheckpointError(f"{error}; {remedy}") from None
     # After a power failure, the server's data can be older than the checkpoints.
     if _saved(str(scratch)) > _saved(str(folder)):
         return downloaded

@@ -2,19 +2,22 @@
 
 import asyncio
 import json
+import shutil
 from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import numpy as np
 import pytest
 from redis import Redis
 from redis.exceptions import NoPermissionError
+from safetensors.numpy import load_file
 from typer.testing import CliRunner
 
 from anabranch.admin import remote_checkpoints
 from anabranch.admin.operate import obeyed
 from anabranch.checkpoints.reading import THETA, read_checkpoint
-from anabranch.cli import app
+from anabranch.cli import app, common
 from anabranch.commands import model_source
 from anabranch.errors import CheckpointError, CommandRefused, UsageError
 from anabranch.host.up import bring_up
@@ -164,3 +167,34 @@ async def test_a_run_that_ended_without_a_checkpoint_is_read_from_the_data_of_it
     source = await model_source.current_at_rest(folder, "run", tmp_path / "scratch")
     np.testing.assert_array_equal(weights(source), current)
     assert not np.array_equal(weights(folder), current)
+
+
+async def end_after_the_last_checkpoint(folder):
+    """Leave a run directory whose model is newer than its checkpoint, and return that model."""
+    async with hosted(folder) as running:
+        await train(running, "a")
+        await running.synchronizer.term.checkpoint()
+        return await train(running, "b")
+
+
+@pytest.mark.parametrize("has_given_its_status", [False, True])
+async def test_a_server_that_ends_during_an_export_is_read_from_its_data(tmp_path, monkeypatch, has_given_its_status):
+    """The server of a killed `up` still listens for a moment, and its status still names a leader."""
+    current = await end_after_the_last_checkpoint(folder := tmp_path / "run")
+    monkeypatch.setattr(common, "_listens", lambda _: True)
+    if has_given_its_status:
+        monkeypatch.setattr(model_source, "status", AsyncMock(return_value={"leader": True, "phase": "training"}))
+    await cli("export", folder, tmp_path / "out", "--format=safetensors")
+    exported = np.concatenate([tensor.ravel() for tensor in load_file(tmp_path / "out/model.safetensors").values()])
+    np.testing.assert_array_equal(np.sort(exported), np.sort(current))
+
+
+async def test_a_separate_server_that_is_down_is_not_replaced_by_an_old_checkpoint(tmp_path):
+    await end_after_the_last_checkpoint(folder := tmp_path / "run")
+    await asyncio.to_thread(shutil.rmtree, folder / "data")
+    with pytest.raises(CheckpointError, match=r"server cannot be read.*to export an older model, name one of"):
+        await cli("export", folder, tmp_path / "out", "--format=safetensors")
+    assert not (folder / "data").exists()
+    [checkpoint] = json.loads(await cli("checkpoints", folder, "--json"))
+    await cli("export", checkpoint["location"], tmp_path / "out", "--format=safetensors")
+    assert (tmp_path / "out/model.safetensors").is_file()
