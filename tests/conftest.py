@@ -24,6 +24,7 @@ from hypothesis import HealthCheck, settings
 
 from anabranch._util import compat
 from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions
+from benchmarks.common.ports import reserved_port
 from tests.support import bytecode, rare_collections, stalls, warm_starts
 from tests.support.leaks import changes, look
 
@@ -157,7 +158,7 @@ def server_factory(processes: None, tmp_path: Path) -> Iterator[ServerFactory]:
     servers: list[EmbeddedServer] = []
 
     def start(**options: Any) -> EmbeddedServer:
-        standard = ServerOptions(tmp_path / f"valkey-{len(servers)}")
+        standard = ServerOptions(tmp_path / f"valkey-{len(servers)}", port=reserved_port())
         server = EmbeddedServer(replace(standard, **options))
         servers.append(server)
         server.start()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -19,6 +18,7 @@ from redis.crc import key_slot
 from anabranch._util.compat import Self
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions
+from benchmarks.common.ports import reserved_port
 
 NODE_TIMEOUT_MS = 1000  # after which a node counts as gone
 _SLOTS = 16384
@@ -65,12 +65,7 @@ class Cluster:
         self, directory: Path, primaries: int = 3, replicas: int = 1, make: Callable[..., Node] = Node
     ) -> None:
         count = primaries * (1 + replicas)
-        with ExitStack() as stack:
-            taken = [stack.enter_context(socket.socket()) for _ in range(2 * count)]
-            for one in taken:
-                one.bind(("127.0.0.1", 0))
-            ports = [one.getsockname()[1] for one in taken]
-        self.nodes = [make(directory / str(n), ports[n], ports[count + n], n) for n in range(count)]
+        self.nodes = [make(directory / str(n), reserved_port(), reserved_port(), n) for n in range(count)]
         lines = []
         for number, node in enumerate(self.nodes):
             shard, place = number % primaries, f"{node.id} 127.0.0.1:{node.port}@{node.bus}"

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import math
 import os
-import socket
 import subprocess
 import time
 from collections.abc import Iterator, Sequence
@@ -25,6 +24,7 @@ from anabranch.admin import operate
 from anabranch.queue.client.url import RunUrl
 from anabranch.simulate.inference_server import InferenceRequest
 from benchmarks.common.live import PATIENCE_S, Live, end, run_with, start, until
+from benchmarks.common.ports import reserved_port
 
 SERVED, OTHERS = 0, 1  # cores
 DUTY = 0.1  # of the worker, which also yields: beside one that always trains, synchronizing would hardly be noticed
@@ -78,9 +78,7 @@ class Beside:
         self.objective_s = 1.0
         self._width = width
         self._trace = trace
-        with socket.socket() as free:
-            free.bind(("127.0.0.1", 0))
-            self._address = f"http://127.0.0.1:{free.getsockname()[1]}"
+        self._address = f"http://127.0.0.1:{reserved_port()}"
         self._live: Live | None = None
 
     @contextmanager

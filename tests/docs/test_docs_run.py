@@ -27,7 +27,7 @@ import pytest
 
 from anabranch.admin.operate import status
 from anabranch.queue.client.url import RunUrl
-from anabranch.queue.server.embedded import free_port
+from benchmarks.common.ports import reserved_port
 from tests.conftest import ServerFactory
 from tests.support.documents import lines_of
 from tests.support.notes import add_note
@@ -422,7 +422,7 @@ class TestNetworking(_Told):
 
     @contextmanager
     def around(self, story: Story) -> Iterator[None]:
-        port = free_port("127.0.0.1")
+        port = reserved_port()
         story.elsewhere["8765 --public-url https://run.example.org"] = f"{port} --public-url http://127.0.0.1:{port}"
         yield
 

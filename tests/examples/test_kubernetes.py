@@ -16,8 +16,8 @@ from urllib.request import Request, urlopen
 import pytest
 import yaml
 
+from benchmarks.common.ports import reserved_port
 from tests.support.manifests import OBJECTS, pod, started
-from tests.support.network.ports import free_port
 from tests.support.tools import etcd_path, kube_apiserver_path, redis_server_path, require
 from tests.support.wait import PATIENCE_S, wait_until_sync
 from tests.support.zygote import Forked
@@ -39,7 +39,7 @@ def killed_after(child: subprocess.Popen[Any]) -> Iterator[None]:
 def api_server(folder: Path) -> Iterator[str]:
     """One without nodes: it checks what it is given."""
     etcd, server = require(etcd_path(), "etcd"), require(kube_apiserver_path(), "kubernetes-server")
-    client, peer, port = free_port(), free_port(), free_port()
+    client, peer, port = reserved_port(), reserved_port(), reserved_port()
     (folder / "tokens").write_text(f"{TOKEN},tester,1\n")
     subprocess.run(["openssl", "genrsa", "-out", folder / "key", "2048"], check=True, capture_output=True)
     store, peers = f"http://127.0.0.1:{client}", f"http://127.0.0.1:{peer}"
@@ -102,7 +102,7 @@ def test_an_api_server_takes_every_object(tmp_path):
 @pytest.mark.processes
 @pytest.mark.parametrize("worker", ["Deployment anabranch-worker", "Job anabranch-spot"])
 def test_its_containers_start_and_answer_their_probes(tmp_path, worker):
-    server, page, metrics = (str(free_port()) for _ in range(3))
+    server, page, metrics = (str(reserved_port()) for _ in range(3))
     here = {
         "anabranch-redis:6379": f"127.0.0.1:{server}", "/home/anabranch/runs": str(tmp_path), "0.0.0.0": "127.0.0.1",
         "8765": page, "9100": metrics,

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from anabranch.queue.server.embedded import free_port
+from benchmarks.common.ports import reserved_port
 from tests.support.manifests import pod, started
 from tests.support.wait import wait_until_sync
 
@@ -42,7 +42,7 @@ def start(stack: ExitStack, command: list[str], folder: Path, *programs: Path, *
 @pytest.fixture
 def home(tmp_path):
     """The containers' home folder, with the host's command running in it until its health check passes."""
-    here = {"host": "localhost", "0.0.0.0": "127.0.0.1", "6379": str(free_port("127.0.0.1")), "8765": "0"}
+    here = {"host": "localhost", "0.0.0.0": "127.0.0.1", "6379": str(reserved_port()), "8765": "0"}
     host = SERVICES["host"]
     with ExitStack() as stack:
         start(stack, ["anabranch", *(here.get(word, word) for word in host["command"])], tmp_path)
@@ -86,7 +86,7 @@ def test_a_slurm_task_with_a_host_elsewhere_asks_to_be_requeued_only_near_its_li
 
 
 def test_the_kubernetes_worker_reaches_its_host_with_their_secret(tmp_path):
-    port = str(free_port("127.0.0.1"))
+    port = str(reserved_port())
     here = {"anabranch-host:": "127.0.0.1:", "0.0.0.0": "127.0.0.1", "6379": port, "8765": "0"}
     (tmp_path / "train.py").symlink_to(ROOT / "examples/train.py")
     with ExitStack() as stack:

@@ -31,8 +31,8 @@ from anabranch.host.up import bring_up, reachable_url
 from anabranch.orchestrator.options import MEMORY, LeadOptions, PageOptions
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.server import aof
-from anabranch.queue.server.embedded import free_port
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
+from benchmarks.common.ports import reserved_port
 from tests.support.checkpoints import complete_checkpoints
 from tests.support.faults.lives import at_work, stored_run
 from tests.support.harness import make_spec, process
@@ -318,9 +318,7 @@ def test_a_lock_is_held_until_unlocked(tmp_path: Path) -> None:
 def test_a_stored_port_that_somebody_took_is_not_used(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     directory = RunDirectory(tmp_path)
     assert directory.stored_port() is None
-    with socket.socket() as other:
-        other.bind(("127.0.0.1", 0))
-        other.listen()
+    with socket.create_server(("127.0.0.1", reserved_port())) as other:
         directory.write("port", str(other.getsockname()[1]))
         assert directory.stored_port() is None
     assert "is in use by another process" in caplog.text
@@ -371,8 +369,15 @@ async def test_what_is_up_is_down_after_the_block(tmp_path: Path) -> None:
     again.unlock()
 
 
+@pytest.fixture
+def servers_pick_reserved_ports(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep other processes from taking a server's port between two starts."""
+    monkeypatch.setattr("anabranch.queue.server.embedded.free_port", lambda host: reserved_port())
+
+
 @pytest.mark.release
 @pytest.mark.processes
+@pytest.mark.usefixtures("servers_pick_reserved_ports")
 async def test_contributions_by_a_server_of_their_own(tmp_path: Path) -> None:
     """Which writes nothing to disk, and is found again under the same port."""
     spec, ports = make_spec("run", leader={"lease_s": 0.3}), set[int]()
@@ -522,6 +527,7 @@ def test_the_advice_to_measure_works_as_it_is_printed(tmp_path: Path) -> None:
 
 
 @pytest.mark.processes
+@pytest.mark.usefixtures("servers_pick_reserved_ports")
 async def test_others_reach_it_again_although_nobody_repeats_the_host(tmp_path):
     directory, hosts, lines = tmp_path / "run", [], []
     for host in ("127.0.0.2", None, "127.0.0.1", None):
@@ -546,6 +552,7 @@ async def test_a_host_on_which_it_cannot_listen_is_not_kept(tmp_path, caplog):
 
 
 @pytest.mark.processes
+@pytest.mark.usefixtures("servers_pick_reserved_ports")
 async def test_it_comes_back_under_the_address_that_others_know(tmp_path):
     addresses = []
     for _ in range(2):
@@ -556,7 +563,7 @@ async def test_it_comes_back_under_the_address_that_others_know(tmp_path):
 
 @pytest.mark.processes
 async def test_a_mapped_port_is_printed_and_is_the_only_one_that_workers_need(tmp_path):
-    port, folder = free_port("127.0.0.1"), tmp_path / "run"
+    port, folder = reserved_port(), tmp_path / "run"
     async with Relay().before(f"redis://127.0.0.1:{port}") as (mapped, _):
         outside = mapped.removeprefix("redis://")
         with up(folder, "--port", str(port), "--public-url", f"tcp://{outside}") as run:

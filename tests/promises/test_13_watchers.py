@@ -31,11 +31,11 @@ from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.messages import pack
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
+from benchmarks.common.ports import reserved_port
 from tests.conftest import ServerFactory
 from tests.support.browser import launched, opened
 from tests.support.faults.results import progress, write_results
 from tests.support.harness import bench, make_spec
-from tests.support.network.ports import free_port
 from tests.support.wait import wait_until
 
 CLIENTS, SECONDS = 100, 60
@@ -165,7 +165,7 @@ class Led:
 @asynccontextmanager
 async def led(url: RunUrl, folder: Path, size: int, paces: list[Pace]) -> AsyncIterator[Led]:
     """`size`: parameters of each of eight fragments."""
-    port = free_port()
+    port = reserved_port()
     settings = [
         'task.name="synthetic"', f"task.options={{tensors=8,size={size}}}", "rounds.fragments=8",
         "rounds.inner_steps=32", "limits.tape_length=200000", "workers.heartbeat_s=5",

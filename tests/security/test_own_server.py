@@ -23,6 +23,7 @@ from anabranch.queue.client.preflight import check_server
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol.keys import Keys
+from benchmarks.common.ports import reserved_port
 from tests.support.harness import bench, make_spec
 from tests.support.network.authority import Authority
 from tests.support.network.ports import listens_or_ended
@@ -58,16 +59,13 @@ def place(processes, tmp_path_factory):
     program, folder = require(redis_server_path(), "redis-server"), tmp_path_factory.mktemp("redis")
     authority = Authority(folder)
     certificate, key = authority.certify("server", x509.DNSName("localhost"))
-    server = None
-    while server is None or server.poll() is not None:  # somebody else may have taken the free port meanwhile
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            port = probe.getsockname()[1]
-        options = f"--port 0 --tls-port {port} --bind 127.0.0.1 --dir {folder} --requirepass {SECRET}"
-        files = f"--tls-cert-file {certificate} --tls-key-file {key} --tls-ca-cert-file {authority.file}"
-        command = [program, *options.split(), *files.split(), "--tls-auth-clients", "yes", "--save", ""]
-        server = subprocess.Popen(command, stdout=subprocess.DEVNULL)
-        wait_until_sync(partial(listens_or_ended, server, port), "it listens or ends")
+    port = reserved_port()
+    options = f"--port 0 --tls-port {port} --bind 127.0.0.1 --dir {folder} --requirepass {SECRET}"
+    files = f"--tls-cert-file {certificate} --tls-key-file {key} --tls-ca-cert-file {authority.file}"
+    command = [program, *options.split(), *files.split(), "--tls-auth-clients", "yes", "--save", ""]
+    server = subprocess.Popen(command, stdout=subprocess.DEVNULL)
+    wait_until_sync(partial(listens_or_ended, server, port), "it listens or ends")
+    assert server.poll() is None, "the server has ended"
     yield Place(folder, authority, port)
     server.terminate()
     server.wait(PATIENCE_S)

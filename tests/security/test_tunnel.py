@@ -24,6 +24,7 @@ from anabranch.queue.server.tls_front import certificate
 from anabranch.queue.tunnel import endpoint, pending
 from anabranch.queue.tunnel.client import open_tunnel, proxy_for
 from anabranch.queue.tunnel.gateway import serve_gateway
+from benchmarks.common.ports import reserved_port
 from tests.support.harness import make_spec
 from tests.support.network.relay import Relay
 from tests.support.network.secured_runs import connected, invited, open_run, training
@@ -41,7 +42,7 @@ def _no_proxy(monkeypatch):
 @asynccontextmanager
 async def published(folder):
     """Yield a run with its gateway process, the gateway's address and the owner's tunneled URL."""
-    options = LeadOptions(PageOptions(public_url="https://run.example"), payloads=MEMORY)
+    options = LeadOptions(PageOptions(port=reserved_port(), public_url="https://run.example"), payloads=MEMORY)
     async with bring_up(folder, make_spec("run"), "run", options) as running:
         await wait_until(lambda: running.synchronizer.has_stored, "it leads")
         address = running.page.partition("/?")[0]

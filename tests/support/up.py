@@ -16,6 +16,7 @@ from typing import Any
 from typer.testing import CliRunner
 
 from anabranch.cli import app
+from benchmarks.common.ports import reserved_port
 from tests.support.wait import PATIENCE_S
 from tests.support.zygote import Forked
 
@@ -49,6 +50,9 @@ def up(
     program = "anabranch" if checks_pace else "tests.support.host_without_regrouping"
     directory.parent.mkdir(parents=True, exist_ok=True)
     log = directory.parent / "up.log"
+    for name in ("port", "page-port"):
+        if not (directory / name).exists():  # A later start must find the port that this one stores still free.
+            arguments = (f"--{name}={reserved_port()}", *arguments)
     with log.open("ab") as errors:
         child = popen(
             [sys.executable, "-m", program, "up", "--dir", str(directory), *arguments],

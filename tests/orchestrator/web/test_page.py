@@ -33,6 +33,7 @@ from anabranch.spec import RunSpec
 from anabranch.workers.member.client import Client
 from anabranch.workers.member.registration import Identity
 from anabranch.workers.member.synthetic import Pace, SharedItems, SyntheticWorker
+from benchmarks.common.ports import reserved_port
 from tests.support.attacker import Attacker
 from tests.support.browser import DESK, EVIL, PHONE, Shown, launched, opened
 from tests.support.harness import Bench, ScriptedStore, bench, each_life, make_spec
@@ -448,14 +449,14 @@ async def test_curves_are_whole_after_another_synchronizer_took_over(
         term = run.synchronizer.term
         assert term is not None
         await wait_until(lambda: len(term.history.run.rows) > 3, "there are curves")
-        async with serve_page(run.synchronizer, PageOptions()) as address:
+        options = PageOptions(port=reserved_port())
+        async with serve_page(run.synchronizer, options) as address:
             page = opened(browser, address)
             shown = await page.__aenter__()
             await shown.until("#speed .values", "merged")
             before = await shown.ask(points)
         await run.settle()
-    port = int(address.rsplit(":", 1)[1].rstrip("/"))
-    async with bench(run_url, small(run_name)) as run, serve_page(run.synchronizer, PageOptions(port=port)):
+    async with bench(run_url, small(run_name)) as run, serve_page(run.synchronizer, options):
         await shown.until("#link", "live")
         after = await shown.ask(points)
         assert after[: len(before)] == before
@@ -534,7 +535,8 @@ async def test_it_says_when_it_shows_old_data_and_recovers(browser: Browser, run
     async with bench(run_url, small(run_name)) as run:
         run.add("only", Pace(step_s=0.01))
         await run.reach(1)
-        async with serve_page(run.synchronizer, PageOptions()) as address:
+        options = PageOptions(port=reserved_port())
+        async with serve_page(run.synchronizer, options) as address:
             page = opened(browser, address)
             shown = await page.__aenter__()
             await shown.until("#link", "live")
@@ -543,8 +545,7 @@ async def test_it_says_when_it_shows_old_data_and_recovers(browser: Browser, run
         assert "This status is" in await shown.read("#banner")
         assert "no connection" in await shown.page.title()
         frozen = await shown.read("#tokens")
-        port = int(address.rsplit(":", 1)[1].rstrip("/"))
-        async with serve_page(run.synchronizer, PageOptions(port=port)):
+        async with serve_page(run.synchronizer, options):
             await shown.until("#link", "live")
             assert not await shown.page.locator("#banner").is_visible()
 
@@ -821,13 +822,13 @@ async def test_the_page_follows_the_host_to_its_next_job(browser, run_url, run_n
     async with opened(browser, "about:blank") as shown:
         await shown.page.route("**/api/jobs", lambda route: route.fulfill(json={"jobs": []}))
         await shown.page.route("**/api/history", lambda route: route.fulfill(json=told))
-        async with bench(run_url, small(run_name)) as run, serve_page(run.synchronizer, PageOptions()) as address:
+        options = PageOptions(port=reserved_port())
+        async with bench(run_url, small(run_name)) as run, serve_page(run.synchronizer, options) as address:
             run.add("earlier")
             await shown.page.goto(address)
             await shown.until("#events li", "earlier")
             await shown.page.locator("#losses").wait_for()
         host["job"], told["run"] = 2, {}
-        options = PageOptions(port=int(address.rsplit(":", 1)[1].rstrip("/")))
         empty = f"{server_factory().url}?run={run_name}"
         async with bench(empty, small(run_name)) as run, serve_page(run.synchronizer, options):
             run.add("later")

@@ -16,8 +16,8 @@ from anabranch.orchestrator.core.status.findings import KINDS
 from anabranch.orchestrator.options import PageOptions
 from anabranch.orchestrator.web.app import serve_page
 from anabranch.workers.member.synthetic import Pace
+from benchmarks.common.ports import reserved_port
 from tests.support.harness import bench, make_spec
-from tests.support.network.ports import free_port
 from tests.support.tools import prometheus_path, require
 from tests.support.wait import PATIENCE_S, wait_until
 
@@ -71,7 +71,7 @@ def test_a_checkpoint_is_old_if_something_was_merged_since(
 
 
 async def test_prometheus_scrapes_a_run_and_an_alert_fires(run_url: str, run_name: str, tmp_path: Path) -> None:
-    program, port = require(prometheus_path(), "prometheus"), free_port()
+    program, port = require(prometheus_path(), "prometheus"), reserved_port()
     rules = re.sub(r"for: \w+", "for: 0s", RULES.read_text())
     async with (
         bench(run_url, make_spec(run_name)) as run,

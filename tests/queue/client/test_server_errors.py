@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import socket
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -28,6 +27,7 @@ from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
+from benchmarks.common.ports import reserved_port
 from tests.conftest import ServerFactory
 from tests.support.harness import bench, make_spec, process
 from tests.support.wait import PATIENCE_S, wait_until, wait_until_sync
@@ -136,10 +136,7 @@ class ClusterNode(EmbeddedServer):
 
 @pytest.fixture
 def node(tmp_path: Path, nobody: str) -> Iterator[EmbeddedServer]:
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        bus = free.getsockname()[1]
-    server = ClusterNode(ServerOptions(tmp_path, appendfsync="off"), urlsplit(nobody).port or 0, bus)
+    server = ClusterNode(ServerOptions(tmp_path, appendfsync="off"), urlsplit(nobody).port or 0, reserved_port())
     server.start()
     yield server
     server.stop()

@@ -32,6 +32,7 @@ from anabranch.queue.payloads import blobs as module
 from anabranch.queue.payloads import wire
 from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol.keys import Keys
+from benchmarks.common.ports import reserved_port
 from tests.conftest import ServerFactory
 from tests.support.network.ports import listens_or_ended
 from tests.support.tools import redis_server_path, require
@@ -258,14 +259,11 @@ def tls_url(tmp_path: Path) -> Iterator[str]:
     making = f"openssl req -x509 -newkey rsa:2048 -nodes -days 2 -keyout {key} -out {certificate} -subj /CN=localhost"
     subprocess.run([*making.split(), "-addext", "subjectAltName=IP:127.0.0.1"], check=True, capture_output=True)
     options = f"--port 0 --tls-auth-clients no --tls-cert-file {certificate} --tls-key-file {key} --dir {tmp_path}"
-    server = None
-    while server is None or server.poll() is not None:  # somebody else may have taken the free port meanwhile
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            port = probe.getsockname()[1]
-        command = [program, *options.split(), "--save", "", "--tls-port", str(port)]
-        server = subprocess.Popen(command, stdout=subprocess.DEVNULL)
-        wait_until_sync(partial(listens_or_ended, server, port), "it listens or ends")
+    port = reserved_port()
+    command = [program, *options.split(), "--save", "", "--tls-port", str(port)]
+    server = subprocess.Popen(command, stdout=subprocess.DEVNULL)
+    wait_until_sync(partial(listens_or_ended, server, port), "it listens or ends")
+    assert server.poll() is None, "the server has ended"
     yield f"rediss://127.0.0.1:{port}/0?ssl_ca_certs={quote(str(certificate), safe='')}&run=x"
     server.terminate()
     server.wait(PATIENCE_S)

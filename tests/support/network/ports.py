@@ -1,16 +1,9 @@
-"""Loopback ports for tests."""
+"""Tells whether a server that a test has started listens on its port."""
 
 from __future__ import annotations
 
 import socket
 import subprocess
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 def listens_or_ended(server: subprocess.Popen[bytes], port: int) -> bool:

@@ -16,6 +16,7 @@ from anabranch.orchestrator.options import MEMORY, LeadOptions, PageOptions
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.url import RunUrl
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
+from benchmarks.common.ports import reserved_port
 from tests.support.harness import make_spec
 from tests.support.wait import wait_until
 
@@ -26,7 +27,8 @@ async def open_run(
 ) -> AsyncIterator[Up]:
     """With a second server for payloads, as `up` has by default."""
     options = LeadOptions(page=PageOptions() if page else None, payloads=payloads)
-    async with bring_up(directory, make_spec("run", **sections), "run", options, tls=tls) as running:
+    port = None if (directory / "port").exists() else reserved_port()  # A restart must find it still free.
+    async with bring_up(directory, make_spec("run", **sections), "run", options, port=port, tls=tls) as running:
         await wait_until(lambda: running.synchronizer.has_stored, "it leads")
         yield running
 

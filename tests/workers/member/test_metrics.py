@@ -18,13 +18,13 @@ from anabranch.workers.member.client import Client
 from anabranch.workers.member.metrics import FIGURES, PREFIX, exposed
 from anabranch.workers.member.registration import Identity
 from anabranch.workers.member.synthetic import Pace
+from benchmarks.common.ports import reserved_port
 from tests.support.harness import bench, make_spec
-from tests.support.network.ports import free_port
 
 
 async def test_it_says_what_it_does(run_url: str, run_name: str) -> None:
     async with bench(run_url, make_spec(run_name)) as run:
-        worker, port = run.add("w", Pace(step_s=0.005)), free_port()
+        worker, port = run.add("w", Pace(step_s=0.005)), reserved_port()
         with exposed(worker.client.figures, "127.0.0.1", port):
             await run.reach(1)
             address = f"http://127.0.0.1:{port}/metrics"
