@@ -27,7 +27,8 @@ def workers(tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("kind", ["trainer", "lightning"])
+# In CI, `frontends/comparison/test_matrix.py` trains Lightning on a fleet.
+@pytest.mark.parametrize("kind", ["trainer", pytest.param("lightning", marks=pytest.mark.release)])
 def test_two_workers_cover_each_epoch_once_and_end_on_one_model(workers, tmp_path, kind):
     workers.forks = kind == "trainer"  # The quick start's test launches a Trainer in a fresh interpreter.
     arguments = {"eval_strategy": "epoch", "dataloader_num_workers": 1} if kind == "trainer" else {}

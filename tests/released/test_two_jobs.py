@@ -14,35 +14,58 @@ from pathlib import Path
 
 import pytest
 
-from tests.host.scheduler.machines import command, jobs_in
+from tests.host.scheduler.machines import command, from_page, jobs_in
 from tests.released import record
 from tests.support.canaries import found_below
 from tests.support.up import up
+from tests.support.wait import wait_until_sync
 
 HERE = Path(__file__).parent
+
+RECORDED = [(f"format_{one['format']}.tar.xz", record.SCRIPT.name, one["loss"], False) for one in record.recorded()]
+# Each of these costs two cold starts of torch. CI launches the oldest scrubbed folder and the two newest.
+LAUNCHED_IN_CI = [("format_8.tar.xz", "half_loop_8.py", 0.2248, True), *RECORDED[-2:]]
+LAUNCHED_FOR_A_RELEASE = [
+    ("format_7.tar.xz", "half_loop.py", 0.2257, False),
+    ("format_8.tar.xz", "half_loop_8.py", 0.2248, False),
+    ("format_11.tar.xz", "half_loop_8.py", 0.2279, False),
+    ("format_12.tar.xz", "half_loop_8.py", 0.2273, False),
+    ("format_17_first.tar.xz", "half_loop_8.py", 0.2259, False),
+    *RECORDED[:-2],
+]
+
+
+def unpack(archive, folder):
+    with tarfile.open(HERE / archive) as stored:
+        stored.extractall(folder, filter="data")
+    for file in (folder / "run").glob("*port"):  # Another test may have them by now.
+        file.unlink()
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("archive", [case[0] for case in LAUNCHED_FOR_A_RELEASE])
+def test_the_host_resumes_the_second_job_and_keeps_the_first(tmp_path, archive):
+    unpack(archive, tmp_path)
+    with up(tmp_path / "run", "--stay") as host:
+        # `anabranch status` could still show what the earlier release has stored.
+        wait_until_sync(lambda: from_page(host, "status")["leader"], "the host leads")
+        job = from_page(host, "status")["job"]
+        stored_step = 99 if archive == "format_16.tar.xz" else 100  # That host had not announced its last step.
+        assert (job["step"], job["steps"]) == (stored_step, 200)
+        assert host.end() == 0
+    assert [job["state"] for job in jobs_in(tmp_path / "run")] == ["finished", "training"]
 
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     ("archive", "script", "loss", "is_scrubbed"),
-    [
-        pytest.param("format_7.tar.xz", "half_loop.py", 0.2257, False, marks=pytest.mark.release),
-        pytest.param("format_8.tar.xz", "half_loop_8.py", 0.2248, False, marks=pytest.mark.release),
-        ("format_8.tar.xz", "half_loop_8.py", 0.2248, True),
-        ("format_11.tar.xz", "half_loop_8.py", 0.2279, False),
-        ("format_12.tar.xz", "half_loop_8.py", 0.2273, False),
-        pytest.param("format_17_first.tar.xz", "half_loop_8.py", 0.2259, False, marks=pytest.mark.release),
-        *((f"format_{one['format']}.tar.xz", record.SCRIPT.name, one["loss"], False) for one in record.recorded()),
-    ],
+    [*LAUNCHED_IN_CI, *(pytest.param(*case, marks=pytest.mark.release) for case in LAUNCHED_FOR_A_RELEASE)],
     ids=lambda value: str(value).partition(".")[0],
 )
 @pytest.mark.processes  # Under `warm`, the zygote's modules would count as code that the stored job lacks.
 def test_each_script_gets_its_job(tmp_path, archive, script, loss, is_scrubbed):
-    with tarfile.open(HERE / archive) as stored:
-        stored.extractall(tmp_path, filter="data")
-    for file in (tmp_path / "run").glob("*port"):  # Another test may have them by now.
-        file.unlink()
+    unpack(archive, tmp_path)
     if is_scrubbed:
         unkeyed = {"the argument": "a7e46abf16", "the script": "90d615f339", "the order of the rows": "order of 64"}
         assert found_below(tmp_path / "run", unkeyed).keys() == unkeyed.keys()
