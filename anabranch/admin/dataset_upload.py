@@ -108,11 +108,10 @@ def _select(task: TaskSpec, key: str, place: Path) -> list[Path]:
         is_repository(place) or any(map(options.get, ("data_config", "split", "eval_split")))
     ):
         raise UsageError(f"{what}: a dataset repository with configs or splits cannot be shared; {_BY_HAND}")
+    elif options.get("chat"):
+        files = record_files(place)
     else:
-        if options.get("chat"):
-            files = record_files(place)
-        else:
-            files = text_files(place, str(options.get("column") or ""))
+        files = text_files(place, str(options.get("column") or ""))
     size = sum(file.stat().st_size for file in files)
     if size > MAX_BYTES:
         raise UsageError(

@@ -51,22 +51,18 @@ class Commands(typer.Typer):
     """Expands `Path` options, and accepts units for numeric options whose name has a unit suffix."""
 
     def command(self, name: str | None = None, **more: Any) -> Callable[[CommandFunctionType], CommandFunctionType]:
-        register = super().command(name, cls=more.pop("cls", GroupedCommand), **more)
-
-        def decorate(function: CommandFunctionType) -> CommandFunctionType:
-            register(_reading(function))
-            return function
-
-        return decorate
+        return _decorator(super().command(name, cls=more.pop("cls", GroupedCommand), **more))
 
     def callback(self, **more: Any) -> Callable[[CommandFunctionType], CommandFunctionType]:
-        register = super().callback(**more)
+        return _decorator(super().callback(**more))
 
-        def decorate(function: CommandFunctionType) -> CommandFunctionType:
-            register(_reading(function))
-            return function
 
-        return decorate
+def _decorator(register: Callable[[Command], Command]) -> Callable[[CommandFunctionType], CommandFunctionType]:
+    def decorate(function: CommandFunctionType) -> CommandFunctionType:
+        register(_reading(function))
+        return function
+
+    return decorate
 
 
 def _reading(function: Command) -> Command:

@@ -50,11 +50,10 @@ def orthogonal(matrices: torch.Tensor) -> torch.Tensor:
     """
     if matrices.device.type != "cpu":
         work = matrices.bfloat16()
+    elif matrices.dtype == torch.float64:
+        work = matrices
     else:
-        if matrices.dtype == torch.float64:
-            work = matrices
-        else:
-            work = matrices.float()
+        work = matrices.float()
     tall = work.shape[1] > work.shape[2]
     if tall:
         work = work.mT

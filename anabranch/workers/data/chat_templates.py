@@ -185,10 +185,9 @@ def _omitted(example: Example, text: str, template: str) -> Iterator[str]:
                 used = key == "role" or all(
                     p in text or json.dumps(p, ensure_ascii=False)[1:-1] in text for p in pieces
                 )
+            elif key == "weight":
+                used = value in (0, 1)
             else:
-                if key == "weight":
-                    used = value in (0, 1)
-                else:
-                    used = f".{key}" in template or f"'{key}'" in template
+                used = f".{key}" in template or f"'{key}'" in template
             if not used:
                 yield f"{key!r} of {message['role']} messages"

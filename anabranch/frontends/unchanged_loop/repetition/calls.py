@@ -67,11 +67,6 @@ class BatchCalls:
 
     def __init__(self, draws: RandomStates, examination: Examination) -> None:
         evidence = examination.evidence
-        self.mode = CallMode.OFF
-        self.passes = 0
-        self.follows_summaries = False
-        self.is_on_path = True
-        self.was_paused = False
         self.records = CallRecords()
         self.other_data = OtherData(evidence)
         self.summaries = Summaries(self.other_data, evidence)
@@ -80,6 +75,14 @@ class BatchCalls:
         self._examination = examination
         self._modules = examination.modules
         self._savings = Savings(evidence)
+        self._forget_batch()
+
+    def _forget_batch(self) -> None:
+        self.mode = CallMode.OFF
+        self.passes = 0
+        self.follows_summaries = False
+        self.is_on_path = True
+        self.was_paused = False
         self._answers: list[RecordedCall] = []
         self._surplus: set[CallSignature] = set()  # The last record has had too few calls with these.
         self._has_compared_inputs = False
@@ -90,14 +93,7 @@ class BatchCalls:
         if self.mode is CallMode.REPEATING and self.passes:
             self._savings.end_batch()
             self.other_data.end_repetition(has_compared_inputs=self._has_compared_inputs)
-        self.mode = CallMode.OFF
-        self.passes = 0
-        self.follows_summaries = False
-        self.is_on_path = True
-        self.was_paused = False
-        self._answers = []
-        self._surplus.clear()
-        self._has_compared_inputs = False
+        self._forget_batch()
         self.records.end_batch()
         self.summaries.end_batch()
         self.recomputations.end_batch()
