@@ -22,6 +22,7 @@ from importlib import import_module
 from typing import Any
 
 import torch
+from torch.utils.data import DataLoader
 
 from anabranch.engines.job_worker.progress import EpochPosition
 from anabranch.engines.job_worker.worker import JobWorker
@@ -35,6 +36,7 @@ from anabranch.frontends.lightning.step_effects import watch_steps
 from anabranch.frontends.lightning.training_log import StepMetrics
 from anabranch.identity.script import Script
 from anabranch.workers.common.patching import replace, wrap
+from anabranch.workers.sampling.order import is_stream
 from anabranch.workers.session.generators import training_draws
 
 LATE_STEPS = 2  # by which the job may be further when a worker still trains an epoch's last step
@@ -49,6 +51,15 @@ class _Fetcher:
 
     def __next__(self) -> tuple[Any, int, int]:
         return self._batch, 0, 0
+
+
+def _end_loader_processes(combined: Any) -> None:
+    """End the processes that Lightning has started. A job starts its own, unless a stream's are persistent."""
+    loader = combined.flattened[0]
+    has_processes = isinstance(loader, DataLoader) and loader.num_workers > 0
+    if has_processes and not (is_stream(loader) and loader.persistent_workers):
+        combined._iterator.reset()  # The processes end with the last reference to their iterator.
+        loader._iterator = None
 
 
 class SharedEpochLoop:
@@ -80,6 +91,7 @@ class SharedEpochLoop:
         session = callback.session
         stack.enter_context(session.notice.watching(leave_on=[signal.SIGTERM]))
         stack.enter_context(training_draws(session.data_seed, reseed=callback.reseed, own_data=script.own_data))
+        _end_loader_processes(trainer.fit_loop._combined_loader)
         self.worker = JobWorker(session, script, stack)
         watch_steps(trainer, self.worker, lambda: self.is_training, stack)
         self._rate_hooks = RateHooks(trainer, stack)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import multiprocessing
 from contextlib import nullcontext
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -251,6 +252,58 @@ async def test_a_worker_that_left_an_epoch_later_than_the_job_is_not_stopped_for
         with AnabranchCallback(run.url, share_job=True) as callback:
             await asyncio.to_thread(trainer_of(tmp_path, callback, max_epochs=2).fit, Skipping(), data)
     assert steps == compared
+
+
+class Rows(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter([torch.ones(2)] * 6)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("is_persistent", [False, True])
+@pytest.mark.parametrize(
+    ("rows", "length"),
+    [([torch.ones(2)] * 6, {"max_epochs": 2}), (Rows(), {"max_steps": 12}), (Rows(), {"max_epochs": 2})],
+    ids=["list", "stream", "counted stream"],
+)
+async def test_a_job_has_no_more_loader_processes_than_the_script_alone(
+    run_url, run_name, tmp_path, rows, length, is_persistent
+):
+    class Counting(Module):
+        def on_train_batch_end(self, *_):
+            counts.append(len(set(multiprocessing.active_children()) - earlier))
+
+    counts, earlier = [], set(multiprocessing.active_children())
+    generator = torch.Generator().manual_seed(0)  # The callback reseeds it, which starts the processes again.
+    data = torch.utils.data.DataLoader(rows, num_workers=1, persistent_workers=is_persistent, generator=generator)
+    async with bench(run_url, spec_of(run_name)) as run:
+        with AnabranchCallback(run.url, share_job=True) as callback:
+            await asyncio.to_thread(trainer_of(tmp_path, callback, **length).fit, Counting(), data)
+    assert (len(counts), max(counts)) == (12, 1)
+
+
+@pytest.mark.processes
+async def test_an_average_gets_its_statistics_from_a_loader_with_processes(run_url, run_name, tmp_path):
+    """Lightning itself loads the epoch that computes them, also after the second fit has resumed."""
+
+    class Saving(Module):
+        def on_train_epoch_end(self):
+            self.trainer.save_checkpoint(tmp_path / f"{self.current_epoch}.ckpt")
+
+    def fit(url, checkpoint):
+        torch.manual_seed(0)
+        module = Saving()
+        module.net = torch.nn.Sequential(torch.nn.BatchNorm1d(2), module.net)
+        data = torch.utils.data.DataLoader(torch.arange(24.0).view(12, 2), 4, num_workers=1)
+        with AnabranchCallback(url, share_job=True) as callback:
+            trainer = trainer_of(tmp_path, callback, max_epochs=2)
+            trainer.callbacks.append(lightning.callbacks.StochasticWeightAveraging(1e-3, 1, device=None))
+            trainer.fit(module, data, ckpt_path=checkpoint)
+        return module.net[0].running_mean.tolist()
+
+    async with bench(run_url, spec_of(run_name)) as run:
+        for checkpoint in (None, tmp_path / "0.ckpt"):
+            assert await asyncio.to_thread(fit, run.url, checkpoint) == [11, 12]
 
 
 @pytest.mark.parametrize("earlier_run", [[], ["best.ckpt", "last.ckpt"]])
