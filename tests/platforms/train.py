@@ -37,6 +37,7 @@ def meet(stage):
 
 
 def note_backward(_):
+    assert len(torch.multiprocessing.active_children()) <= PROCESSES["num_workers"], "more processes than alone"
     os.write(1, b"<backward>")
     time.sleep(float(os.environ["ANABRANCH_TEST_STEP_S"]))
 
@@ -145,8 +146,10 @@ if KIND == "lightning":
             super().__init__()
             self.model = model
 
-        def on_train_batch_start(self, *_):
-            meet("steps")
+        def on_train_batch_start(self, batch, _):
+            # A late worker first rehearses a batch that it loads itself, before the job's loader process has started.
+            if batch["inputs"].is_shared():
+                meet("steps")
 
         def training_step(self, batch, index):
             return self.model(**batch)["loss"]
