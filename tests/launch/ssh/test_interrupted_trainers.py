@@ -85,7 +85,8 @@ class InterruptedJob:
         self.earlier_output = ""
 
     def start(self):
-        options = ["--host-on", "gpu1", "--wait-s", "3"]
+        # All machines share that folder, and a running script writes to it while a new machine's view is compared.
+        options = ["--host-on", "gpu1", "--wait-s", "3", "--ignore", str(self.laptop.pace)]
         self.launch = self.laptop.launch(self._machines, *options, arguments=[self._kind])
 
     def steps_on(self, machine):
