@@ -54,7 +54,7 @@ class _Fetcher:
 
 
 def _end_loader_processes(combined: Any) -> None:
-    """End the processes that Lightning has started. A job starts its own, unless a stream's are persistent."""
+    """End the processes that Lightning has started. A job reuses only the persistent processes of a stream."""
     loader = combined.flattened[0]
     has_processes = isinstance(loader, DataLoader) and loader.num_workers > 0
     if has_processes and not (is_stream(loader) and loader.persistent_workers):
@@ -244,11 +244,10 @@ class SharedEpochLoop:
     def _train(self, batch: Any, *, is_last: bool) -> None:
         """Let Lightning run a batch. The checkpoint callbacks get it later, after any extra steps."""
         trainer = self._trainer
-        savers = self._trainer.checkpoint_callbacks
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         before = [getattr(scheduler, "last_epoch", 0) for scheduler in schedulers]
         with ExitStack() as stack:
-            for saver in savers:
+            for saver in trainer.checkpoint_callbacks:
                 replace(stack, saver, "on_train_batch_end", lambda *_: None)
             self._callback.begin_batch(batch)
             weight = self.worker.tokens.weight_if_divided(batch) if self.is_training else None
